@@ -182,12 +182,13 @@ impl v1::agents_server::Agents for Api {
         let mut findings = findings_from_wire(report.findings).map_err(invalid)?;
         let endpoints = endpoints_from_wire(report.endpoints).map_err(invalid)?;
 
-        // An older server could not read this kind in the log.
-        findings.remove(&Kind::ContainerNetwork);
-        let stored_network = self.store.view().state.feature_level >= LEVEL_3;
-        if stored_network && !report.network_finding.is_empty() {
-            findings.insert(Kind::ContainerNetwork, report.network_finding);
-        }
+        let newer =
+            [(Kind::ContainerNetwork, report.network_finding), (Kind::MemoryPressure, report.memory_finding)];
+        findings.extend(newer.into_iter().filter(|(_, text)| !text.is_empty()));
+
+        let feature_level = self.store.view().state.feature_level;
+        findings.retain(|kind, _| kind.is_stored_at(feature_level));
+        let stored_network = feature_level >= LEVEL_3;
 
         let will_collect = findings.contains_key(&Kind::DiskPressure);
         self.record_findings(node, Observer::Node, findings).await?;

@@ -155,12 +155,14 @@ impl ClusterState {
                 Ok(if was_cleared { Reply::Done } else { reply })
             }
             Action::SetNodeStatus { node, status } => {
-                let at = fx.command.at;
+                let (at, feature_level) = (fx.command.at, self.feature_level);
                 self.change_node(fx, *node, |node| match status {
                     NodeStatus::Up => node.mark_up(),
                     NodeStatus::Down => {
+                        let was_cut_off = node.is_cut_off();
                         node.down_since.get_or_insert(at);
                         node.status = NodeStatus::Down;
+                        node.count_outage(was_cut_off, feature_level, at);
                     }
                 })
             }

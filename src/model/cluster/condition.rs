@@ -4,6 +4,7 @@
 //! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
+use super::features::{LEVEL_3, LEVEL_4};
 use super::node_event;
 use crate::app::volume::start_failure;
 use crate::apply::Effects;
@@ -38,6 +39,7 @@ pub enum Kind {
     VolumeMissing,
     AddressUnavailable,
     LinkBlocked,
+    NodeFlapping,
     ContainerNetwork,
     NoUserNamespaces,
     DnsFailing,
@@ -51,6 +53,7 @@ pub enum Kind {
     CommitStatusFailing,
     BuildFailed,
     DiskPressure,
+    MemoryPressure,
     DuplicateIdentity,
     KeysNotWrapped,
     ClockSkew,
@@ -87,6 +90,8 @@ impl Kind {
             Kind::CommitStatusFailing,
             Kind::BuildFailed,
             Kind::AddressUnavailable,
+            Kind::NodeFlapping,
+            Kind::MemoryPressure,
             Kind::ContainerNetwork,
             Kind::KeysNotWrapped,
             Kind::Rehearsal,
@@ -103,6 +108,7 @@ impl Kind {
             Kind::VolumeMissing => "volume-missing",
             Kind::AddressUnavailable => "address-unavailable",
             Kind::LinkBlocked => "link-blocked",
+            Kind::NodeFlapping => "node-flapping",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
             Kind::DnsFailing => "dns-failing",
@@ -116,6 +122,7 @@ impl Kind {
             Kind::CommitStatusFailing => "commit-status-failing",
             Kind::BuildFailed => "build-failed",
             Kind::DiskPressure => "disk-pressure",
+            Kind::MemoryPressure => "memory-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
             Kind::KeysNotWrapped => "keys-not-wrapped",
             Kind::ClockSkew => "clock-skew",
@@ -152,6 +159,9 @@ impl Kind {
                 "start or repair a node on that network, or remove the address with `nodectl address rm`"
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
+            Kind::NodeFlapping => {
+                "check its network link and its load; `nodectl node drain` moves its instances away meanwhile"
+            }
             Kind::ContainerNetwork => {
                 "correct the host's firewall or forwarding; `nodectl doctor` on that node checks them"
             }
@@ -186,6 +196,9 @@ impl Kind {
             Kind::DiskPressure => {
                 "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
             }
+            Kind::MemoryPressure => {
+                "stop the programs that use its memory (`nodectl top` lists the apps), or add memory"
+            }
             Kind::DuplicateIdentity => {
                 "on the cloned machine, stop the node, move its data directory away and run `nodectl join`"
             }
@@ -195,11 +208,23 @@ impl Kind {
         }
     }
 
+    /// Whether every server of a cluster at `feature_level` can read a finding of this kind in the log.
+    #[doc(hidden)]
+    pub fn is_stored_at(self, feature_level: u32) -> bool {
+        match self {
+            Kind::ContainerNetwork => feature_level >= LEVEL_3,
+            Kind::MemoryPressure => feature_level >= LEVEL_4,
+            _ => true,
+        }
+    }
+
     /// `None` for kinds that are derived and never stored.
     fn observer(self) -> Option<Observer> {
         match self {
             Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
-            Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure => Some(Observer::Node),
+            Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure | Kind::MemoryPressure => {
+                Some(Observer::Node)
+            }
             _ => None,
         }
     }
@@ -286,6 +311,7 @@ impl ClusterState {
     pub fn own_conditions(&self, now: Timestamp) -> Vec<Condition> {
         let mut all = Vec::new();
         for node in self.nodes.values() {
+            all.extend(node.is_flapping(now).then(|| Condition::flapping(node)));
             if node.status == NodeStatus::Down {
                 // Its findings are out of date.
                 all.push(Condition::of_node(Kind::NodeDown, node, "is down"));
@@ -368,7 +394,7 @@ impl ClusterState {
         }
 
         let mut node = self.cloned_node(id)?;
-        let before = node.findings_by(observer);
+        let (before, was_cut_off) = (node.findings_by(observer), node.is_cut_off());
         if before == *findings {
             return Ok(Reply::Unchanged);
         }
@@ -380,6 +406,7 @@ impl ClusterState {
             node.health.findings.insert(*kind, text.clone());
             node_event(fx, &node, Condition::of_node(*kind, &node, text).to_string());
         }
+        node.count_outage(was_cut_off, self.feature_level, fx.command.at);
 
         self.store_node(fx, node);
         Ok(Reply::Done)

@@ -10,6 +10,7 @@ pub mod endpoints;
 #[doc(hidden)]
 pub mod features;
 mod fingerprint;
+mod flapping;
 #[doc(hidden)]
 pub mod gate;
 mod identity;
@@ -54,6 +55,9 @@ pub struct NodeHealth {
     pub duplicate_refused_at: Option<Timestamp>,
     #[doc(hidden)]
     pub absence: Option<Absence>,
+    /// When its latest unplanned outages began, oldest first.
+    #[doc(hidden)]
+    pub outages: Vec<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

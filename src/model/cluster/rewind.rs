@@ -60,6 +60,7 @@ impl ClusterState {
                 node.health.duplicate_refused_at.as_mut(),
                 node.health.holder.as_mut().map(|holder| &mut holder.fenced_until),
             ]);
+            rewind.shift_all(node.health.outages.iter_mut().map(Some));
             // A new version refuses the changes that were planned for the old time.
             self.store_node(fx, node);
         }

@@ -142,7 +142,7 @@ impl Monitor {
         let state = store.read().await?.state;
         let stores_network = state.feature_level >= LEVEL_3;
         let mut findings = self.findings.clone();
-        findings.retain(|kind, _| stores_network || *kind != Kind::ContainerNetwork);
+        findings.retain(|kind, _| kind.is_stored_at(state.feature_level));
 
         let (node, stored) = (self.node, state.nodes.get(&self.node));
         let mut actions = Vec::new();

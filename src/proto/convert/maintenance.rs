@@ -113,6 +113,7 @@ pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
         duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
         is_stopping: health.absence == Some(Absence::Planned),
         is_gone: health.absence == Some(Absence::Gone),
+        outages_ms: health.outages.iter().copied().map(ms).collect(),
     })
 }
 
@@ -130,6 +131,7 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
                 .is_stopping
                 .then_some(Absence::Planned)
                 .or(health.is_gone.then_some(Absence::Gone)),
+            outages: health.outages_ms.into_iter().map(timestamp).collect(),
         })
     }
 }
