@@ -89,6 +89,7 @@ impl Reservations {
 
     pub fn place(&self, state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
         let (mut candidates, mut reasons) = (Vec::new(), Vec::new());
+        let suspects = state.suspects(state.now);
         let is_eligible = |node: &Node| !node.witness && (node.raft_id.is_some() || !needs.needs_server);
         for node in state.nodes.values().filter(|node| is_eligible(node)) {
             let preference = needs.preferred.iter().rev().rposition(|id| *id == node.id);
@@ -97,7 +98,8 @@ impl Reservations {
                 Some(reason) => reasons.push(format!("{} {reason}", node.name)),
                 None => {
                     let is_welcome = !node.cordoned && !needs.avoided.contains(&node.id);
-                    candidates.push((is_welcome, preference, self.free_bytes(state, node), node.id));
+                    let is_fit = !suspects.is_unfit(node.id);
+                    candidates.push((is_fit, is_welcome, preference, self.free_bytes(state, node), node.id));
                 }
             }
         }
@@ -147,5 +149,56 @@ pub(crate) fn mismatch(node: &Node, needs: &Requirements) -> Option<String> {
         Some("does not match the pool or constraints".into())
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, key};
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::cluster::Maintenance;
+    use nodectl_model::cluster::condition::{Kind, Observer};
+    use nodectl_model::command::Action;
+    use nodectl_model::ids::ProcessName;
+    use nodectl_model::resources::Resources;
+
+    const CAPACITY: Resources = Resources { cpu_milli: 8000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+
+    fn report(world: &mut World, node: NodeId, kind: Kind) {
+        let findings = [(kind, "is short".to_owned())].into();
+        let action = Maintenance::SetFindings { node, observer: Observer::Node, findings };
+        assert_eq!(world.act(Action::Maintain(action)).result, None);
+    }
+
+    /// The nodes of a new app with two instances.
+    fn deploy(world: &mut World, app: &str) -> Vec<NodeId> {
+        let web = ProcessSpec { count: 2, ..ProcessSpec::default() };
+        let processes = [(ProcessName::new("web").unwrap(), web)].into();
+        world.deploy(app, AppSpec { processes, ..AppSpec::default() }, false);
+        for _ in 0..4 {
+            let plan = world.plan();
+            world.apply(&plan);
+            world.all_ready();
+        }
+        world.state.instances_of(&key(app)).map(|instance| instance.node).collect()
+    }
+
+    #[test]
+    fn tasks_and_instances_avoid_a_node_under_pressure_while_there_is_another() {
+        for kind in [Kind::DiskPressure, Kind::MemoryPressure] {
+            let mut world = World::new();
+            let (full, other) =
+                (world.add_node("full", "a", CAPACITY), world.add_node("other", "b", CAPACITY));
+            let build = Requirements { preferred: vec![full], ..Requirements::default() };
+
+            report(&mut world, full, kind);
+            assert_eq!(place(&world.state, &build), Ok(other));
+            assert_eq!(deploy(&mut world, "shop"), [other, other]);
+
+            report(&mut world, other, kind);
+            assert_eq!(place(&world.state, &build), Ok(full));
+            assert!(deploy(&mut world, "blog").contains(&full));
+        }
     }
 }

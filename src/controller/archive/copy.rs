@@ -216,8 +216,10 @@ fn choose_node(state: &ClusterState, database: &Database) -> Result<NodeId, Fail
     let key = database.first_volume(NodeId(0), state.now).key;
     let mut nodes: Vec<&Node> =
         state.nodes.values().map(|node| &**node).filter(|node| node.accepts_instances()).collect();
+    let suspects = state.suspects(state.now);
     nodes.sort_by_key(|node| {
-        std::cmp::Reverse(node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes)
+        let free_bytes = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
+        (suspects.is_unfit(node.id), std::cmp::Reverse(free_bytes))
     });
 
     if let Some(node) = nodes.iter().find(|node| obstacle(state, &key, node).is_none()) {

@@ -257,7 +257,8 @@ impl Planner<'_> {
         };
         let mut nodes: Vec<&Node> =
             after.nodes.values().map(|node| &**node).filter(|node| node.accepts_instances()).collect();
-        nodes.sort_by_key(|node| std::cmp::Reverse(free_bytes(node)));
+        let suspects = after.suspects(after.now);
+        nodes.sort_by_key(|node| (suspects.is_unfit(node.id), std::cmp::Reverse(free_bytes(node))));
 
         if let Some(node) = nodes.iter().find(|node| obstacle(after, target, node).is_none()) {
             return Ok(node.id);

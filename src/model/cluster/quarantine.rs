@@ -3,7 +3,10 @@
 //! Each eviction is recorded in a setting under `node-failures/`. Placement avoids the node for that
 //! process, and for every process once several apps have failed there: a quarantine. Both expire by
 //! time alone, and neither keeps an instance from its only possible node.
+//!
+//! [`Suspects::is_unfit`] is the one check of a node's fitness for new work of any kind.
 
+use super::condition::Kind;
 use super::node::Node;
 use super::settings::SettingChange;
 use crate::ClusterState;
@@ -50,9 +53,22 @@ struct Failure {
 pub struct Suspects {
     records: BTreeMap<NodeId, Record>,
     quarantined: BTreeMap<NodeId, Timestamp>,
+    under_pressure: BTreeMap<NodeId, Kind>,
 }
 
 impl Suspects {
+    /// Whether the node should get only the instances, tasks, builds and volumes that fit nowhere else.
+    #[doc(hidden)]
+    pub fn is_unfit(&self, node: NodeId) -> bool {
+        self.quarantined.contains_key(&node) || self.under_pressure.contains_key(&node)
+    }
+
+    /// The nodes that are avoided for a lack of disk space or memory, with their condition.
+    #[doc(hidden)]
+    pub fn under_pressure(&self) -> &BTreeMap<NodeId, Kind> {
+        &self.under_pressure
+    }
+
     /// The quarantined nodes, with the end of each quarantine.
     pub fn quarantined(&self) -> &BTreeMap<NodeId, Timestamp> {
         &self.quarantined
@@ -61,7 +77,8 @@ impl Suspects {
     /// The nodes that a process should not be placed on, and whether it failed there itself.
     pub fn avoided_by(&self, app: &AppKey, process: &ProcessName) -> BTreeMap<NodeId, bool> {
         let own = self.failures().filter(|(_, f)| f.process.app == *app && f.process.process == *process);
-        self.quarantined.keys().map(|node| (*node, false)).chain(own.map(|(node, _)| (node, true))).collect()
+        let unfit = self.quarantined.keys().chain(self.under_pressure.keys());
+        unfit.map(|node| (*node, false)).chain(own.map(|(node, _)| (node, true))).collect()
     }
 
     #[doc(hidden)]
@@ -115,7 +132,11 @@ impl ClusterState {
             record.failures.retain(|failure| failure.expires_at() > now);
             Some((node.parse().ok()?, record))
         });
-        let mut suspects = Suspects { records: records.collect(), quarantined: BTreeMap::new() };
+        let mut suspects = Suspects {
+            records: records.collect(),
+            quarantined: BTreeMap::new(),
+            under_pressure: self.nodes_under_pressure(),
+        };
         let is_in_force = |(id, record): &(&NodeId, &Record)| {
             record.until_ms > now.unix_ms
                 && self.nodes.get(*id).is_some_and(|node| suspects.has_alternative(self, node, now))
@@ -125,6 +146,17 @@ impl ClusterState {
             in_force.map(|(id, record)| (*id, Timestamp::from_unix_ms(record.until_ms))).collect();
         suspects.quarantined = quarantined;
         suspects
+    }
+
+    /// Empty if no better node exists, so that placement still balances zones.
+    fn nodes_under_pressure(&self) -> BTreeMap<NodeId, Kind> {
+        let pressure = |node: &Node| {
+            [Kind::DiskPressure, Kind::MemoryPressure].into_iter().find(|kind| node.has_finding(*kind))
+        };
+        if !self.nodes.values().any(|node| node.accepts_instances() && pressure(node).is_none()) {
+            return BTreeMap::new();
+        }
+        self.nodes.values().filter_map(|node| Some((node.id, pressure(node)?))).collect()
     }
 
     /// Records that an instance is evicted from its node, which may start a quarantine.

@@ -35,6 +35,11 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
         }));
     }
 
+    for (id, kind) in suspects.under_pressure().iter().filter(|(id, _)| is_app || is_asked(id)) {
+        let reason = |node| format!("{node} has {}: it gets only work that fits nowhere else", kind.as_str());
+        lines.extend(name_of(id).map(reason));
+    }
+
     for ((process, id), until) in suspects.avoidances() {
         if let Some(node) = name_of(&id).filter(|_| is_asked(&id) || covers(subject, process)) {
             lines.push(format!(

@@ -16,7 +16,6 @@ use nodectl_model::syntax::quantity::Span;
 use nodectl_model::task::job::{Cleanup, Run, RunRequest, RunTask, Trigger};
 use nodectl_model::task::{Outcome, State};
 use nodectl_model::tenant::reservation::Reservation;
-use nodectl_model::time::Timestamp;
 
 /// Concurrent runs under `overlap = "allow"`. Further ones queue.
 const ACTIVE_MAX: usize = 20;
@@ -426,13 +425,11 @@ fn describe(state: &ClusterState, draft: &Draft<'_>, task: &RunTask) -> String {
 
 fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Requirements {
     let image = context.state.images.values().find(|image| image.digest == release.image);
-    let suspects = context.state.suspects(Timestamp::from_unix_ms(context.now_ms));
     Requirements {
         memory_bytes: spec.process.memory_bytes,
         placement: Some(spec.process.placement.clone()),
         platform: release.spec.images.keys().next().or(image.map(|image| &image.platform)).cloned(),
         unreachable: context.unreachable.clone(),
-        avoided: suspects.quarantined().keys().copied().collect(),
         ..Requirements::default()
     }
     .with_variants_of(release)
