@@ -210,6 +210,7 @@ impl Handle {
             return vec![Err(ProposeError::NoQuorum { missing }); many];
         }
 
+        self.wait_for_time().await;
         commands.iter_mut().for_each(|command| self.restamp(command));
 
         let began = Instant::now();

@@ -2,6 +2,7 @@
 
 use super::{Heartbeat, POLL_INTERVAL, Peers};
 use crate::detector::{self, Detector};
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
@@ -18,12 +19,18 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
     let detector = Detector::new(detector::Settings::for_interval(peers.heartbeat_interval));
     let mut liveness = Liveness { peers, detector, started: Instant::now() };
     let (mut was_leader, mut polled_at) = (false, Instant::now());
+    let mut leadership = store.leadership();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if was_leader {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        } else if leadership.wait_for(|now| now.is_leader).await.is_err() {
+            return std::future::pending().await;
+        }
+
         let now = Instant::now();
         // If this process was paused, the missed heartbeats say nothing about the other nodes.
         let was_paused = now.duration_since(std::mem::replace(&mut polled_at, now)) > POLL_INTERVAL * 5;
-        if !store.leadership().borrow().is_leader {
+        if !leadership.borrow().is_leader {
             was_leader = false;
             continue;
         }
@@ -34,6 +41,7 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
             was_leader = true;
         }
 
+        liveness.peers.heartbeats.record(liveness.peers.node, clock::now().unix_ms);
         let (state, beats) = (store.view().state, liveness.peers.heartbeats.all());
         if let Some(time) = cluster_time(&beats, &state, store.now()) {
             store.set_time(time);
@@ -111,6 +119,11 @@ impl Liveness {
 /// The cluster time: the median of the servers' clocks. `None` until a majority of the servers that are up
 /// have reported; otherwise a new leader would rely on its own clock alone.
 fn cluster_time(beats: &Beats, state: &ClusterState, expected: Timestamp) -> Option<Timestamp> {
+    // The first server of a new or restored cluster has yet to register.
+    if state.servers().next().is_none() {
+        return Some(clock::now());
+    }
+
     let up: Vec<NodeId> =
         state.servers().filter(|node| node.status == NodeStatus::Up).map(|node| node.id).collect();
     let clocks = up.iter().filter_map(|id| beats.get(id)).map(|beat| beat.clock(Instant::now()));

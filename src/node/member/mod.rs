@@ -194,6 +194,8 @@ impl Cluster {
 
     /// Spawns a server's background tasks.
     pub fn spawn_server(&self, tasks: &mut Tasks, raft: &nodectl_raft::Handle) {
+        raft.expect_time();
+
         let (cluster, store) = (self.clone(), raft.clone());
         tasks.spawn_until_shutdown(
             "registration",

@@ -24,7 +24,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -119,6 +119,10 @@ pub(super) struct Inner {
     /// The cluster time agreed from the servers' clocks, and when it was set. It advances with the monotonic
     /// clock, which cannot be adjusted.
     agreed: Mutex<Option<(Timestamp, Instant)>>,
+    /// Whether a leader holds back its commands until the cluster time is known.
+    awaits_time: watch::Sender<bool>,
+    /// When that wait ended.
+    time_known_at: OnceLock<Instant>,
     /// Whether this leader is setting cluster time back.
     is_rewinding: AtomicBool,
     hub: Hub,
@@ -173,6 +177,8 @@ impl Handle {
             setting,
             broken,
             agreed,
+            awaits_time: watch::Sender::new(false),
+            time_known_at: OnceLock::new(),
             is_rewinding: AtomicBool::new(false),
             calls: Calls::default(),
             batches: Batches::default(),

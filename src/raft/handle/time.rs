@@ -19,6 +19,31 @@ impl Handle {
     /// Sets the cluster time, as computed here while leading or as reported by the leader.
     pub fn set_time(&self, now: Timestamp) {
         *self.inner.agreed.lock().expect("no panic while it is locked") = Some((now, Instant::now()));
+        self.inner.time_known_at.get_or_init(Instant::now);
+        self.inner.awaits_time.send_if_modified(std::mem::take);
+    }
+
+    /// Makes this server, if it comes to lead before the first [`Handle::set_time`], wait briefly for that call
+    /// before it writes. After an outage of all servers, its commands would carry the time at which that began.
+    #[doc(hidden)]
+    pub fn expect_time(&self) {
+        self.inner.awaits_time.send_replace(self.inner.time_known_at.get().is_none());
+    }
+
+    pub(crate) async fn wait_for_time(&self) {
+        let awaits_time = &self.inner.awaits_time;
+        if !*awaits_time.borrow() || self.metrics().leader != Some(self.raft_id()) {
+            return;
+        }
+
+        let mut changes = awaits_time.subscribe();
+        let known = async { changes.wait_for(|awaits| !awaits).await.map(drop) };
+        if tokio::time::timeout(self.inner.setting.election * 2, known).await.is_err() {
+            tracing::warn!(
+                "too few servers have reported their clocks; cluster time may be behind until they do"
+            );
+            awaits_time.send_replace(false);
+        }
     }
 
     /// The cluster time for stamping commands, never earlier than the applied time. The local clock may be
@@ -65,14 +90,18 @@ impl Handle {
         Ok(by)
     }
 
-    /// During a rewind, gives the current time to a command that was stamped before it and has waited since.
+    /// Gives the current time to a command that was stamped before a rewind, or before the cluster time was
+    /// known, and has waited since.
     pub(crate) fn restamp(&self, command: &mut Encoded) {
-        if !self.inner.is_rewinding.load(Relaxed) {
+        let is_rewinding = self.inner.is_rewinding.load(Relaxed);
+        let is_starting = self.inner.time_known_at.get().is_some_and(|at| at.elapsed() < QUEUED_FOR);
+        if !is_rewinding && !is_starting {
             return;
         }
 
         let at = self.now();
-        if let Some(stale) = command.decode().ok().filter(|decoded| decoded.at > at) {
+        let is_stale = |decoded: &Command| if is_rewinding { decoded.at > at } else { decoded.at < at };
+        if let Some(stale) = command.decode().ok().filter(is_stale) {
             *command = Encoded::new(&Command { at, ..stale });
         }
     }
