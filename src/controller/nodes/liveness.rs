@@ -1,5 +1,6 @@
 //! Marks nodes down and up, maintains the cluster time, and raises the feature level.
 
+use super::isolation::{Follower, Followers};
 use super::{Heartbeat, POLL_INTERVAL, Peers};
 use crate::detector::{self, Detector};
 use nodectl_base::clock;
@@ -8,16 +9,19 @@ use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
-use nodectl_raft::Handle;
+use nodectl_raft::{Handle, Metrics};
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 type Beats = BTreeMap<NodeId, Heartbeat>;
+
+/// A handover that fails interrupts writes for an election, so it is not repeated sooner.
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Never returns. Idle while another server is the leader.
 pub(crate) async fn run(store: Handle, peers: Peers) {
     let detector = Detector::new(detector::Settings::for_interval(peers.heartbeat_interval));
-    let mut liveness = Liveness { peers, detector, started: Instant::now() };
+    let mut liveness = Liveness { peers, detector, started: Instant::now(), handed_over_at: None };
     let (mut was_leader, mut polled_at) = (false, Instant::now());
     let mut leadership = store.leadership();
     loop {
@@ -48,8 +52,11 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
         }
 
         liveness.observe(&state, &beats, now);
+        let followers = liveness.followers(&state, &store.metrics(), now);
+        liveness.hand_over_if_unreachable(&store, &followers).await;
+
         for node in state.nodes.values() {
-            let Some(status) = liveness.next_status(node, &beats) else { continue };
+            let Some(status) = liveness.next_status(node, &beats, &followers) else { continue };
             let silent = liveness.detector.silence(node.id, now).unwrap_or_default();
             tracing::info!(node = %node.name, ?status, ?silent, "changing node status");
             let action = Action::SetNodeStatus { node: node.id, status };
@@ -71,6 +78,7 @@ struct Liveness {
     peers: Peers,
     detector: Detector,
     started: Instant,
+    handed_over_at: Option<Instant>,
 }
 
 impl Liveness {
@@ -100,8 +108,39 @@ impl Liveness {
         self.detector.suspect(now);
     }
 
+    fn followers(&self, state: &ClusterState, raft: &Metrics, now: Timestamp) -> Followers {
+        let all = state.servers().filter_map(|node| {
+            let raft_id = node.raft_id?.0;
+            Some(Follower {
+                raft_id,
+                is_voter: raft.voters.contains(&raft_id),
+                matched: raft.matched.get(&raft_id).copied().unwrap_or(0),
+                since_ack: raft.heard.get(&raft_id)?.elapsed(),
+                // The detector does not watch this node.
+                since_heartbeat: self.detector.silence(node.id, now)?,
+            })
+        });
+        Followers {
+            all: all.collect(),
+            voters: raft.voters.len(),
+            heartbeat_interval: self.peers.heartbeat_interval,
+        }
+    }
+
+    async fn hand_over_if_unreachable(&mut self, store: &Handle, followers: &Followers) {
+        let may_try = self.handed_over_at.is_none_or(|at| at.elapsed() >= HAND_OVER_INTERVAL);
+        let Some(to) = followers.successor().filter(|_| may_try) else { return };
+
+        tracing::warn!(
+            to,
+            "a majority of the servers cannot reach this leader's port: handing over leadership"
+        );
+        self.handed_over_at = Some(Instant::now());
+        store.hand_over(to).await;
+    }
+
     /// `None` if the node's status is correct.
-    fn next_status(&self, node: &Node, beats: &Beats) -> Option<NodeStatus> {
+    fn next_status(&self, node: &Node, beats: &Beats, followers: &Followers) -> Option<NodeStatus> {
         let is_this = node.id == self.peers.node;
         // A down node comes up only on a new heartbeat, not because the leader changed.
         let is_heard = beats.get(&node.id).is_some_and(|beat| self.peers.is_recent(beat));
@@ -109,7 +148,9 @@ impl Liveness {
             // A previous leader marked this one as down.
             NodeStatus::Down if is_this => Some(NodeStatus::Up),
             _ if is_this => None,
-            NodeStatus::Up if self.detector.is_suspect(node.id) => Some(NodeStatus::Down),
+            NodeStatus::Up if self.detector.is_suspect(node.id) => {
+                (!followers.excuses(node.raft_id.map(|id| id.0))).then_some(NodeStatus::Down)
+            }
             NodeStatus::Down if is_heard && !self.detector.is_suspect(node.id) => Some(NodeStatus::Up),
             _ => None,
         }

@@ -3,6 +3,7 @@
 
 pub(crate) mod absence;
 mod heartbeats;
+mod isolation;
 pub(crate) mod liveness;
 pub(crate) mod reachability;
 pub(crate) mod voters;

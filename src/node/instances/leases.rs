@@ -2,13 +2,18 @@
 //! instance, and to the shims, which kill it on expiry.
 
 use crate::state::source::StateSource;
+use futures_util::FutureExt;
+use futures_util::future::select_ok;
 use nodectl_agent::containers::Host;
 use nodectl_agent::leases::{Confirmed, Leases};
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_model::ids::NodeId;
+use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::Assignments;
+use nodectl_pki::mesh::Dialer;
+use nodectl_proto::v1;
 use nodectl_runtime::BootTime;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -16,6 +21,40 @@ use tokio::sync::watch;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Request timeout. The retry carries a later timestamp.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+
+/// The source of a node's leases.
+pub struct Lessor {
+    pub state_source: StateSource,
+    pub node: NodeId,
+    /// `None` on a standalone node.
+    pub dialer: Option<Dialer>,
+}
+
+impl Lessor {
+    /// A server whose own port is blocked receives no log, so it cannot confirm anything itself. It then asks
+    /// the other servers, as a worker does.
+    async fn confirm(&self) -> Result<BTreeSet<InstanceId>, String> {
+        let own = self.state_source.confirm(self.node);
+        let Some((raft, dialer)) = self.state_source.store().zip(self.dialer.as_ref()) else {
+            return own.await;
+        };
+        if let Ok(Ok(instances)) = tokio::time::timeout(ANSWER_WITHIN / 2, own).await {
+            return Ok(instances);
+        }
+
+        let state = raft.view().state;
+        let mut calls = vec![self.state_source.confirm(self.node).boxed()];
+        let others = state.servers().filter(|server| server.id != self.node);
+        calls.extend(others.map(|server| confirm_at(dialer.channel(server.id)).boxed()));
+        select_ok(calls).await.map(|(instances, _)| instances)
+    }
+}
+
+async fn confirm_at(server: tonic::transport::Channel) -> Result<BTreeSet<InstanceId>, String> {
+    let reply = v1::agents_client::AgentsClient::new(server).confirm(v1::ConfirmRequest {}).await;
+    let reply = reply.map_err(|status| status.message().to_owned())?;
+    Ok(reply.into_inner().instances.into_iter().map(InstanceId).collect())
+}
 
 /// Nodes without exclusive instances request no leases.
 fn has_exclusive(assigned: &Assignments) -> bool {
@@ -27,8 +66,7 @@ fn has_exclusive(assigned: &Assignments) -> bool {
 
 pub fn spawn(
     tasks: &mut Tasks,
-    state_source: StateSource,
-    node: NodeId,
+    lessor: Lessor,
     host: Host,
     leases: Leases,
     assignments: watch::Receiver<Assignments>,
@@ -37,25 +75,19 @@ pub fn spawn(
     tasks.spawn("leases", Policy::Essential, async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = run(state_source, node, host, leases, assignments) => {}
+            () = run(lessor, host, leases, assignments) => {}
         }
         Ok(())
     });
 }
 
-async fn run(
-    state_source: StateSource,
-    node: NodeId,
-    host: Host,
-    leases: Leases,
-    mut assignments: watch::Receiver<Assignments>,
-) {
+async fn run(lessor: Lessor, host: Host, leases: Leases, mut assignments: watch::Receiver<Assignments>) {
     loop {
         let is_asked = has_exclusive(&assignments.borrow_and_update());
         if is_asked {
             // Read the clock before the request, so that delays in transit cannot extend the lease.
             let asked_at = BootTime::now();
-            match tokio::time::timeout(ANSWER_WITHIN, state_source.confirm(node)).await {
+            match tokio::time::timeout(ANSWER_WITHIN, lessor.confirm()).await {
                 Ok(Ok(instances)) => {
                     let confirmed = Confirmed { asked_at, instances };
                     host.renew(&confirmed).await;

@@ -76,7 +76,9 @@ impl Instances {
             volumes.await;
             Ok(())
         });
-        leases::spawn(tasks, source.clone(), node, containers.clone(), leases.clone(), assignments.clone());
+        let dialer = context.cluster.as_ref().map(|cluster| cluster.dialer.clone());
+        let lessor = leases::Lessor { state_source: source.clone(), node, dialer };
+        leases::spawn(tasks, lessor, containers.clone(), leases.clone(), assignments.clone());
 
         let (agent, work) = nodectl_agent::spawn(
             nodectl_agent::Config { acted_file, drain: DRAIN },

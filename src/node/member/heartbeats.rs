@@ -17,13 +17,14 @@ impl Cluster {
     pub(super) async fn beat(&self, store: &nodectl_raft::Handle) -> anyhow::Result<()> {
         let mut every = tokio::time::interval(self.pace.heartbeat);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut turn = 0usize;
+        // The leader by another server's word, for a server that Raft's appends do not reach.
+        let (mut turn, mut named) = (0usize, None::<NodeId>);
         loop {
             every.tick().await;
             let wall_ms = clock::now().unix_ms;
             let leader = store.metrics().leader.and_then(|leader| store.node_of(leader));
+            let hint = named.take().filter(|node| *node != self.node);
             if leader == Some(self.node) {
-                self.heartbeats.record(self.node, wall_ms);
                 continue;
             }
 
@@ -31,14 +32,16 @@ impl Cluster {
             let others: Vec<NodeId> =
                 self.dialer.known().into_keys().filter(|node| *node != self.node).collect();
             turn += 1;
-            let target = leader.or_else(|| others.get(turn % others.len().max(1)).copied());
+            let target = leader.or(hint).or_else(|| others.get(turn % others.len().max(1)).copied());
             let Some(server) = target else { continue };
 
             let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
             let beat = client.heartbeat(self.heartbeat(wall_ms));
             match tokio::time::timeout(self.pace.heartbeat, beat).await {
                 Ok(Ok(reply)) => {
-                    if let Some(now_ms) = reply.into_inner().now_ms {
+                    let reply = reply.into_inner();
+                    named = reply.leader_node_id.parse().ok();
+                    if let Some(now_ms) = reply.now_ms {
                         store.set_time(Timestamp::from_unix_ms(now_ms));
                     }
                 }
