@@ -52,7 +52,10 @@ fn main() -> ExitCode {
         Some("exec-helper") => return runtime::exec::helper::main(&args[1..]),
         Some(runtime::pause::VERB) => return runtime::pause::main(&args[1..]),
         Some(node::BACKUP_JOB_VERB) => return node::backup_job_main(),
-        Some("proxy") => return proxy::main(),
+        Some("proxy") => {
+            runtime::cgroup::protection::lock_own_code();
+            return proxy::main();
+        }
         Some(nodectl_model::database::layout::VERB) => return nodectl_database::main(&args[1..]),
         Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),

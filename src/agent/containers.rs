@@ -446,11 +446,13 @@ async fn remove(container: &Container) {
 
 /// Follows `killed: `.
 const UNCONFIRMED: &str = "its exclusive lease expired: no server renewed it for 15 s";
+const MEMORY_PRESSURE: &str = "memory pressure on its node; it was below its own limit";
 
 fn exit_of(exit: nodectl_runtime::Exit) -> Exit {
     match exit {
         nodectl_runtime::Exit::Code(code) => Exit::Code(code),
         nodectl_runtime::Exit::Signal { number } => Exit::Signal(number),
+        nodectl_runtime::Exit::OutOfMemory { limit_bytes: 0 } => Exit::Unhealthy(MEMORY_PRESSURE.into()),
         nodectl_runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
         nodectl_runtime::Exit::ShimLost => Exit::ShimLost,
         nodectl_runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),

@@ -420,6 +420,12 @@ impl Container {
         crate::pause::Paused::begin(&self.shared.runtime.exe, &self.shared.order.cgroup, limit).await
     }
 
+    /// The memory that is left below the cap of all containers together.
+    #[doc(hidden)]
+    pub fn shared_headroom_bytes(&self) -> Option<u64> {
+        self.shared.order.cgroup.parent().headroom_bytes()
+    }
+
     /// Whether it has run into its own memory limit; `None` after exit.
     #[doc(hidden)]
     pub fn reached_memory_limit(&self) -> Option<bool> {

@@ -11,7 +11,7 @@ pub enum Exit {
     Code(i32),
     /// A signal ended it.
     Signal { number: i32 },
-    /// The kernel killed it for going over its memory limit.
+    /// The kernel killed it for going over its memory limit. A limit of 0: for a shortage on the host.
     OutOfMemory { limit_bytes: u64 },
     /// It was killed because its exclusive lease expired without renewal.
     Unconfirmed,
@@ -63,6 +63,7 @@ impl fmt::Display for Exit {
         match self {
             Exit::Code(code) => write!(f, "exited with status {code}"),
             Exit::Signal { number } => write!(f, "killed by {}", signal_name(*number)),
+            Exit::OutOfMemory { limit_bytes: 0 } => f.write_str("killed: the host ran out of memory"),
             Exit::OutOfMemory { limit_bytes } => {
                 write!(f, "killed: out of memory (limit {})", Megabytes(*limit_bytes))
             }

@@ -215,6 +215,18 @@ impl Runtime {
         cpu_weights::prioritize_proxy(&self.inner.base, pid)
     }
 
+    /// Caps the memory of all containers together, and protects that of the node and the proxy.
+    #[doc(hidden)]
+    pub fn protect_memory(&self) {
+        cgroup::protection::apply(&self.inner.base);
+    }
+
+    /// Whether the host, or the containers' common cap, leaves little memory.
+    #[doc(hidden)]
+    pub fn is_low_on_memory(&self, was_low: bool) -> bool {
+        cgroup::protection::is_under_pressure(&self.inner.base, was_low)
+    }
+
     #[doc(hidden)]
     pub fn turns(&self) -> cpu_weights::Turns {
         cpu_weights::Turns(self.inner.base.clone())
@@ -321,6 +333,8 @@ impl Inner {
         let mut remains = self.remains(&key, None);
         let mut shim_ended = None;
         let started = self.clone().run(&mut order, &mut remains, &launch, is_offline, &mut shim_ended).await;
+        // The first container creates the cgroup that has the cap.
+        cgroup::protection::apply(&self.base);
         if started.is_err() {
             let _ = self.wiring.detach(&key).await;
             let cgroup = remains.cgroup.clone();

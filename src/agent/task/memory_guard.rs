@@ -20,7 +20,7 @@ pub(super) struct MemoryGuard(Mutex<BTreeMap<String, Container>>);
 impl MemoryGuard {
     pub fn register<'a>(&'a self, container: &'a Container) -> Registration<'a> {
         self.containers().insert(container.key().to_owned(), container.clone());
-        Registration { guard: self, key: container.key() }
+        Registration { guard: self, container }
     }
 
     fn victim(&self) -> Option<String> {
@@ -35,7 +35,7 @@ impl MemoryGuard {
 /// Keep this until the container is dead, or the next largest command is chosen before the memory is freed.
 pub(super) struct Registration<'a> {
     guard: &'a MemoryGuard,
-    key: &'a str,
+    container: &'a Container,
 }
 
 impl Registration<'_> {
@@ -43,8 +43,9 @@ impl Registration<'_> {
     pub async fn chosen(&self) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if available_with_swap_bytes().is_some_and(is_exhausted)
-                && self.guard.victim().is_some_and(|victim| victim == self.key)
+            let available = [available_with_swap_bytes(), self.container.shared_headroom_bytes()];
+            if available.into_iter().flatten().any(is_exhausted)
+                && self.guard.victim().is_some_and(|victim| victim == self.container.key())
             {
                 return;
             }
@@ -54,6 +55,6 @@ impl Registration<'_> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.guard.containers().remove(self.key);
+        self.guard.containers().remove(self.container.key());
     }
 }

@@ -1,4 +1,4 @@
-//! A node's checks of its own host: kernel support, the network and free disk space. Under disk pressure it
+//! A node's checks of its own host: kernel support, the network, memory and disk space. Under disk pressure it
 //! collects the image copies that `nodectl image gc` would, and the images of old releases.
 
 use crate::network::endpoints::HostNetwork;
@@ -25,6 +25,7 @@ pub(crate) struct Monitor {
     node: NodeId,
     state_source: StateSource,
     data_dir: PathBuf,
+    runtime: Runtime,
     images: nodectl_images::Store,
     fresh: RecentImages,
     findings: Findings,
@@ -51,6 +52,7 @@ impl Monitor {
             node: host.node,
             state_source: host.state_source.clone(),
             data_dir: host.data_dir.clone(),
+            runtime: runtime.clone(),
             images: host.images.clone(),
             fresh: host.fresh.clone(),
             findings: kernel_findings(runtime),
@@ -64,6 +66,7 @@ impl Monitor {
         let mut reported: Option<(Findings, Instant)> = None;
         let mut is_complete = true;
         loop {
+            self.check_memory();
             let is_low = self.check_disk();
             if !is_low && let Err(error) = crate::setup::reserve::replenish(&self.data_dir) {
                 tracing::debug!(%error, "could not reserve disk space");
@@ -106,6 +109,21 @@ impl Monitor {
                 tracing::debug!(%error, "could not check this node's addresses");
                 false
             }
+        }
+    }
+
+    fn check_memory(&mut self) {
+        self.runtime.protect_memory();
+
+        let was_low = self.findings.remove(&Kind::MemoryPressure).is_some();
+        let is_low = self.runtime.is_low_on_memory(was_low);
+        if is_low {
+            self.findings.insert(Kind::MemoryPressure, "is low on memory".to_owned());
+        }
+        match (was_low, is_low) {
+            (false, true) => tracing::warn!("this node is low on memory"),
+            (true, false) => tracing::info!("this node has enough memory again"),
+            _ => {}
         }
     }
 

@@ -67,6 +67,7 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     upgrade::prepare_process();
+    nodectl_runtime::cgroup::protection::lock_own_code();
     let mut stop = StopSignal::listen()?;
     let opened = tokio::select! {
         biased;

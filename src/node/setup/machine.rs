@@ -1,12 +1,8 @@
 //! Detects the machine facts that a node registers with.
 
 use nodectl_model::resources::Resources;
+use nodectl_runtime::cgroup::protection::reserved_bytes;
 use std::path::Path;
-
-/// Memory reserved for the node, its proxy and the system: an eighth of the total, at most 1 GB.
-fn reserved_memory(total_bytes: u64) -> u64 {
-    (total_bytes / 8).min(1_000_000_000)
-}
 
 /// The resources available to instances, within the limits of the node's own cgroup. Disk is the free
 /// space on the file system of `data`.
@@ -18,7 +14,7 @@ pub fn capacity(data: &Path) -> Resources {
         .unwrap_or(0);
     Resources {
         cpu_milli: cores * 1000,
-        memory_bytes: memory.saturating_sub(reserved_memory(memory)),
+        memory_bytes: memory.saturating_sub(reserved_bytes(memory)),
         disk_bytes: disk,
     }
 }

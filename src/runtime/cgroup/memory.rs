@@ -1,15 +1,14 @@
 //! Memory limits of cgroups, and the memory that the host has in total and free.
 
 use super::{CgroupPath, Layout, value_of};
+use std::path::PathBuf;
 use std::{fs, io};
 
 /// The memory that this node may use: the machine's, or the lowest limit on this process's cgroup and its
 /// ancestors. `None` if /proc is not mounted.
 pub fn total_bytes() -> Option<u64> {
     let machine = meminfo_bytes("MemTotal:")?;
-    let ancestors = std::iter::successors(own_cgroup(), |group| {
-        (!group.path.trim_matches('/').is_empty()).then(|| group.parent())
-    });
+    let ancestors = own_cgroup().into_iter().flat_map(CgroupPath::with_ancestors);
     Some(ancestors.filter_map(|group| group.memory_limit_bytes()).fold(machine, u64::min))
 }
 
@@ -59,19 +58,26 @@ impl CgroupPath {
     }
 
     /// No limit is `None` on v2, and a huge number on v1.
-    fn memory_limit_bytes(&self) -> Option<u64> {
-        self.memory_number(match self.layout {
-            Layout::V2 => "memory.max",
-            Layout::V1 => "memory.limit_in_bytes",
+    pub(super) fn memory_limit_bytes(&self) -> Option<u64> {
+        fs::read_to_string(self.memory_limit_file()).ok()?.trim().parse().ok()
+    }
+
+    pub(super) fn memory_limit_file(&self) -> PathBuf {
+        self.file("memory", if self.layout == Layout::V2 { "memory.max" } else { "memory.limit_in_bytes" })
+    }
+
+    pub(super) fn with_ancestors(self) -> impl Iterator<Item = CgroupPath> {
+        std::iter::successors(Some(self), |group| {
+            (!group.path.trim_matches('/').is_empty()).then(|| group.parent())
         })
     }
 
-    fn memory_number(&self, file: &str) -> Option<u64> {
+    pub(super) fn memory_number(&self, file: &str) -> Option<u64> {
         fs::read_to_string(self.file("memory", file)).ok()?.trim().parse().ok()
     }
 }
 
-fn own_cgroup() -> Option<CgroupPath> {
+pub(super) fn own_cgroup() -> Option<CgroupPath> {
     let layout = super::layout().ok()?;
     let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
     Some(CgroupPath { layout, path: memory_cgroup(&memberships, layout).unwrap_or("/").to_owned() })
@@ -86,7 +92,7 @@ fn memory_cgroup(memberships: &str, layout: Layout) -> Option<&str> {
     })
 }
 
-fn meminfo_bytes(key: &str) -> Option<u64> {
+pub(super) fn meminfo_bytes(key: &str) -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next())?;
     Some(kib.parse::<u64>().ok()? * 1024)

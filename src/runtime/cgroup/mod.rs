@@ -11,6 +11,8 @@ pub(super) mod device_filter;
 mod freezer;
 #[doc(hidden)]
 pub mod memory;
+#[doc(hidden)]
+pub mod protection;
 pub(super) mod v1;
 
 use nodectl_model::backoff::Backoff;

@@ -470,7 +470,9 @@ impl Shim {
                 || code != Some(0) && self.oom_kills.is_recent(Instant::now(), oom_kills));
         match code {
             _ if is_oom_kill => {
-                Exit::OutOfMemory { limit_bytes: self.order.resources.memory_bytes.unwrap_or(0) }
+                let reached_limit = self.order.cgroup.reached_memory_limit() != Some(false);
+                let limit = self.order.resources.memory_bytes.filter(|_| reached_limit);
+                Exit::OutOfMemory { limit_bytes: limit.unwrap_or(0) }
             }
             Some(code) => Exit::Code(code),
             None => Exit::Signal { number: signal },
