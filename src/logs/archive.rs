@@ -19,6 +19,7 @@ use crate::{Error, NANOS_PER_MS, lock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 const POLICY_FILE: &str = "retention.json";
@@ -29,7 +30,8 @@ const DEPARTED_MS: u64 = 5 * 60_000;
 pub struct Archive {
     pub(crate) dir: PathBuf,
     spool_dir: PathBuf,
-    opened_ms: u64,
+    pub(crate) opened_ms: u64,
+    pub(crate) is_refilling: AtomicBool,
     streams: Mutex<BTreeMap<Key, Shared>>,
     /// By id, each with the time at which it was first seen to be gone.
     instances: Mutex<BTreeMap<u64, (Instance, Option<u64>)>>,
@@ -96,6 +98,7 @@ impl Archive {
             dir,
             spool_dir: data_dir.join("logs"),
             opened_ms: now_ms,
+            is_refilling: AtomicBool::new(false),
             streams: Mutex::default(),
             instances: Mutex::default(),
             policy: Mutex::new(policy),
@@ -160,6 +163,10 @@ impl Archive {
 
     /// Archives a bounded amount of each container's new output. Returns whether more is waiting.
     pub fn collect(&self, app: &str, now_ms: u64) -> Result<bool, Error> {
+        if self.is_refilling.load(Ordering::Relaxed) {
+            return Err(Error::Refilling);
+        }
+
         let shared = self.stream(&Key::new(Kind::Output, app), now_ms)?;
         let mut stream = lock(&shared);
 

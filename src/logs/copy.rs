@@ -72,6 +72,11 @@ impl Archive {
 
     /// Stores a block from the node `origin`, which is its `ID.NAME`.
     pub fn store_copy(&self, origin: &str, app: &str, block: &[u8], now_ms: u64) -> Result<(), Error> {
+        self.store_block(&Key::new(Kind::Copy(origin.to_owned()), app), block, now_ms)
+    }
+
+    /// Adds the lines of a block from another node that the stream lacks.
+    pub(crate) fn store_block(&self, key: &Key, block: &[u8], now_ms: u64) -> Result<(), Error> {
         let invalid = |error: std::io::Error| Error::Invalid(error.to_string());
         let header = Header::parse(block).map_err(invalid)?;
         if header.block_bytes() != block.len() {
@@ -79,8 +84,9 @@ impl Archive {
         }
         let batch = Batch::decode(block).map_err(invalid)?;
 
-        let shared = self.stream(&Key::new(Kind::Copy(origin.to_owned()), app), now_ms)?;
+        let shared = self.stream(key, now_ms)?;
         let mut stream = lock(&shared);
+        stream.renumber_if_new(header.first);
         let next = stream.next();
         if header.end() <= next {
             return Ok(());
@@ -97,7 +103,10 @@ impl Archive {
             let reason = "they were not copied to another node".into();
             stream.add_gap(Gap { from_nanos, until_nanos: header.min_nanos, reason });
         }
-        Ok(stream.append_block(block, BTreeMap::new())?)
+
+        // They keep the lines that are also in the spool from being collected again.
+        let cursors = if key.kind == Kind::Output { batch.meta.cursors } else { BTreeMap::new() };
+        Ok(stream.append_block(block, cursors)?)
     }
 
     pub(crate) fn copies_of(&self, app: &str) -> Vec<CopyInfo> {

@@ -16,6 +16,7 @@ mod copy;
 mod merge;
 mod pattern;
 mod query;
+mod refill;
 mod retention;
 mod search;
 mod segment;
@@ -55,6 +56,8 @@ pub enum Error {
     /// The caller's input is wrong.
     #[error("{0}")]
     Invalid(String),
+    #[error("the node is still recovering its logs after a power cut")]
+    Refilling,
     #[error("could not use the log archive: {0}")]
     Io(#[from] std::io::Error),
 }

@@ -94,6 +94,18 @@ impl Stream {
         self.state.next
     }
 
+    /// Whether it has never had a line.
+    pub fn is_new(&self) -> bool {
+        self.state.next == self.state.origin
+    }
+
+    /// Lets a new stream begin with older lines from elsewhere.
+    pub fn renumber_if_new(&mut self, first: u64) {
+        if self.is_new() && first < self.state.origin {
+            (self.state.origin, self.state.next) = (first, first);
+        }
+    }
+
     pub fn bytes(&self) -> u64 {
         self.segments().map(|segment| segment.bytes).sum()
     }
@@ -129,7 +141,7 @@ impl Stream {
     /// The block's sequence numbers must not be below [`Stream::next`].
     pub fn append_block(&mut self, block: &[u8], cursors: BTreeMap<String, Cursor>) -> io::Result<()> {
         let header = Header::parse(block)?;
-        if self.state.next == self.state.origin {
+        if self.is_new() {
             self.save()?;
         }
 

@@ -46,6 +46,13 @@ impl NodeLogs {
     fn api(&self) -> Result<&Api, Fault> {
         self.server.as_ref().ok_or_else(|| Fault::Conflict("this node is not a server".into()))
     }
+
+    /// The caller's `ID.NAME`, under which its copy is kept.
+    fn origin_of<T>(&self, request: &Request<T>) -> Result<String, Fault> {
+        let id = node_of(request)?;
+        let origin = self.api()?.store.view().state.nodes.get(&id).map(|node| format!("{id}.{}", node.name));
+        origin.ok_or_else(|| Fault::Unavailable("this server does not know the node yet".into()))
+    }
 }
 
 #[tonic::async_trait]
@@ -75,17 +82,14 @@ impl v1::node_logs_server::NodeLogs for NodeLogs {
     }
 
     async fn store_copy(&self, request: Request<v1::LogCopy>) -> Result<Response<v1::LogCopyStored>, Status> {
-        let (id, archive) = (node_of(&request)?, self.archive()?);
-        let name = self.api()?.store.view().state.nodes.get(&id).map(|node| node.name.to_string());
-        let name = name.ok_or_else(|| Fault::Unavailable("this server does not know the node yet".into()))?;
-
-        let (origin, blocks) = (format!("{id}.{name}"), request.into_inner().blocks);
+        let (origin, archive) = (self.origin_of(&request)?, self.archive()?);
+        let blocks = request.into_inner().blocks;
         blocking(move || {
             for copy in blocks {
                 match archive.store_copy(&origin, &copy.app, &copy.block, clock::now().unix_ms) {
                     // Sending a damaged block again would hold up the others.
                     Err(nodectl_logs::Error::Invalid(reason)) => {
-                        tracing::warn!(node = name.as_str(), reason, "skipped a block of copied logs");
+                        tracing::warn!(node = origin.as_str(), reason, "skipped a block of copied logs");
                     }
                     result => result?,
                 }
@@ -94,6 +98,19 @@ impl v1::node_logs_server::NodeLogs for NodeLogs {
         })
         .await?;
         Ok(Response::new(v1::LogCopyStored {}))
+    }
+
+    async fn fetch_copy(
+        &self,
+        request: Request<v1::FetchLogCopyRequest>,
+    ) -> Result<Response<v1::LogCopy>, Status> {
+        let (origin, archive) = (self.origin_of(&request)?, self.archive()?);
+        let positions = request.into_inner().positions;
+
+        let found =
+            blocking(move || archive.blocks_to_refill(&origin, &positions, clock::now().unix_ms)).await?;
+        let blocks = found.into_iter().map(|(app, block)| v1::LogCopyBlock { app, block: block.into() });
+        Ok(Response::new(v1::LogCopy { blocks: blocks.collect() }))
     }
 
     async fn get_config(

@@ -2,6 +2,7 @@
 
 mod collection;
 mod exporter;
+mod refill;
 mod retention;
 mod search;
 mod sinks;

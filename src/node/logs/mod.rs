@@ -7,6 +7,7 @@ mod config;
 mod copy;
 pub(crate) mod earlier;
 mod http;
+mod refill;
 mod requests;
 mod ship;
 mod syslog;
@@ -34,6 +35,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, archive: Arc<Archive>)
         Ok(())
     });
 
+    refill::spawn(tasks, archive.clone(), context.cluster.clone());
     let configs = config::spawn(tasks, context, archive.clone());
     let collector = collect::run(archive.clone(), context.data_dir.clone());
     tasks.spawn_until_shutdown("log collector", Policy::Finite, collector);

@@ -61,7 +61,7 @@ fn search_spans_deploys_and_a_node_restart_but_not_a_reused_name() {
 }
 
 #[test]
-fn a_dead_nodes_last_lines_are_read_from_a_peer() {
+fn a_dead_nodes_last_lines_are_read_from_a_peer_and_refilled_on_its_return() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().unwrap();
         let script = "i=0; while :; do echo tick $i; i=$((i+1)); sleep 0.2; done &";
@@ -101,5 +101,17 @@ fn a_dead_nodes_last_lines_are_read_from_a_peer() {
             );
             assert!(warnings.contains(&format!("lines of {victim} after ")), "{warnings}");
         }
+
+        // As if none of its lines had reached the disk.
+        for dir in ["logs", "log-archive/output"] {
+            std::fs::remove_dir_all(stage.data.join("nodes").join(victim).join(dir)).unwrap();
+        }
+        stage.chaos(&format!("restart {victim}"));
+        stage.wait_for_voters(3);
+        wait_for("the refill", SOON, || {
+            let (after, warnings) = search(&["--node", victim, "--since", "1h"]);
+            let first = lines.iter().find(|line| line["node"] == victim);
+            (after.first() == first && warnings.contains("stopped abruptly")).then_some(()).ok_or(warnings)
+        });
     });
 }
