@@ -170,7 +170,7 @@ fn config_show_lists_variable_origins() {
         ],
         release: Some(3),
         used_by: vec![],
-        notes: vec!["LOG_LEVEL: config set over [env]".into()],
+        notes: vec!["LOG_LEVEL: the value set on the app overrides [env] in the manifest".into()],
     });
 
     node.run(&["config", "show", "-a", "shop"]).matches("config-show", &[]);

@@ -85,7 +85,11 @@ async fn deploy_merges_config_layers_in_order_and_reports_overrides() {
     assert_eq!(before.apps.len(), 0, "there is no app to roll");
 
     let reply = world.deploy(SHOP).await.expect("deploys");
-    for note in ["C: set eu over set common", "B: [env] over set common", "A: config set over set common"] {
+    for note in [
+        "C: the config set eu overrides the config set common",
+        "B: [env] in the manifest overrides the config set common",
+        "A: the value set on the app overrides the config set common",
+    ] {
         assert!(reply.notes.iter().any(|actual| actual == note), "{note}: {:?}", reply.notes);
     }
 
@@ -112,7 +116,11 @@ async fn app_config_change_creates_a_release_unless_deferred() {
     assert!(busy.message().contains("--no-deploy"), "{busy}");
     let actual = shown(&world, app("shop")).await;
     assert_eq!(lines(&actual)[0], "A=app (config set)", "nothing was written");
-    assert!(actual.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", actual.notes);
+    assert!(
+        actual.notes.contains(&"A: the value set on the app overrides [env] in the manifest".to_owned()),
+        "{:?}",
+        actual.notes
+    );
     assert!(actual.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", actual.notes);
     world.settle();
 

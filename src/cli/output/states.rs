@@ -210,6 +210,11 @@ pub fn node_state(node: &v1::Node) -> (String, Tone) {
     (text, tone)
 }
 
+/// Labels the `origin` of a variable. The API says "config set" also for the value of a `secret set`.
+pub fn origin(origin: &str) -> &str {
+    if origin == "config set" { "set on the app" } else { origin }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

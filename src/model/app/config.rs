@@ -254,6 +254,19 @@ pub enum Origin {
     Dependency(Dependency),
 }
 
+impl Origin {
+    /// The source as a part of a sentence. `Display` gives the released value of the API's `origin` fields.
+    #[doc(hidden)]
+    pub fn describe(&self) -> String {
+        match self {
+            Origin::Set(set) => format!("the config set {set}"),
+            Origin::Manifest => "[env] in the manifest".into(),
+            Origin::App => "the value set on the app".into(),
+            Origin::Dependency(dependency) => format!("the dependency {dependency}"),
+        }
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -310,10 +323,10 @@ pub struct Override {
     pub over: Origin,
 }
 
-/// `LOG_LEVEL: [env] over set common`
+/// `LOG_LEVEL: [env] in the manifest overrides the config set common`
 impl fmt::Display for Override {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} over {}", self.variable, self.by, self.over)
+        write!(f, "{}: {} overrides {}", self.variable, self.by.describe(), self.over.describe())
     }
 }
 
@@ -382,10 +395,10 @@ mod tests {
         assert_eq!(
             overrides,
             [
-                "B: set db-eu over set common",
-                "C: [env] over set common",
-                "A: config set over set common",
-                "C: config set over [env]"
+                "B: the config set db-eu overrides the config set common",
+                "C: [env] in the manifest overrides the config set common",
+                "A: the value set on the app overrides the config set common",
+                "C: the value set on the app overrides [env] in the manifest"
             ]
         );
     }

@@ -127,7 +127,7 @@ fn own_env(spec: &AppSpec) -> Vec<String> {
     let processes = spec.processes.iter().flat_map(|(name, process)| {
         let said_twice = process.env.keys().filter(|variable| spec.env.contains_key(*variable));
         said_twice.map(move |variable| {
-            format!("{variable}: [process.{name}] env overrides {}", spec.origin(variable))
+            format!("{variable}: [process.{name}] env overrides {}", spec.origin(variable).describe())
         })
     });
     processes.collect()

@@ -118,12 +118,18 @@ impl Images {
         }
 
         let state = raft.view().state;
+        if state.nodes.len() <= 1 {
+            return Secured { holders, note: None };
+        }
+
         let name = state.nodes.get(&self.node).map(|node| node.name.to_string()).unwrap_or_default();
         let reason = match failures.is_empty() {
             true => "no other node is up".to_owned(),
             false => failures.join("; "),
         };
-        let note = format!("only {name} holds {image}: {reason}; it will be replicated as soon as possible");
+        let note = format!(
+            "the image is only on {name} ({reason}); it will be copied to a second node when possible"
+        );
         Secured { holders, note: Some(note) }
     }
 

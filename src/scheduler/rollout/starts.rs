@@ -169,7 +169,7 @@ impl<'s, 'a> Starts<'s, 'a> {
         }
         match (goal.deployment, goal.place) {
             (Some(_), Some(release)) => format!("v{} is deployed", release.number),
-            _ => format!("{} wanted", self.process.wanted),
+            _ => format!("the process is scaled to {}", self.process.wanted),
         }
     }
 }

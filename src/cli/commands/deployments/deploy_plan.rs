@@ -123,10 +123,11 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
             (None, None) => continue,
         };
 
-        let origin = match (&change.before_origin, &change.after_origin) {
-            (Some(before), Some(after)) if before != after => format!("  ({before} → {after})"),
-            (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
-            (None, None) => String::new(),
+        let origins = [&change.before_origin, &change.after_origin].map(|origin| origin.as_deref());
+        let origin = match origins.map(|origin| origin.map(crate::output::states::origin)) {
+            [Some(before), Some(after)] if before != after => format!("  ({before} → {after})"),
+            [_, Some(origin)] | [Some(origin), None] => format!("  ({origin})"),
+            [None, None] => String::new(),
         };
         let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
         let text: String = text.chars().map(escape).collect();

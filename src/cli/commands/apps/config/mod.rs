@@ -321,7 +321,7 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
         for value in &reply.values {
             table.row(vec![
                 Cell::toned(value.variable.clone(), Tone::Bold),
-                value.origin.clone().into(),
+                crate::output::states::origin(&value.origin).into(),
                 value.value.clone().into(),
             ]);
         }
