@@ -17,6 +17,7 @@ mod platform;
 mod signals;
 mod target;
 mod terminal;
+mod time;
 mod views;
 
 use args::{Arguments, Verb};

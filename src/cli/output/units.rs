@@ -1,9 +1,9 @@
-//! Formats and parses ages, RFC 3339 timestamps, durations and sizes.
+//! Formats ages, RFC 3339 timestamps, durations and sizes, and parses durations.
 
 use jiff::Timestamp;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since 1970, by this machine's clock: only for ages and `--since`.
+/// Milliseconds since 1970, by this machine's clock: only for ages.
 pub fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
@@ -54,70 +54,37 @@ pub fn rfc3339(at_ms: u64) -> String {
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }
 
-/// A start time: relative to now, or absolute.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Since {
-    Ago(Duration),
-    AtMs(u64),
-}
-
-impl Since {
-    pub fn to_ms(self) -> u64 {
-        match self {
-            Since::Ago(ago) => now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-            Since::AtMs(at) => at,
-        }
-    }
-}
-
-/// Reads `90s`, `5m`, `1h30m`, `2d`, or an RFC 3339 instant.
+/// Reads a duration of whole seconds, such as `90s`, `24h` or `2 weeks`.
 ///
 /// # Errors
-/// The text is neither a duration nor a time.
-pub fn parse_since(text: &str) -> Result<Since, String> {
-    if let Some(ago) = parse_duration(text) {
-        return Ok(Since::Ago(ago));
-    }
-    match parse_rfc3339(text) {
-        Some(at) => Ok(Since::AtMs(at)),
-        None => Err("expected a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)".to_owned()),
-    }
-}
-
-/// Reads `90s`, `5m`, `24h`, `7d`.
-///
-/// # Errors
-/// The text is not a valid duration.
+/// The text is not such a duration.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
+        .filter(|duration| duration.subsec_nanos() == 0)
         .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 5m, 24h or 7d"))
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let mut total: u64 = 0;
-    let mut rest = text;
+/// Reads `90s`, `1h30m`, `1.5h` and `2 days`, to the millisecond.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut rest, mut total) = (text.trim(), None::<f64>);
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let number: u64 = rest.get(..digits)?.parse().ok()?;
-        let unit = rest.get(digits..)?.chars().next()?;
-        let seconds = match unit {
-            's' => 1,
-            'm' => 60,
-            'h' => 3600,
-            'd' => 86_400,
+        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        let seconds = match unit.trim() {
+            "ms" => 0.001,
+            "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
+            "m" | "min" | "mins" | "minute" | "minutes" => 60.0,
+            "h" | "hr" | "hrs" | "hour" | "hours" => 3600.0,
+            "d" | "day" | "days" => 86_400.0,
+            "w" | "week" | "weeks" => 7.0 * 86_400.0,
+            "mo" | "month" | "months" => 30.0 * 86_400.0,
+            "y" | "year" | "years" => 365.0 * 86_400.0,
             _ => return None,
         };
-        total = total.checked_add(number.checked_mul(seconds)?)?;
-        rest = rest.get(digits + 1..)?;
+        (rest, total) = (after, Some(total.unwrap_or(0.0) + number.parse::<f64>().ok()? * seconds));
     }
-
-    (!text.is_empty()).then(|| Duration::from_secs(total))
-}
-
-/// Parses RFC 3339, or a bare date as midnight UTC, into milliseconds since 1970.
-fn parse_rfc3339(text: &str) -> Option<u64> {
-    let time = text.parse::<Timestamp>().or_else(|_| format!("{text}T00:00:00Z").parse::<Timestamp>());
-    u64::try_from(time.ok()?.as_millisecond()).ok()
+    Duration::try_from_secs_f64((total? * 1000.0).round() / 1000.0).ok()
 }
 
 #[cfg(test)]
@@ -125,36 +92,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rfc3339_timestamps_round_trip() {
+    fn timestamps_are_rfc3339_with_milliseconds() {
         for (text, ms) in [
             ("1970-01-01T00:00:00.000Z", 0),
             ("2026-11-21T13:10:21.007Z", 1_795_266_621_007),
             ("2000-02-29T23:59:59.999Z", 951_868_799_999),
         ] {
             assert_eq!(rfc3339(ms), text);
-            assert_eq!(parse_rfc3339(text), Some(ms), "{text}");
         }
     }
 
     #[test]
-    fn since_takes_durations_dates_and_zones() {
-        let seconds = |s| Since::Ago(Duration::from_secs(s));
-        for (text, since) in [
-            ("90s", seconds(90)),
-            ("5m", seconds(300)),
-            ("1h30m", seconds(5400)),
-            ("2d", seconds(172_800)),
-            ("1970-01-02", Since::AtMs(86_400_000)),
-            ("1970-01-01T01:00:00+01:00", Since::AtMs(0)),
-            ("1970-01-01T00:00:00.5Z", Since::AtMs(500)),
-        ] {
-            assert_eq!(parse_since(text), Ok(since), "{text}");
-        }
-
-        for text in
-            ["", "5", "5x", "m", "2026-13-01", "2026-02-30", "1970-01-01T00:00:00", "99999999999999999999s"]
+    fn durations_are_whole_seconds_in_any_unit() {
+        for (text, seconds) in
+            [("90s", 90), ("1h30m", 5400), ("1.1h", 3960), ("2d", 172_800), ("1 week", 604_800)]
         {
-            assert!(parse_since(text).is_err(), "{text}");
+            assert_eq!(read_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "5", "5x", "m", "500ms", "99999999999999999999s"] {
+            assert!(read_duration(text).is_err(), "{text}");
         }
     }
 

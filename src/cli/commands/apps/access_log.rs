@@ -19,8 +19,12 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
     // With a filter, the last entries are chosen here.
     let mut tail = args.tail.map(|tail| tail as usize);
     let limit = args.tail.filter(|_| !args.has_filters());
-    let mut message =
-        AccessLogRequest { target, tail: limit, since_ms: args.since.unwrap_or(0), ..Default::default() };
+    let mut message = AccessLogRequest {
+        target,
+        tail: limit,
+        since_ms: args.since.map_or(0, |since| since.ms()),
+        ..Default::default()
+    };
     let (mut backoff, mut unavailable) = (Backoff::default(), BTreeMap::new());
     loop {
         let asked_ms = units::now_ms();
@@ -44,7 +48,7 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
         }
         let skipped = tail.take().map_or(0, |tail| lines.len().saturating_sub(tail));
         lines.iter().skip(skipped).try_for_each(|line| out.line(line))?;
-        if !args.follow || args.until.is_some_and(|until| until < asked_ms) {
+        if !args.follow || args.until.is_some_and(|until| until.ms() < asked_ms) {
             return Ok(());
         }
 
@@ -79,7 +83,7 @@ fn format_selected(
 
     let fields = Value::Object(fields);
     let text = to_text(&fields);
-    let is_selected = args.until.is_none_or(|until| at_ms <= until)
+    let is_selected = args.until.is_none_or(|until| at_ms <= until.ms())
         && args.node.as_ref().is_none_or(|node| *node == entry.node)
         && args.release.is_none_or(|release| fields["release"].as_u64() == Some(release))
         && pattern.is_none_or(|pattern| pattern.is_match(&text));

@@ -6,8 +6,9 @@ mod show;
 
 use crate::client::{Channel, Client, request};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, OutputArguments};
+use crate::output::{Out, OutputArguments, units};
 use crate::target::{TargetArguments, choose_app, choose_optional, parse_app};
+use crate::time::{At, Purpose};
 use clap::{Args, Subcommand};
 use nodectl_model::app::job::CLEANUP;
 use nodectl_proto::v1::{self, jobs_client::JobsClient};
@@ -71,7 +72,7 @@ pub enum JobVerb {
     Backfill {
         #[command(flatten)]
         job: JobArguments,
-        /// The start: a date or time in the job's time zone, or RFC 3339
+        /// The start: 7d, yesterday, 2026-03-01 (in the job's time zone unless it has a zone)
         #[arg(long, value_name = "TIME")]
         from: String,
         /// The end, included [default: now]
@@ -159,9 +160,8 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
         }
         JobVerb::Backfill { job, from, to, dry_run, ignore_upstream } => {
             let target = Target::find(channel, job).await?;
-            let runs = target
-                .queue(Some(v1::JobBackfill { from, to: to.unwrap_or_default(), dry_run, ignore_upstream }))
-                .await?;
+            let (from, to) = read_period(&target, &from, &to.unwrap_or_default()).await?;
+            let runs = target.queue(Some(v1::JobBackfill { from, to, dry_run, ignore_upstream })).await?;
             show::backfill(&target.out, &runs, dry_run)?;
         }
         JobVerb::Retry(args) => control::change_action(channel, args, true).await?,
@@ -173,6 +173,25 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Reads both ends in the job's zone, and returns them in RFC 3339. An empty end stays empty.
+async fn read_period(target: &Target, from: &str, to: &str) -> anyhow::Result<(String, String)> {
+    let jobs = list(target.channel.clone(), Some(target.app.clone())).await?;
+    let job = jobs.iter().find(|job| job.name == target.job);
+    let Some(zone) = job.and_then(|job| jiff::tz::TimeZone::get(&job.timezone).ok()) else {
+        // The server explains what is wrong with the job.
+        return Ok((from.into(), to.into()));
+    };
+
+    let read = |flag: &str, text: &str, purpose: Purpose| -> anyhow::Result<String> {
+        let at =
+            purpose.parse(text).map_err(|error| Failure::new(format!("invalid time {text:?}: {error}")))?;
+        At::explain(Some(at), flag, &target.out);
+        Ok(units::rfc3339(at.ms()))
+    };
+    let from = read("--from", from, Purpose::JobFrom(zone.clone()))?;
+    Ok((from, if to.is_empty() { String::new() } else { read("--to", to, Purpose::JobTo(zone))? }))
 }
 
 async fn run_now(target: Target, detach: bool) -> anyhow::Result<ExitCode> {

@@ -2,13 +2,13 @@
 //! node restarts without losing or repeating lines. `search.rs` reads the archives, for a period or a filter.
 
 mod search;
-pub(crate) mod time;
 
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};
 use crate::commands::deployments::releases::parse_release;
 use crate::output::{Out, OutputArguments, Tone, escapes, plain, say, units};
 use crate::target::TargetArguments;
+use crate::time::{self, At};
 use crate::{target, views};
 use clap::Args;
 use nodectl_proto::v1::{FoundLogLine, LogEntry, LogsRequest, StatusRequest};
@@ -25,11 +25,11 @@ pub struct LogsArguments {
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
     /// Search from this time on, across restarts and deploys: 5m, 2d, yesterday, 14:30, 2026-11-21T13:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time::parse_time, allow_hyphen_values = true)]
-    pub since: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    pub since: Option<At>,
     /// Search up to this time
-    #[arg(long, value_name = "TIME", value_parser = time::parse_time, allow_hyphen_values = true)]
-    pub until: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    pub until: Option<At>,
     /// Search for lines that match a regular expression
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     pub grep: Option<String>,
@@ -71,6 +71,8 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+    At::explain(args.since, "--since", &out);
+    At::explain(args.until, "--until", &out);
     if args.access {
         return super::access_log::run(&args, chosen.target.to_string(), &out, &client).await;
     }
@@ -80,7 +82,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
         target: chosen.target.to_string(),
         tail: args.tail,
         follow: args.follow,
-        since_ms: args.since,
+        since_ms: args.since.map(At::ms),
         previous: args.previous,
     };
 

@@ -6,7 +6,6 @@ mod drill;
 mod list;
 mod operations;
 pub(crate) mod store;
-pub(crate) mod time;
 
 pub(crate) use list::{Overview, describe_overview};
 

@@ -2,11 +2,12 @@
 //! client goes away.
 
 use super::list::{backup_json, short_id};
-use super::{Selection, connect, time};
+use super::{Selection, connect};
 use crate::client::{Client, request};
 use crate::confirm;
 use crate::failure::{Failure, from_status, may_pass};
 use crate::output::{Out, Tone, plain, say, units};
+use crate::time::{At, Purpose};
 use clap::{ArgGroup, Args};
 use nodectl_proto::v1;
 use serde_json::{Value, json};
@@ -36,9 +37,9 @@ pub struct RestoreArguments {
     #[command(flatten)]
     selection: Selection,
     /// Use the newest backup not later than this: "2h ago", "yesterday 18:00", 2026-03-01 (UTC unless it has
-    /// an offset) [default: the newest]
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
-    at: Option<String>,
+    /// a zone) [default: the newest]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| Purpose::Backup.parse(text), allow_hyphen_values = true)]
+    at: Option<At>,
     /// Use the backup with this ID in `backups ls`
     #[arg(long, conflicts_with_all = ["at", "lost"])]
     id: Option<String>,
@@ -102,7 +103,7 @@ pub async fn verify(args: RunArguments, client: &Client) -> anyhow::Result<ExitC
 
 pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.selection.output).surviving_reader();
-    let at_ms = args.at.as_deref().map(|text| time::parse(text, units::now_ms())).transpose();
+    At::explain(args.at, "--at", &out);
     for (flag, value) in [("--id", &args.id), ("--to", &args.to)] {
         // An unset shell variable must not turn this into a restore of something else.
         if value.as_deref().is_some_and(|value| value.trim().is_empty()) {
@@ -113,7 +114,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
     let message = v1::RestoreBackupRequest {
         tenant: String::new(),
         volume: args.selection.qualified(),
-        at_ms: at_ms.map_err(Failure::usage)?,
+        at_ms: args.at.map(At::ms),
         backup_id: args.id.unwrap_or_default(),
         to: args.to.unwrap_or_default(),
         node: args.node.unwrap_or_default(),

@@ -3,11 +3,11 @@
 use super::status::DatabaseView;
 use super::{failure, fetch_one, parse_name, wait};
 use crate::client::{Channel, Client, request_within};
-use crate::commands::backups::time;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
 use crate::output::{Out, OutputArguments, Table, plain, units};
+use crate::time::{At, Purpose};
 use clap::Args;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
 use nodectl_proto::v1::database_archives_client::DatabaseArchivesClient;
@@ -40,8 +40,8 @@ pub struct RestoreArguments {
     #[arg(value_parser = parse_name, value_name = "NAME")]
     original: String,
     /// Include the commits up to this time, such as "10m ago" or "2026-03-01 14:30:05" (UTC) [default: all]
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
-    at: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| Purpose::Database.parse(text), allow_hyphen_values = true)]
+    at: Option<At>,
     /// The new database [default: NAME, if that was removed]
     #[arg(long, value_name = "NEW", value_parser = parse_name)]
     name: Option<String>,
@@ -96,9 +96,10 @@ struct CopyView {
 
 pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let RestoreArguments { original, at, name, accept_data_loss, copy } = args;
+    At::explain(at, "--at", &Out::new(copy.output));
     let new = name.unwrap_or_else(|| original.clone());
     let message = CopyDatabaseRequest {
-        at_us: at.filter(|at| *at != u64::MAX),
+        at_us: at.map(|at| at.us).filter(|at| *at != u64::MAX),
         accept_data_loss,
         ..copy.request(&original, &new)
     };
@@ -235,10 +236,6 @@ fn to_json(name: &str, reply: &ListDatabaseArchivesReply) -> Value {
 
     let problem = Some(&reply.problem).filter(|problem| !problem.is_empty());
     json!({ "name": name, "windows": windows, "base_backups": bases, "problem": problem })
-}
-
-fn parse_time(text: &str) -> Result<u64, String> {
-    time::parse_instant_us(text, units::now_ms())
 }
 
 async fn service(client: &Client) -> anyhow::Result<DatabaseArchivesClient<Channel>> {

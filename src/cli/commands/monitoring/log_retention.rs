@@ -1,8 +1,8 @@
 //! `nodectl log-retention`: shows and sets how long and how much of the logs the nodes keep.
 
 use crate::client::{Client, request};
-use crate::commands::apps::logs::time::parse_duration;
 use crate::failure::from_status;
+use crate::output::units::parse_duration;
 use crate::output::{Out, OutputArguments, units};
 use crate::target::parse_app;
 use clap::{ArgGroup, Args, Subcommand};

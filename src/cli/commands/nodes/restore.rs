@@ -2,9 +2,9 @@
 
 use super::enrol::{How, MemberArguments, MemberOptions, member};
 use crate::commands::backups::store::StoreArguments;
-use crate::commands::backups::time;
 use crate::failure::Failure;
-use crate::output::units;
+use crate::output::{Out, OutputArguments};
+use crate::time::{At, Purpose};
 use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_model::backup::{Credentials, Store};
@@ -25,8 +25,9 @@ pub struct RestoreArguments {
     pub recovery_key_file: PathBuf,
     /// Restore the cluster and its data as of this time: "2h ago", "yesterday 18:00" or 2026-03-01T14:30:00Z
     /// [default: the newest backups]
-    #[arg(long, value_name = "TIME", conflicts_with = "file", allow_hyphen_values = true)]
-    pub at: Option<String>,
+    #[arg(long, value_name = "TIME", conflicts_with = "file", allow_hyphen_values = true,
+        value_parser = |text: &str| Purpose::Cluster.parse(text))]
+    pub at: Option<At>,
     /// Rehearse: only read the store, run no jobs, block the apps' egress, and leave DNS, addresses, forges, alerts
     /// and log sinks alone
     #[arg(long)]
@@ -65,9 +66,8 @@ pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> an
     let file = match args.file {
         Some(file) => std::path::absolute(file)?,
         None => {
-            let at_ms = args.at.map(|text| time::parse_second(&text, units::now_ms())).transpose();
-            let located =
-                locate(&args.from.unwrap_or_default(), &args.connection, at_ms.map_err(Failure::usage)?)?;
+            At::explain(args.at, "--at", &Out::new(OutputArguments::default()));
+            let located = locate(&args.from.unwrap_or_default(), &args.connection, args.at.map(At::ms))?;
             let located = RestoreSource { accepts_data_loss: args.accept_data_loss, ..located };
             PathBuf::from(&source.insert(located).store.url)
         }

@@ -4,9 +4,10 @@ use super::audit_export;
 use super::audit_verify::{self, VerifyArguments};
 use crate::client::{Client, request};
 use crate::failure::from_status;
-use crate::output::units::{self, Since};
+use crate::output::units;
 use crate::output::{Cell, Out, ReadArguments, Table, Tone};
 use crate::target::parse_app;
+use crate::time::{self, At};
 use anyhow::Context;
 use nodectl_model::audit::AuditEntry;
 use nodectl_proto::v1::{self, AuditOutcome, audit_client::AuditClient};
@@ -24,9 +25,9 @@ use std::process::ExitCode;
 pub struct AuditArguments {
     #[command(subcommand)]
     verb: Option<AuditVerb>,
-    /// Show entries from this time on: a duration (90s, 2h, 7d) or an RFC 3339 time
-    #[arg(long, value_name = "TIME", value_parser = units::parse_since)]
-    since: Option<Since>,
+    /// Show entries from this time on: 2h, 7d, yesterday, 14:30, 2026-11-21T13:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    since: Option<At>,
     /// Show one user's entries: a name, or the ID of a login or token
     #[arg(long, value_name = "USER")]
     user: Option<String>,
@@ -58,6 +59,7 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
     }
 
     let out = Out::new(arguments.read.output);
+    At::explain(arguments.since, "--since", &out);
     let (entries, has_more) = fetch(query(&arguments), &client).await?;
     out.note_age(arguments.read.stale);
 
@@ -80,7 +82,7 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
 fn query(arguments: &AuditArguments) -> v1::ListAuditRequest {
     v1::ListAuditRequest {
         all_tenants: arguments.all_tenants,
-        since_ms: arguments.since.map(Since::to_ms),
+        since_ms: arguments.since.map(At::ms),
         user: arguments.user.clone().unwrap_or_default(),
         app: arguments.app.clone().unwrap_or_default(),
         refused: arguments.refused,

@@ -12,7 +12,7 @@ use nodectl_proto::v1::{LogTailScope, LogsRequest, MissingLogs, SearchLogsReques
 pub(super) fn filters(args: &LogsArguments) -> SearchLogsRequest {
     let scope = if args.previous { LogTailScope::Instance } else { LogTailScope::Slot };
     SearchLogsRequest {
-        until_ms: args.until,
+        until_ms: args.until.map(|until| until.ms()),
         grep: args.grep.clone().unwrap_or_default(),
         ignore_case: args.ignore_case,
         fixed_string: args.fixed_strings,
