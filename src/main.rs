@@ -62,11 +62,13 @@ fn main() -> ExitCode {
         Some(node::TEARDOWN_VERB) => return node::teardown_main(&args[1..]),
         Some(devcluster::OUTSIDE) => return devcluster::outside_main(),
         Some(devcluster::INSIDE) => return devcluster::inside_main(),
-        // Parsing these may read a secret from standard input, which a later restart would find empty.
-        Some("join" | "restore") if !args.iter().any(|arg| arg == "--service") => {
-            runtime::run_from_sealed_copy()
-        }
         _ => {}
+    }
+
+    // Parsing these may read a secret from standard input, which a later restart would find empty.
+    let reads_secret = matches!(cli::command_name(&args).as_deref(), Some("join" | "restore"));
+    if reads_secret && !args.iter().any(|arg| arg == "--service") {
+        runtime::run_from_sealed_copy();
     }
 
     let mut extras = cli::Extras::default();

@@ -1,4 +1,5 @@
-//! The command tree and its help. Each command's flags are defined with it, in `commands/`.
+//! Declares the commands; `tree.rs` arranges them as users see them. Each command's flags are defined with it, in
+//! `commands/`.
 
 use super::commands::apps::app::AppVerb;
 use super::commands::apps::events::EventsArguments;
@@ -23,20 +24,9 @@ use super::output::OutputOnly;
 use super::target::{TargetOnly, parse_context, parse_tenant};
 use clap::{Args, Parser, Subcommand};
 
-const FIRST_MINUTE: &str = "\
-Getting started:
-  nodectl dev ./public             start a local node and serve a directory; leave it running
-  nodectl status                   in a second terminal: list apps and their URLs
-  nodectl image load app.tar       import an image (docker save or OCI layout)
-  nodectl deploy --image app       run it behind the proxy
-  nodectl logs -f -a app           follow its logs
-
-Targets: shop (an app), shop/web (a process), shop/web.3 (an instance). The default is the app
-in ./nodectl.toml. Run `nodectl help COMMAND` for options and examples.";
-
-/// Run web applications on your own machines: scheduler, containers and proxy in one binary.
+/// Run web applications on your own machines.
 #[derive(Parser, Debug)]
-#[command(name = "nodectl", version, max_term_width = 100, after_help = FIRST_MINUTE, after_long_help = FIRST_MINUTE)]
+#[command(name = "nodectl", version, max_term_width = 100)]
 pub struct Arguments {
     /// API address: unix:///PATH or https://IP:PORT [default: your login or the local node]
     #[arg(long, global = true, env = "NODECTL_ADDR", hide_env_values = true, value_name = "ADDR")]
@@ -69,7 +59,7 @@ fn tenant_or_empty(text: &str) -> Result<String, String> {
 
 #[derive(Subcommand, Debug)]
 pub enum Verb {
-    /// Run a local development node in the foreground and serve a directory
+    /// Run a development node on this machine, and serve a directory
     #[command(after_help = "Examples:\n  nodectl dev ./public --http 127.0.0.1:8080\n  \
         nodectl dev --nodes 5 --zones 3     five nodes on this machine; then: nodectl help chaos")]
     Dev(DevArguments),
@@ -95,7 +85,7 @@ pub enum Verb {
         nodectl login nodectl.example.com --oidc\n  \
         nodectl login eu.example.com --token nodectl1-operator-… --context eu --tenant billing")]
     Login(LoginArguments),
-    /// Back up the cluster and its volumes to a store on a schedule, and restore volumes
+    /// Back up the cluster and its data, and restore volumes
     #[command(
         subcommand,
         after_help = "Examples:\n  nodectl backups set --store s3://acme-backups/prod\n  nodectl backups status"
@@ -134,12 +124,12 @@ pub enum Verb {
     /// Set up sign-in through an OpenID Connect provider, and give its groups roles
     #[command(subcommand)]
     Oidc(super::commands::teams::oidc::OidcVerb),
-    /// List and remove users, and change their roles
+    /// Manage users, their roles, tokens and single sign-on
     #[command(subcommand)]
     User(super::commands::teams::user::UserVerb),
     /// Show who changed what, when and from where
     Audit(super::commands::teams::audit::AuditArguments),
-    /// Control which apps may connect to each other and to outside networks
+    /// Control connections between apps, tenants and outside networks
     #[command(subcommand)]
     Network(super::commands::routing::network::NetworkVerb),
     /// Request another tenant's app, or answer such requests
@@ -155,11 +145,11 @@ pub enum Verb {
     /// Deploy one image through several environments
     #[command(subcommand)]
     Pipeline(super::commands::regions::pipeline::PipelineVerb),
-    /// Deploy an app from a directory, a manifest or an image, or a Compose project
+    /// Deploy a directory, a manifest, an image or a Compose file
     #[command(
         long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
-         that manifest is deployed; if it has an index.html and no server code, it is served as a static site. Otherwise \
-         it is built with its Dockerfile or a buildpack. Without DIR, \
+         that manifest is deployed; otherwise it is built with its Dockerfile or a buildpack, or served as a static \
+         site if it has only an index.html and no server code. Without DIR, \
          -f or --image, the current directory is used. A Compose file deploys all its services. Ctrl-C leaves the rollout running.",
         after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \
          nodectl deploy ./public --name shop     a static site\n  \
@@ -260,7 +250,7 @@ pub enum Verb {
         nodectl cp shop:/data/. - | gzip > data.tar.gz"
     )]
     Cp(super::commands::apps::copy::CopyArguments),
-    /// Run a one-off command in a new container with an app's image, config and secrets
+    /// Run a one-off command with an app's image, config and secrets
     #[command(
         after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -a shop sh\n  \
         nodectl run -a db --volumes     a shell on the data of a stopped app"
@@ -269,7 +259,7 @@ pub enum Verb {
     /// List, read and cancel one-off commands and builds
     #[command(subcommand, after_help = "Example:\n  nodectl task ls")]
     Task(super::commands::apps::task::TaskVerb),
-    /// List, run and inspect scheduled jobs
+    /// Manage scheduled jobs and one-off tasks
     #[command(
         subcommand,
         after_help = "Examples:\n  nodectl job ls -a shop\n  nodectl job run nightly -a shop"
@@ -316,7 +306,7 @@ pub enum Verb {
     /// Start a stopped app
     #[command(after_help = "Example:\n  nodectl start shop")]
     Start(TargetOnly),
-    /// List, change, export and remove apps
+    /// List, change, stop, start and remove apps, and reach their files and ports
     #[command(subcommand)]
     App(AppVerb),
     /// Manage environment variables and shared config sets
@@ -337,13 +327,13 @@ pub enum Verb {
     /// Manage HTTPS certificates
     #[command(subcommand)]
     Cert(super::commands::routing::cert::CertVerb),
-    /// Configure the cluster domain, trusted proxies and ACME
+    /// Manage the cluster domain, routes, certificates, DNS and floating addresses
     #[command(subcommand)]
     Ingress(super::commands::routing::ingress::IngressVerb),
     /// Manage the SSH keys that may deploy with git push
     #[command(subcommand)]
     Key(super::commands::images::git::KeyVerb),
-    /// Set up deploys with git push
+    /// Deploy with git push, or from GitHub, GitLab or Gitea
     #[command(subcommand)]
     Git(super::commands::images::git::GitVerb),
     /// Create and manage Postgres and Valkey databases
@@ -358,7 +348,7 @@ pub enum Verb {
     /// Manage temporary copies of an app, such as those of pull requests
     #[command(subcommand)]
     Preview(super::commands::deployments::preview::PreviewVerb),
-    /// List, inspect and delete volumes
+    /// List, show, copy and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),
     /// List routing rules, or explain where a URL goes
@@ -369,10 +359,10 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
     )]
     Events(EventsArguments),
-    /// Add, list, drain, label and remove nodes
+    /// Add, check, drain and remove nodes, or run one on this machine
     #[command(subcommand)]
     Node(NodeVerb),
-    /// Inspect the cluster
+    /// Show, upgrade, rebalance and restore the cluster, and ship its logs
     #[command(subcommand)]
     Cluster(ClusterVerb),
     /// Simulate losing or adding nodes
@@ -389,7 +379,7 @@ pub enum Verb {
     /// Print a node's Prometheus metrics
     #[command(after_help = "Examples:\n  nodectl metrics\n  nodectl metrics node-2")]
     Metrics(MetricsArguments),
-    /// Manage container images
+    /// Build, load and pull images; manage base images and registries
     #[command(subcommand)]
     Image(ImageVerb),
     /// Log in to image registries, and set mirrors and private CAs
@@ -403,7 +393,7 @@ pub enum Verb {
     /// Convert a Docker Compose file to manifests
     #[command(subcommand)]
     Import(super::commands::projects::import::ImportVerb),
-    /// List, inspect and remove Compose projects
+    /// List, show, convert and remove Compose projects
     #[command(subcommand, after_help = "Example:\n  nodectl project status shop")]
     Project(super::commands::projects::manage::ProjectVerb),
     /// Install or remove the node's systemd service

@@ -1,7 +1,7 @@
 //! Accepts the commands that users of other tools try first, such as `apps` or `config:set`, or points to
 //! the right one. Only a command line that failed to parse is looked at, so no valid one changes meaning.
 
-use super::help;
+use super::{help, tree};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
 use std::ffi::OsString;
@@ -22,36 +22,65 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["whoami"], "to show your user: nodectl user whoami"),
 ];
 
-/// The options that may precede the command. Each takes a value.
-const GLOBAL_OPTIONS: [&str; 3] = ["--addr", "--context", "--tenant"];
+/// Other verbs for the same thing, below any noun.
+const VERBS: &[(&[&str], &str)] =
+    &[(&["list"], "ls"), (&["status", "inspect", "info"], "show"), (&["create", "new"], "add")];
 
 /// Parses a command line, whose first word is the program.
 pub(super) fn matches(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    let error = match help::command().try_get_matches_from(&line) {
+    let words = line.get(1..).unwrap_or_default();
+    let is_help = |word: &OsString| ["help", "--help", "-h"].iter().any(|help| word == help);
+    if words.iter().any(|word| word == "--all") && words.iter().all(|word| word == "--all" || is_help(word)) {
+        return help::full_command().try_get_matches_from(["nodectl", "--help"]);
+    }
+
+    let error = match parse(words) {
         Err(error) if error.use_stderr() => error,
         parsed => return parsed,
     };
-    let Ok(mut words) = line.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>() else {
+    let Some(&position) = tree::command_positions(words).first() else { return Err(error) };
+    let (options, typed) = words.split_at(position);
+    let Some(typed) = typed.iter().map(|word| Some(word.to_str()?.to_owned())).collect::<Option<Vec<_>>>()
+    else {
         return Err(error);
     };
+    let attempt = |command: &[String]| {
+        parse(&options.iter().cloned().chain(command.iter().map(OsString::from)).collect::<Vec<_>>())
+    };
 
-    let typed = words.split_off(command_position(&words));
-    let root = help::command();
-    let corrected = with_default_app(&typed, &error).or_else(|| correct(&root, &typed)).unwrap_or(typed);
-    words.extend(corrected.iter().cloned());
-
-    root.try_get_matches_from(words).map_err(|error| match advice(&corrected, &error) {
-        Some(text) => clap::Error::raw(error.kind(), format!("{text}\n")),
-        None => error,
+    let corrected =
+        with_default_app(&typed, &error).or_else(|| correct(&tree::declared(), &typed)).unwrap_or(typed);
+    attempt(&corrected).or_else(|error| {
+        let advised =
+            advice(&corrected, &error).map(|text| clap::Error::raw(error.kind(), format!("{text}\n")));
+        match with_usual_verb(&corrected, &error).map(|command| attempt(&command)) {
+            Some(Err(again)) if again.kind() == ErrorKind::InvalidSubcommand => Err(advised.unwrap_or(error)),
+            retried => retried.unwrap_or(Err(advised.unwrap_or(error))),
+        }
     })
 }
 
-fn command_position(words: &[String]) -> usize {
-    let mut position = 1;
-    while let Some(option) = words.get(position).filter(|word| word.starts_with('-')) {
-        position += if GLOBAL_OPTIONS.contains(&option.as_str()) { 2 } else { 1 };
-    }
-    position.min(words.len())
+/// Parses the words after `nodectl` in either spelling. Help and errors keep the spelling that was typed.
+fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let line = |words: &[OsString]| [&[OsString::from("nodectl")][..], words].concat();
+    let declared = tree::to_declared(words);
+    tree::declared().try_get_matches_from(line(&declared)).map_err(|error| {
+        // `import` alone has no visible spelling.
+        let is_import = tree::command_positions(words).first().is_some_and(|&first| words[first] == "import");
+        if is_import || tree::to_visible(words) != words {
+            return error;
+        }
+        help::command().try_get_matches_from(line(&tree::to_visible(&declared))).err().unwrap_or(error)
+    })
+}
+
+/// Replaces an unknown verb with its synonym: `node keys inspect` is `node keys show`.
+fn with_usual_verb(typed: &[String], error: &clap::Error) -> Option<Vec<String>> {
+    let unknown = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let (_, verb) = VERBS.iter().find(|(others, _)| others.contains(&unknown.as_str()))?;
+    let mut words = typed.to_vec();
+    *words.iter_mut().skip(1).find(|word| **word == unknown)? = (*verb).to_owned();
+    Some(words)
 }
 
 /// Adds the app of ./nodectl.toml to `exec -- sh`, where clap takes the only word for the target.
@@ -98,12 +127,16 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
             words.insert(1, list);
         }
         Some("ls" | "list") if can_list && has_app => words[1] = list,
-        Some("list") if command.find_subcommand("ls").is_some() => words[1] = "ls",
+        // With an app, `config rm` cannot mean a config set.
+        Some("rm") if words[0] == "config" && has_app => words[1] = "unset",
+        Some("unset") if words[0] == "secret" => words[1] = "rm",
         _ => {}
     }
 
     // A list of one app is its status.
-    if words.starts_with(&["app", "info"]) || has_app && words.starts_with(&["app", "ls"]) {
+    if matches!(words[..], ["app", "info" | "show" | "status", ..])
+        || has_app && words.starts_with(&["app", "ls"])
+    {
         words.remove(0);
         words[0] = "status";
     }
@@ -158,6 +191,12 @@ mod tests {
             ("secrets -a shop", "secret ls"),
             ("domains -a shop", "domain ls"),
             ("rollback shop", "rollback"),
+            ("app show shop", "status"),
+            ("config rm KEY -a shop", "config unset"),
+            ("secret unset KEY", "secret rm"),
+            ("ingress cert list", "cert ls"),
+            ("db inspect main", "db status"),
+            ("domain create example.com", "domain add"),
         ] {
             assert_eq!(parse(line).as_deref(), Ok(command), "{line}");
         }

@@ -18,6 +18,7 @@ mod signals;
 mod target;
 mod terminal;
 mod time;
+mod tree;
 mod views;
 
 use args::{Arguments, Verb};
@@ -181,6 +182,13 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
         Some(Verb::Oci(args)) => Parsed::Oci(args.args),
         Some(verb) => Parsed::Client(Box::new(Request { client, verb })),
     }
+}
+
+/// The declared name of the command in the words after `nodectl`: `join` for `node join`.
+#[doc(hidden)]
+pub fn command_name(words: &[OsString]) -> Option<String> {
+    let words = tree::to_declared(words);
+    Some(words[*tree::command_positions(&words).first()?].to_str()?.to_owned())
 }
 
 /// Returns the arguments and the client that the global options select.
@@ -400,13 +408,3 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
 
 #[doc(hidden)]
 pub use self::RecoveryReport as Held;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clap_command_definition_is_valid() {
-        help::command().debug_assert();
-    }
-}

@@ -19,6 +19,7 @@ mod releases;
 mod secret;
 #[path = "../support/skipped.rs"]
 mod skipped;
+mod spellings;
 mod terminal;
 mod usage;
 mod volumes;

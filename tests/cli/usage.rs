@@ -197,7 +197,7 @@ fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "zsh", "fish"] {
         let run = run(&["completions", shell]);
         assert_eq!(run.code, Some(0));
-        for verb in ["deploy", "cordon", "inspect"] {
+        for verb in ["deploy", "cordon", "undelete"] {
             assert!(run.stdout.contains(verb), "{shell}: {verb}");
         }
     }

@@ -185,7 +185,7 @@ fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
         stage
             .ok_at("node-3", &["registry", "set", host, "--ca", registry.path("cert.pem").to_str().unwrap()]);
         assert_fails(login("wrong"), "wrong username or password");
-        assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "needs `nodectl registry login");
+        assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "needs `nodectl image registry login");
         assert!(login(PASSWORD).status.success());
         let stored = Command::new("grep").args(["-rlsF", PASSWORD]).arg(&stage.data).output().unwrap();
         assert_eq!(text(&stored.stdout), "", "the password is stored in the clear");

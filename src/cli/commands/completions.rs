@@ -1,7 +1,6 @@
 //! `nodectl completions SHELL`: made from the same tree as the help.
 
-use crate::args::Arguments;
-use clap::{Args, CommandFactory};
+use clap::Args;
 use std::io::{self, Write};
 
 #[derive(Args, Debug)]
@@ -12,12 +11,7 @@ pub struct CompletionsArguments {
 pub fn run(args: CompletionsArguments) -> anyhow::Result<()> {
     // Generate into memory first, because the generator panics on a broken pipe.
     let mut script = Vec::new();
-    clap_complete::generate(
-        args.shell,
-        &mut crate::platform::available(Arguments::command()),
-        "nodectl",
-        &mut script,
-    );
+    clap_complete::generate(args.shell, &mut crate::tree::visible(), "nodectl", &mut script);
     let mut stdout = io::stdout().lock();
     stdout.write_all(&script)?;
     Ok(stdout.flush()?)

@@ -1,8 +1,7 @@
 //! `nodectl man-pages DIR`, a hidden command for packaging: one page for each command, made from its help.
 
-use crate::args::Arguments;
 use anyhow::Context;
-use clap::{Args, Command, CommandFactory};
+use clap::{Args, Command};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -13,7 +12,7 @@ pub struct ManPagesArguments {
 }
 
 pub fn run(args: ManPagesArguments) -> anyhow::Result<()> {
-    let mut root = crate::platform::available(Arguments::command()).disable_help_subcommand(true);
+    let mut root = crate::tree::visible().disable_help_subcommand(true);
     root.build();
 
     std::fs::create_dir_all(&args.dir)
@@ -50,6 +49,7 @@ mod tests {
         let page = std::fs::read_to_string(dir.path().join("nodectl-node-add.1")).unwrap();
         assert!(page.contains("cloud\\-init") && page.contains(".nf\nExamples:"), "{page}");
         assert!(dir.path().join("nodectl.1").exists());
+        assert!(dir.path().join("nodectl-node-init.1").exists());
         assert!(!dir.path().join("nodectl-man-pages.1").exists());
     }
 }

@@ -5,6 +5,7 @@ pub(super) mod partial_file;
 pub(super) mod states;
 pub(super) mod units;
 
+use crate::tree::respell;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
@@ -156,7 +157,7 @@ impl Out {
 
     /// Prints text, wrapped at word boundaries to the terminal's width.
     pub fn prose(&self, text: impl AsRef<str>, indent: usize) -> anyhow::Result<()> {
-        self.line(fold(text.as_ref(), self.width, indent))
+        self.line(fold(&respell(text.as_ref()), self.width, indent))
     }
 
     /// Notes that the result may be stale, if a stale read was requested.
@@ -191,7 +192,7 @@ pub fn print_warnings(warnings: &[String]) {
 pub fn say(tone: Tone, text: &str) {
     let mut stderr = io::stderr().lock();
     let paint = Paint::for_stream(stderr.is_terminal());
-    _ = writeln!(stderr, "{}", paint.paint(tone, text));
+    _ = writeln!(stderr, "{}", paint.paint(tone, &respell(text)));
 }
 
 /// Whether progress may be drawn: standard error is a capable terminal and the output is not JSON.

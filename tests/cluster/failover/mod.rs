@@ -178,7 +178,7 @@ fn primary_with_a_full_disk_is_replaced(cluster: &Cluster<'_>, disks: &[(String,
     assert_ne!(status["state"], "ready");
     assert!(cluster.wait_for_commit(Instant::now()).timeline > timeline);
     let refusal = cluster.try_run(&["db", "switchover", "main", "--to", &full]).unwrap_err();
-    assert!(refusal.contains("see `nodectl db status main`"), "{refusal}");
+    assert!(refusal.contains("see `nodectl db show main`"), "{refusal}");
     std::fs::remove_file(ballast).expect("it is there");
     cluster.wait_until_whole();
 }

@@ -47,7 +47,9 @@ fn blocked_ports_and_a_lost_quorum_are_reported() {
         drop((first, second));
         let lost = "quorum is lost: changes need 2 of the 3 voting servers, and m1, m2 cannot be reached";
         std::thread::scope(|scope| {
-            scope.spawn(|| assert_contains(&third.wait_for("scale web=1 -a shop", lost), "nodectl recover"));
+            scope.spawn(|| {
+                assert_contains(&third.wait_for("scale web=1 -a shop", lost), "nodectl cluster recover")
+            });
             scope.spawn(|| third.wait_for("metrics", "kind=\"quorum-lost\""));
             scope.spawn(|| wait_for_text(lost, || third.log()));
             scope.spawn(|| third.wait_for("node ls --stale", "m2 down"));

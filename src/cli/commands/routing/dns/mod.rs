@@ -28,10 +28,10 @@ pub enum DnsVerb {
     )]
     Set(Box<SetArguments>),
     /// Show the provider, its records and the nodes' public addresses
-    #[command(alias = "show", alias = "ls", after_help = "Example:\n  nodectl dns status")]
+    #[command(alias = "ls", after_help = "Example:\n  nodectl dns status")]
     Status(OutputOnly),
     /// Forget the provider; its records stay in the zone
-    #[command(alias = "rm", after_help = "Example:\n  nodectl dns unset")]
+    #[command(after_help = "Example:\n  nodectl dns unset")]
     Unset(OutputOnly),
     /// Tell an outside load balancer which nodes take clients
     #[command(subcommand)]
@@ -44,7 +44,7 @@ pub enum NotifyVerb {
     #[command(after_help = "Example:\n  nodectl dns notify set https://lb.example.com/nodectl")]
     Set(NotifyArguments),
     /// Stop sending changes
-    #[command(alias = "rm", after_help = "Example:\n  nodectl dns notify unset")]
+    #[command(after_help = "Example:\n  nodectl dns notify unset")]
     Unset(OutputOnly),
 }
 
