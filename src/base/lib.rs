@@ -1,11 +1,13 @@
-//! Small facilities that several crates share: the clock, background tasks, byte streams, outgoing
-//! connections, logging and metrics.
+//! Small facilities that several crates share: the clock, background tasks, the fair queue, byte streams,
+//! outgoing connections, logging and metrics.
 
 #[doc(hidden)]
 pub mod background;
 #[doc(hidden)]
 pub mod chunks;
 pub mod clock;
+#[doc(hidden)]
+pub mod fair_queue;
 #[doc(hidden)]
 pub mod files;
 #[doc(hidden)]

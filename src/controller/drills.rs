@@ -1,12 +1,15 @@
-//! The leader's loop that runs the periodic restore drills, one at a time. `model::app::drill` has the
-//! schedule.
+//! The leader's loop that runs the periodic restore drills. `model::app::drill` has the schedule.
 
 use crate::store::Store;
+use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::app::drill::{Drill, DrillTarget};
 use nodectl_model::command::Action;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
 
+/// For the leader's drills, and for all those of a node. Few, since each restores whole volumes.
+pub const DRILLS: Limits = Limits { per_tenant: 1, total: 4, reserve: 0 };
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REMOVALS_PER_COMMAND: usize = 1000;
 const AUTHOR: &str = "controller";
@@ -27,16 +30,25 @@ pub async fn record(store: &dyn Store, by: &str, target: &DrillTarget, drill: &D
     }
 }
 
-/// Never returns; dropping it cancels the drill in progress.
+/// Never returns; dropping it cancels the drills in progress.
 pub(crate) async fn run(store: Arc<dyn Store>, driller: Arc<dyn Driller>) {
+    let mut running: Vec<(Owner, AbortOnDropHandle<()>)> = Vec::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         drop_stale_records(&*store).await;
 
-        let due = store.view().state.due_drills(store.now());
-        if let Some(target) = due.first() {
-            let drill = driller.drill(target).await;
-            record(&*store, AUTHOR, target, &drill).await;
+        // Before reading the state, so that it has the result of every finished drill.
+        running.retain(|(_, task)| !task.is_finished());
+        for target in store.view().state.due_drills(store.now()) {
+            let owner = Owner::from(&target.release.app.tenant);
+            if DRILLS.admit(&owner, running.iter().map(|(owner, _)| owner)).is_ok() {
+                let (store, driller) = (store.clone(), driller.clone());
+                let task = tokio::spawn(async move {
+                    let drill = driller.drill(&target).await;
+                    record(&*store, AUTHOR, &target, &drill).await;
+                });
+                running.push((owner, AbortOnDropHandle::new(task)));
+            }
         }
     }
 }

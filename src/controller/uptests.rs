@@ -3,18 +3,20 @@
 
 use crate::EffectError;
 use crate::store::Store;
+use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::app::uptest::UptestRun;
 use nodectl_model::command::Action;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::Instance;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// Instances that one request, or the leader, tests at a time.
+/// Instances that one request, or the leader for one tenant, tests at a time.
 pub const CONCURRENT_RUNS: usize = 8;
+const RUNS: Limits = Limits { per_tenant: CONCURRENT_RUNS, total: 32, reserve: 0 };
 /// Also the delay before an unreachable node is tried again.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Keeps a log entry near one megabyte at worst.
@@ -48,13 +50,13 @@ pub async fn record(store: &dyn Store, by: &str, runs: &[Tested], is_requested: 
 pub(crate) async fn run(store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut queue, mut running) = (Vec::new(), BTreeSet::new());
+    let (mut queue, mut running) = (Vec::new(), BTreeMap::<InstanceId, Owner>::new());
     let mut runs: JoinSet<InstanceId> = JoinSet::new();
     loop {
         tokio::select! {
             _ = poll.tick() => {
                 queue = find_due(&*store).await;
-                queue.retain(|instance| !running.contains(instance));
+                queue.retain(|instance| !running.contains_key(instance));
             }
             Some(result) = runs.join_next() => match result.map_err(|error| error.try_into_panic()) {
                 Ok(instance) => {
@@ -67,12 +69,18 @@ pub(crate) async fn run(store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
             },
         }
 
-        while runs.len() < CONCURRENT_RUNS
-            && let Some(instance) = queue.pop()
-        {
-            running.insert(instance);
-            runs.spawn(repeat(store.clone(), tester.clone(), instance));
+        // The most overdue is last.
+        let state = store.view().state;
+        for id in std::mem::take(&mut queue).into_iter().rev() {
+            let Some(owner) = state.instance(id).map(|it| Owner::from(&it.app.tenant)) else { continue };
+            if RUNS.admit(&owner, running.values()).is_ok() {
+                running.insert(id, owner);
+                runs.spawn(repeat(store.clone(), tester.clone(), id));
+            } else {
+                queue.push(id);
+            }
         }
+        queue.reverse();
     }
 }
 

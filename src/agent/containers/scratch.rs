@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 
-/// No app can have this name, so `nodectl logs` never lists the container.
-const NAME: &str = "_tasks/drill.0";
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// An open port says little: a database opens it first, and then finds its files damaged.
@@ -72,6 +70,7 @@ impl Host {
     /// Must be polled to completion. Use `cancel` to end it early.
     pub(crate) async fn run_scratch(
         &self,
+        drill: u32,
         assignment: &Assignment,
         volumes: Vec<Mount>,
         dumps: &[Dump],
@@ -91,9 +90,11 @@ impl Host {
         if *is_closed {
             return Err("the node is stopping".into());
         }
+        // No app can have this name, so `nodectl logs` never lists the container.
+        let name = format!("_tasks/drill.{drill}");
         let launch = Launch {
             instance: InstanceId(clock::random_u64() | TASK_BIT),
-            name: NAME.into(),
+            name: name.clone(),
             lease: Some(BootTime::now()),
             ..launch
         };
@@ -120,7 +121,7 @@ impl Host {
             outcome = checks => Ok(outcome),
         };
 
-        let log_dir = self.runtime.log_dir(NAME).unwrap_or_default();
+        let log_dir = self.runtime.log_dir(&name).unwrap_or_default();
         let log_tail = nodectl_runtime::logs::reader::last_words(&log_dir, container.key(), LAST_WORDS);
         remove(&container).await;
         let _ = tokio::fs::remove_dir_all(&log_dir).await;

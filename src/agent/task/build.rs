@@ -5,6 +5,7 @@ use super::{Input, Runner, Session, blocking, download};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use nodectl_base::chunks;
+use nodectl_base::fair_queue::Ticket;
 use nodectl_build::cache::Cache;
 use nodectl_build::dockerfile::{self, Options, Workspace};
 use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
@@ -26,8 +27,6 @@ const CACHE_SIZE_VARIABLE: &str = "NODECTL_BUILD_CACHE_SIZE";
 const DEFAULT_CACHE_BYTES: u64 = 10_000_000_000;
 /// The weight of a default instance, so that a build takes only the CPU time that apps leave.
 const CPU_WEIGHT_MILLI: u32 = 100;
-/// Frees the build slot of a client that has vanished.
-const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const PIDS_MAX: u32 = 4096;
 
 /// Makes the named image available on this server.
@@ -61,17 +60,19 @@ impl Runner {
             std::env::var(CACHE_SIZE_VARIABLE).map_or(Ok(DEFAULT_CACHE_BYTES), |text| parse_bytes(&text));
         let cache_bytes = cache_bytes.map_err(|problem| Failure(problem).at(CACHE_SIZE_VARIABLE))?;
         let cache = self.cache().await?;
-        if self.build_slots.available_permits() == 0 {
-            session.log("waiting for other builds on this server").await;
+        let slot = self.builds.join((&build.options.tenant).into());
+        if let Some(reason) = slot.wait() {
+            session.log(&format!("waiting for other builds on this server: {reason}")).await;
         }
 
-        let _slot = session.interruptible(self.build_slots.acquire()).await?;
+        session.interruptible(slot.admitted()).await?;
         let job = Job {
             runner: self.clone(),
             session: session.clone(),
             cache: cache.clone(),
             runtime: Handle::current(),
             build,
+            slot,
         };
         let result = blocking(move || job.execute(input)).await;
 
@@ -92,6 +93,7 @@ struct Job {
     cache: Arc<Cache>,
     runtime: Handle,
     build: Build,
+    slot: Ticket,
 }
 
 impl Job {
@@ -141,10 +143,10 @@ impl Job {
     fn read_upload(&self, mut input: Input) -> impl Read {
         let mut size_bytes = 0;
         chunks::Reader::new(move || {
-            let next = async { tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, input.next()).await.ok().flatten() };
-            let data = match self.wait(next) {
-                Ok(Some(Message::Stdin(data))) => data,
-                Ok(Some(Message::Eof(_))) => return Ok(None),
+            let data = match self.wait(self.slot.unless_idle(input.next())) {
+                Ok(Ok(Some(Message::Stdin(data)))) => data,
+                Ok(Ok(Some(Message::Eof(_)))) => return Ok(None),
+                Ok(Err(idle)) => return Err(io::Error::other(format!("the upload stalled: {idle}"))),
                 _ => return Err(io::Error::other("the upload was interrupted")),
             };
 

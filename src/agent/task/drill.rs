@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// Runs the one process of `task` as instance `slot`, with this node's scratch volumes in place of its own.
+/// Runs the one process of `task` as instance `slot`, with the scratch volumes of `drill` in place of its own.
 /// `dumps` has the file name of each volume's dump.
 ///
 /// # Errors
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 pub async fn run_drill(
     containers: Host,
     task: v1::DelegatedTask,
-    slot: u32,
+    (drill, slot): (u32, u32),
     dumps: BTreeMap<String, &'static str>,
     cancel: CancellationToken,
 ) -> Result<ScratchOutcome, String> {
@@ -38,7 +38,7 @@ pub async fn run_drill(
     let (mut volumes, mut restored_dumps) = (Vec::new(), Vec::new());
     for mount in &process.mounts {
         let Some(name) = mount.volume_name() else { continue };
-        let folder = containers.volumes().scratch_folder(name);
+        let folder = containers.volumes().scratch_folder(drill, name);
         let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
         let source = MountSource::Volume { folder };
         volumes.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
@@ -54,5 +54,5 @@ pub async fn run_drill(
     let secrets = run.secrets.unwrap_or_default();
     let containers = containers.with_secrets(Arc::new(SentSecrets(secrets.clone())));
 
-    containers.run_scratch(&assignment, volumes, &restored_dumps, &secrets, &cancel).await
+    containers.run_scratch(drill, &assignment, volumes, &restored_dumps, &secrets, &cancel).await
 }

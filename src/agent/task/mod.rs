@@ -31,15 +31,16 @@ pub use session::{Input, Session};
 
 use crate::containers;
 use memory_guard::MemoryGuard;
+use nodectl_base::fair_queue::{FairQueue, Limits};
 use nodectl_build::cache::Cache;
 use nodectl_build::executor::{Failure, Result};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
-/// Further builds wait, since each may use all cores and half of the memory.
-const CONCURRENT_BUILDS: usize = 2;
+/// Few, since each build may use all cores and half of the memory.
+const BUILDS: Limits = Limits { per_tenant: 2, total: 6, reserve: 0 };
 
 /// The task executor of one node.
 pub struct Runner {
@@ -48,7 +49,7 @@ pub struct Runner {
     directory: PathBuf,
     /// Opened on first use, so that a full disk does not keep the node from starting.
     cache: OnceCell<Arc<Cache>>,
-    build_slots: Semaphore,
+    builds: FairQueue,
     memory_guard: MemoryGuard,
     sessions: Mutex<BTreeMap<String, Weak<Session>>>,
 }
@@ -61,7 +62,7 @@ impl Runner {
             images,
             directory: data_dir.join("tasks"),
             cache: OnceCell::new(),
-            build_slots: Semaphore::new(CONCURRENT_BUILDS),
+            builds: FairQueue::new(BUILDS),
             memory_guard: MemoryGuard::default(),
             sessions: Mutex::default(),
         }

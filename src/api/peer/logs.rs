@@ -7,16 +7,18 @@ use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use nodectl_base::clock;
+use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_logs::{Archive, Line, Query, Summary};
 use nodectl_proto::v1;
-use std::sync::Arc;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use std::sync::{Arc, LazyLock};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use v1::node_logs_server::NodeLogsServer;
 
 /// Searches take turns, so that many of them cannot take every CPU from the apps.
-static SEARCH_STEPS: Semaphore = Semaphore::const_new(2);
+static SEARCH_STEPS: LazyLock<FairQueue> =
+    LazyLock::new(|| FairQueue::new(Limits { per_tenant: 2, total: 4, reserve: 0 }));
 
 /// A step of a search. The lines have no node names yet.
 pub(crate) struct Page {
@@ -148,10 +150,11 @@ async fn send_pages(
     query: Query,
     sender: &mpsc::Sender<Result<Page, Fault>>,
 ) -> Result<(), Fault> {
-    let app = query.app.split('.').next().unwrap_or_default().to_owned();
-    let mut search = in_turn(move || archive.search(query, clock::now().unix_ms)).await?;
+    let (app, tenant) = query.app.split_once('.').unwrap_or((&query.app, ""));
+    let (app, owner) = (app.to_owned(), Owner::named(tenant));
+    let mut search = in_turn(&owner, move || archive.search(query, clock::now().unix_ms)).await?;
     loop {
-        let (rest, page) = in_turn(move || search.step().map(|page| (search, page))).await?;
+        let (rest, page) = in_turn(&owner, move || search.step().map(|page| (search, page))).await?;
         let Some(page) = page else { return Ok(()) };
         search = rest;
 
@@ -165,9 +168,10 @@ async fn send_pages(
 /// Runs one step on a thread that ends with it. On the shared pool, each thread that ran a step would keep its
 /// buffers; with a thread for each search, slow readers could hold any number.
 async fn in_turn<T: Send + 'static>(
+    owner: &Owner,
     work: impl FnOnce() -> Result<T, nodectl_logs::Error> + Send + 'static,
 ) -> Result<T, Fault> {
-    let turn = SEARCH_STEPS.acquire().await;
+    let turn = SEARCH_STEPS.acquire(owner.clone()).await;
     let (sender, result) = oneshot::channel();
     let step = move || {
         let _turn = turn;

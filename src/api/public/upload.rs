@@ -2,24 +2,23 @@
 //! node are removed at the next start.
 
 use crate::Fault;
+use nodectl_base::fair_queue::{FairQueue, Limits, Ticket};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum archive size: three times the largest image we have seen, and low enough that a mistake does not
 /// silently fill a small disk.
 pub(crate) const UPLOAD_BYTES_MAX: u64 = 64 * 1024 * 1024 * 1024;
-/// Concurrent uploads; further callers wait. Kept low, because each is limited only by the disk.
-const UPLOADS_MAX: usize = 4;
+/// Few for each tenant, because an upload is limited only by the disk.
+const UPLOADS: Limits = Limits { per_tenant: 4, total: 32, reserve: 0 };
 
 /// The upload directory.
 pub(crate) struct Uploads {
     dir: PathBuf,
     next: AtomicU64,
-    places: Arc<Semaphore>,
+    pub queue: FairQueue,
 }
 
 impl Uploads {
@@ -33,12 +32,12 @@ impl Uploads {
                 std::fs::remove_file(entry.path())?;
             }
         }
-        Ok(Self { dir, next: AtomicU64::new(1), places: Arc::new(Semaphore::new(UPLOADS_MAX)) })
+        Ok(Self { dir, next: AtomicU64::new(1), queue: FairQueue::new(UPLOADS) })
     }
 
-    /// Creates an empty upload. Waits while too many are in progress.
-    pub async fn create(&self) -> Result<Upload, Fault> {
-        let permit = self.places.clone().acquire_owned().await.expect("the semaphore is never closed");
+    /// Creates an empty upload. Waits until the ticket of [`Self::queue`] is admitted.
+    pub async fn create(&self, slot: Ticket) -> Result<Upload, Fault> {
+        slot.admitted().await;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{PREFIX}{number}"));
         let file = tokio::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await;
@@ -51,7 +50,7 @@ impl Uploads {
             file: Some(tokio::io::BufWriter::with_capacity(WRITE_BYTES, file)),
             guard,
             bytes: 0,
-            _place: permit,
+            slot,
         })
     }
 }
@@ -65,7 +64,7 @@ pub(crate) struct Upload {
     file: Option<tokio::io::BufWriter<tokio::fs::File>>,
     guard: RemoveOnDrop,
     pub bytes: u64,
-    _place: OwnedSemaphorePermit,
+    pub slot: Ticket,
 }
 
 impl Upload {

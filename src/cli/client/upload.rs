@@ -104,6 +104,11 @@ impl TransferBar {
         self.0.set_message(message.to_owned());
     }
 
+    /// Prints a line above the bar, also if the bar is hidden.
+    pub fn note(&self, text: &str) {
+        self.0.suspend(|| _ = writeln!(std::io::stderr(), "{}", crate::output::plain(text)));
+    }
+
     pub fn clear(&self) {
         self.0.finish_and_clear();
     }

@@ -26,6 +26,7 @@ use crate::settings::write_settings;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use error::Error;
+use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
@@ -38,7 +39,7 @@ use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Keeps the request rate far below the limits of public CAs.
-const CONCURRENT_ORDERS: usize = 4;
+const ORDERS: Limits = Limits { per_tenant: 4, total: 8, reserve: 4 };
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With an unchanged state, only the passing of time can make an order due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,14 +70,23 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool, proxy: S
     );
 }
 
+/// The hosts of the apps' routes. The others, such as the dashboard's, are the cluster's.
+fn owners_of_hosts(state: &ClusterState) -> BTreeMap<String, Owner> {
+    let mut owners = BTreeMap::new();
+    for app in state.apps.keys() {
+        owners.extend(state.acme_hosts_of(app).into_iter().map(|host| (host, Owner::from(&app.tenant))));
+    }
+    owners
+}
+
 async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
-    let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
+    let mut running: BTreeMap<String, (Owner, AbortOnDropHandle<()>)> = BTreeMap::new();
     let mut planned: Option<(ClusterState, Instant)> = None;
     let mut certificates = CertificateIndex::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Before reading the state, so that it includes the last write of every finished order.
-        running.retain(|_, task| !task.is_finished());
+        running.retain(|_, (_, task)| !task.is_finished());
 
         let state = issuer.raft.view().state;
         let Some(directory) = acme_directory(&state, has_local_ca) else {
@@ -100,11 +110,15 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
         }
         let hosts = state.hosts_to_order(&state.acme_hosts());
         let plan = plan::plan(&state, &certificates, hosts, directory, issuer.raft.now().unix_ms);
+        let owners = if plan.order.is_empty() { BTreeMap::new() } else { owners_of_hosts(&state) };
         for host in plan.order {
-            if running.len() < CONCURRENT_ORDERS && !running.contains_key(&host) {
+            let on_demand = || state.acme_order(&host)?.app.map(|app| Owner::from(&app.tenant));
+            let owner = owners.get(&host).cloned().or_else(on_demand).unwrap_or(Owner::Cluster);
+            let has_room = ORDERS.admit(&owner, running.values().map(|(owner, _)| owner)).is_ok();
+            if has_room && !running.contains_key(&host) {
                 let attempt =
                     order::attempt(Arc::clone(&issuer), state.clone(), directory.to_owned(), host.clone());
-                running.insert(host, AbortOnDropHandle::new(tokio::spawn(Box::pin(attempt))));
+                running.insert(host, (owner, AbortOnDropHandle::new(tokio::spawn(Box::pin(attempt)))));
             }
         }
 

@@ -23,6 +23,7 @@ use crate::store::{Store, StoreError};
 use crate::vault::Vault;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::Failure;
@@ -46,6 +47,8 @@ const AUTHOR: &str = "backups";
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MESSAGE_BYTES_MAX: usize = 1000;
+/// Few, since each reads a whole archive.
+const VERIFICATIONS: Limits = Limits { per_tenant: 1, total: 4, reserve: 0 };
 
 /// The effects that only the API can have.
 #[tonic::async_trait]
@@ -109,12 +112,17 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
         }
     }
 
-    // One at a time, since each reads a whole archive.
-    let verification = queue::Operation::all(state).into_iter().find(|operation| {
+    // Oldest first.
+    let mut verifying: Vec<Owner> = Vec::new();
+    for operation in queue::Operation::all(state) {
+        let Task::VerifyDatabase(volume) = &operation.task else { continue };
+        let owner = Owner::from(&volume.app.tenant);
         let is_pending = operation.finished_at_ms.is_none() && operation.incarnation == state.incarnation;
-        is_pending && matches!(operation.task, Task::VerifyDatabase(_))
-    });
-    wanted.extend(verification.map(|operation| Work::Verify(operation.id)));
+        if is_pending && VERIFICATIONS.admit(&owner, &verifying).is_ok() {
+            verifying.push(owner);
+            wanted.insert(Work::Verify(operation.id));
+        }
+    }
 
     wanted.extend(is_on.then_some(Work::Expire));
     wanted.extend(state.rehearsing().map(|deployment| Work::Rehearse(deployment.app.clone(), deployment.id)));

@@ -21,7 +21,7 @@ pub mod series;
 mod tests;
 
 pub use access::Access;
-pub use plan::{is_reading_store, take_group};
+pub use plan::{JOBS_PER_NODE, is_reading_store, take_group};
 pub use record::read_snapshot;
 
 use crate::services;

@@ -3,6 +3,7 @@
 use super::operation::{Operation, Replacement, Task};
 use super::retention::expendable;
 use super::series::{Series, is_up, retry_at_ms, subjects};
+use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::ids::NodeId;
@@ -10,9 +11,11 @@ use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
 use serde::{Deserialize, Serialize};
 
-/// These spare the store and the nodes at midnight. Restores may exceed the first, since an app waits for them.
-const JOBS_MAX: usize = 8;
-const JOBS_PER_NODE_MAX: usize = 2;
+/// Spares the store at midnight. Restores may exceed it, since an app waits for them.
+const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
+/// Bounds the memory and the disk space that jobs take on a node.
+#[doc(hidden)]
+pub const JOBS_PER_NODE: Limits = Limits { per_tenant: 2, total: 6, reserve: 2 };
 /// A changed cluster is backed up again after this long, or as soon as a volume or a database is.
 const CLUSTER_INTERVAL_MS: u64 = 300_000;
 /// The first backup of new content waits this long for its instance to fill it and become ready.
@@ -148,13 +151,14 @@ impl Planner<'_> {
 
         let is_busy = self.jobs.iter().any(|job| job.subjects.iter().any(|taken| subjects.contains(taken)));
         let on_node = self.jobs.iter().filter(|job| job.node == node);
-        let is_full = match work {
+        let owner = owner_of(&subjects);
+        let fits = match work {
             Work::Restore(_) => {
-                on_node.filter(|job| matches!(job.work, Work::Restore(_))).count() >= JOBS_PER_NODE_MAX
+                has_room(JOBS_PER_NODE, &owner, on_node.filter(|job| matches!(job.work, Work::Restore(_))))
             }
-            _ => on_node.count() >= JOBS_PER_NODE_MAX || self.jobs.len() >= JOBS_MAX,
+            _ => has_room(JOBS_PER_NODE, &owner, on_node) && has_room(JOBS, &owner, self.jobs.iter()),
         };
-        if is_busy || is_full {
+        if is_busy || !fits {
             return;
         }
 
@@ -228,9 +232,14 @@ impl Planner<'_> {
             }
         }
 
-        while !subjects.is_empty() && self.jobs.len() < JOBS_MAX {
-            let group = take_group(self.state, &mut subjects);
-            self.start(Work::BackUp, group, None);
+        while !subjects.is_empty() {
+            let owner = owner_of(&subjects);
+            if has_room(JOBS, &owner, self.jobs.iter()) {
+                let group = take_group(self.state, &mut subjects);
+                self.start(Work::BackUp, group, None);
+            } else {
+                subjects.retain(|subject| owner_of(std::slice::from_ref(subject)) != owner);
+            }
         }
     }
 
@@ -288,6 +297,16 @@ impl Planner<'_> {
         let ids = expired.map(|backup| backup.id.clone()).collect();
         self.start(Work::Prune(ids), vec![series.subject().clone()], None);
     }
+}
+
+/// The owner of a job on these subjects.
+fn owner_of(subjects: &[Subject]) -> Owner {
+    subjects.first().and_then(Subject::app).map_or(Owner::Cluster, |app| (&app.tenant).into())
+}
+
+fn has_room<'a>(limits: Limits, owner: &Owner, jobs: impl Iterator<Item = &'a Job>) -> bool {
+    let owners: Vec<Owner> = jobs.map(|job| owner_of(&job.subjects)).collect();
+    limits.admit(owner, &owners).is_ok()
 }
 
 /// Removes the first subject and those that its instance also mounts. They are copied as of one moment.

@@ -1,4 +1,4 @@
-//! Runs restore drills on this node, one at a time: restores scratch volumes, has the agent try an instance on
+//! Runs restore drills on this node: restores scratch volumes, has the agent try an instance on
 //! them, and deletes them.
 //!
 //! The volumes are deleted when [`Scratch`] is dropped, so also when the caller disconnects, and at startup
@@ -6,14 +6,16 @@
 
 use nodectl_agent::containers;
 use nodectl_api::{Host, HostError};
+use nodectl_base::fair_queue::{FairQueue, Owner, Ticket};
+use nodectl_controller::drills::DRILLS;
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_runtime::volumes::Volumes;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// The process of a cancelled restore may write for five more seconds, until it is killed.
@@ -21,22 +23,37 @@ const RESTORE_EXIT_TIME: Duration = Duration::from_secs(6);
 
 pub struct Drills {
     containers: containers::Host,
-    turn: Arc<Semaphore>,
+    queue: FairQueue,
+    /// Cancelled once the volumes of an earlier process are gone.
+    cleared: CancellationToken,
+    next_number: AtomicU32,
+    /// The disk space that the running drills may yet fill.
+    claimed_bytes: Arc<AtomicU64>,
 }
 
-/// The right to use the scratch volumes. It passes on once they have been deleted.
+/// The scratch volumes of one drill. Its slot passes on once they have been deleted.
 struct Scratch {
     volumes: Volumes,
-    turn: Option<OwnedSemaphorePermit>,
+    number: u32,
+    slot: Option<Ticket>,
     is_restoring: bool,
 }
 
+/// Disk space that is set aside for a restore, until it is dropped.
+struct Claim(Arc<AtomicU64>, u64);
+
 impl Drills {
-    /// Call it after containers have been adopted, which removes an earlier process's scratch instance.
+    /// Call it after containers have been adopted, which removes an earlier process's scratch instances.
     pub fn new(containers: containers::Host) -> Self {
-        let turn = Arc::new(Semaphore::new(1));
-        drop(Scratch::new(&containers, turn.clone().try_acquire_owned().ok()));
-        Self { containers, turn }
+        let (volumes, cleared) = (containers.volumes().clone(), CancellationToken::new());
+        let done = cleared.clone().drop_guard();
+        tokio::task::spawn_blocking(move || {
+            clear(&volumes, None);
+            drop(done);
+        });
+
+        let (next_number, claimed_bytes) = Default::default();
+        Self { containers, queue: FairQueue::new(DRILLS), cleared, next_number, claimed_bytes }
     }
 
     /// `host` runs the restores.
@@ -48,9 +65,15 @@ impl Drills {
         host: &dyn Host,
         request: v1::NodeDrillRequest,
     ) -> Result<v1::NodeDrillReply, HostError> {
-        let turn = self.turn.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let mut scratch = Scratch::new(&self.containers, Some(turn));
-        scratch.check_capacity(request.size_bytes)?;
+        let release = request.process.as_ref().and_then(|task| task.release.as_ref());
+        let tenant = release.and_then(|release| release.app.as_ref()).map_or("", |app| app.tenant.as_str());
+        let slot = Some(self.queue.acquire(Owner::named(tenant)).await);
+        self.cleared.cancelled().await;
+
+        let claim = self.claim_space(request.size_bytes)?;
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let mut scratch =
+            Scratch { volumes: self.containers.volumes().clone(), number, slot, is_restoring: false };
 
         let began = Instant::now();
         scratch.is_restoring = true;
@@ -73,6 +96,7 @@ impl Drills {
             return Err(HostError::Unable(reason.into()));
         }
         scratch.is_restoring = false;
+        drop(claim);
         // Never 0, which stands for a restore that failed.
         let restore_ms = millis(began.elapsed()).max(1);
 
@@ -81,8 +105,13 @@ impl Drills {
         let _cancel_on_drop = cancel.clone().drop_guard();
         let (process, containers) = (request.process.unwrap_or_default(), self.containers.clone());
         let dumps = request.dumps.into_iter().map(|name| (name, nodectl_backup::DUMP_FILE)).collect();
-        let instance =
-            Box::pin(nodectl_agent::task::run_drill(containers, process, request.slot, dumps, cancel));
+        let instance = Box::pin(nodectl_agent::task::run_drill(
+            containers,
+            process,
+            (number, request.slot),
+            dumps,
+            cancel,
+        ));
         let outcome = tokio::spawn(async move {
             let _scratch = scratch;
             instance.await
@@ -99,17 +128,14 @@ impl Drills {
             loaded_dumps: outcome.loaded_dumps,
         })
     }
-}
 
-impl Scratch {
-    fn new(containers: &containers::Host, turn: Option<OwnedSemaphorePermit>) -> Self {
-        Self { volumes: containers.volumes().clone(), turn, is_restoring: false }
-    }
-
-    fn check_capacity(&self, size_bytes: u64) -> Result<(), HostError> {
-        let capacity = self.volumes.scratch_capacity().map_err(disk_failure)?;
+    fn claim_space(&self, size_bytes: u64) -> Result<Claim, HostError> {
+        let others_bytes = self.claimed_bytes.fetch_add(size_bytes, Ordering::Relaxed);
+        let claim = Claim(self.claimed_bytes.clone(), size_bytes);
+        let capacity = self.containers.volumes().scratch_capacity().map_err(disk_failure)?;
+        let capacity = capacity.saturating_sub(others_bytes);
         if size_bytes <= capacity {
-            return Ok(());
+            return Ok(claim);
         }
 
         Err(HostError::Unable(format!(
@@ -118,13 +144,21 @@ impl Scratch {
             Bytes(size_bytes)
         )))
     }
+}
 
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl Scratch {
     /// Points a restore at the scratch volume `name`.
     fn direct(&self, mut job: v1::BackupJob, name: &str) -> Result<v1::BackupJob, HostError> {
         let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
         match &mut job.operation {
             Some(Operation::RestoreDirectory(restore)) if is_plain => {
-                let directory = self.volumes.scratch_content(name).map_err(disk_failure)?;
+                let directory = self.volumes.scratch_content(self.number, name).map_err(disk_failure)?;
                 restore.directory = directory.to_string_lossy().into_owned();
             }
             _ => return Err(HostError::Invalid(format!("invalid restore of volume {name:?}"))),
@@ -135,16 +169,20 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        let (volumes, turn) = (self.volumes.clone(), self.turn.take());
+        let (volumes, number, slot) = (self.volumes.clone(), self.number, self.slot.take());
         let delay = if self.is_restoring { RESTORE_EXIT_TIME } else { Duration::ZERO };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn_blocking(move || {
-            let _turn = turn;
+            let _slot = slot;
             std::thread::sleep(delay);
-            if let Err(error) = volumes.clear_scratch() {
-                tracing::warn!(%error, "could not delete the volumes of a drill");
-            }
+            clear(&volumes, Some(number));
         });
+    }
+}
+
+fn clear(volumes: &Volumes, drill: Option<u32>) {
+    if let Err(error) = volumes.clear_scratch(drill) {
+        tracing::warn!(%error, "could not delete the volumes of a drill");
     }
 }
 

@@ -5,7 +5,7 @@
 //!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
 //!                                    shared   present if several containers may mount it
 //!              .trash/KIND-MS-NUMBER/         deleted volumes (`trash.rs`)
-//!              .scratch/NAME/                 the volumes of a restore drill (`scratch.rs`)
+//!              .scratch/DRILL/NAME/           the volumes of a restore drill (`scratch.rs`)
 //!  DATA/volume-ledger/                         the volumes that have held data (`ledger.rs`)
 //! ```
 //!

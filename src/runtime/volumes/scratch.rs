@@ -1,25 +1,30 @@
-//! The throwaway volumes of a restore drill, in `.scratch/NAME/`. A node runs one drill at a time.
+//! The throwaway volumes of a restore drill, in `.scratch/DRILL/NAME/`.
 
 use super::{CONTENT, DiskSpace, Volumes, remove_all};
 use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::Mutex;
 
 const SCRATCH: &str = ".scratch";
+
+/// Keeps one drill from removing the shared directory while another creates its own in it.
+static SHARED_DIRECTORY: Mutex<()> = Mutex::new(());
 
 #[doc(hidden)]
 impl Volumes {
     /// Creates the directory to mount for a scratch volume, unless it exists.
-    pub fn scratch_folder(&self, name: &str) -> io::Result<PathBuf> {
-        let folder = self.root.join(SCRATCH).join(name);
+    pub fn scratch_folder(&self, drill: u32, name: &str) -> io::Result<PathBuf> {
+        let folder = self.root.join(SCRATCH).join(drill.to_string()).join(name);
+        let _guard = SHARED_DIRECTORY.lock();
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         Ok(folder)
     }
 
     /// The path to restore a scratch volume's files to. It does not exist yet.
-    pub fn scratch_content(&self, name: &str) -> io::Result<PathBuf> {
-        Ok(self.scratch_folder(name)?.join(CONTENT))
+    pub fn scratch_content(&self, drill: u32, name: &str) -> io::Result<PathBuf> {
+        Ok(self.scratch_folder(drill, name)?.join(CONTENT))
     }
 
     /// The bytes that scratch volumes may take without putting the disk under pressure.
@@ -28,7 +33,15 @@ impl Volumes {
         Ok(space.free_bytes.saturating_sub(space.low_bytes))
     }
 
-    pub fn clear_scratch(&self) -> io::Result<()> {
-        remove_all(&self.root.join(SCRATCH))
+    /// Deletes the volumes of one drill, or with `None` of all.
+    pub fn clear_scratch(&self, drill: Option<u32>) -> io::Result<()> {
+        let all = self.root.join(SCRATCH);
+        let Some(drill) = drill else { return remove_all(&all) };
+        remove_all(&all.join(drill.to_string()))?;
+
+        // It fails while another drill runs.
+        let _guard = SHARED_DIRECTORY.lock();
+        _ = fs::remove_dir(all);
+        Ok(())
     }
 }

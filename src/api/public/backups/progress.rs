@@ -1,9 +1,10 @@
-//! Asks the node of a running operation for its progress, which changes too often to be replicated.
+//! Explains the wait of a queued operation, and asks the node of a running one for its progress, which changes
+//! too often to be replicated.
 
 use super::show;
 use crate::Api;
 use nodectl_controller::backups::operation::{Operation, Task};
-use nodectl_controller::backups::series::is_up;
+use nodectl_controller::backups::series::{is_up, subjects};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::Subject;
 use nodectl_model::cluster::features::LEVEL_4;
@@ -23,6 +24,9 @@ impl Api {
     }
 
     async fn backup_progress(&self, state: &ClusterState, operation: &Operation) -> Option<String> {
+        if operation.status() == "queued" {
+            return explain_wait(state, operation);
+        }
         // An older node would start a process for each of these requests, only to refuse it.
         if operation.status() != "running" || state.feature_level < LEVEL_4 {
             return None;
@@ -43,5 +47,24 @@ impl Api {
         let job = v1::BackupJob { operation: Some(read), ..Default::default() };
         let reply = self.host.run_backup_job(node.filter(|node| is_up(state, *node)), job);
         Some(tokio::time::timeout(TIMEOUT, reply).await.ok()?.ok()?.progress)
+    }
+}
+
+/// Names only the operation's own app, since the caller may be limited to it.
+fn explain_wait(state: &ClusterState, operation: &Operation) -> Option<String> {
+    let (store, own) = (state.backup_store()?, operation.task.subjects());
+    let is_running = |subject: &Subject| state.repository(&store, subject).is_running;
+    if let Some(subject) = own.iter().find(|subject| is_running(subject)) {
+        return Some(format!("waiting for another job on the backups of {subject}"));
+    }
+
+    let tenant = &own.first()?.app()?.tenant;
+    let running: Vec<Subject> = subjects(state).into_iter().filter(is_running).collect();
+    match running.iter().filter_map(Subject::app).filter(|app| app.tenant == *tenant).count() {
+        _ if running.is_empty() => None,
+        0 => Some("waiting for a slot: the backup jobs of other tenants are using them".to_owned()),
+        count => {
+            Some(format!("waiting for a slot: backup jobs are running on {count} of this tenant's volumes"))
+        }
     }
 }

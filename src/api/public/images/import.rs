@@ -10,6 +10,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault, auth};
 use futures_util::{Stream, StreamExt};
 use nodectl_base::clock;
+use nodectl_base::fair_queue::{Ticket, Wait};
 use nodectl_images::{Imported, Limits, Pin, Reuse};
 use nodectl_model::ClusterState;
 use nodectl_model::app::variants::Variants;
@@ -48,8 +49,9 @@ impl Api {
     /// stream is dropped, which cancels the task and removes its file.
     pub(super) fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
         let (progress, steps) = Progress::new();
-        let task = tokio::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress)));
-        let import = Import { task: AbortOnDropHandle::new(task), steps };
+        let (report_wait, wait) = watch::channel(None);
+        let task = tokio::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress, report_wait)));
+        let import = Import { task: AbortOnDropHandle::new(task), steps, wait };
         self.until_stopped(futures_util::stream::unfold(Some(import), Import::step))
     }
 
@@ -58,8 +60,10 @@ impl Api {
         kind: Kind,
         mut chunks: Chunks,
         progress: Progress,
+        wait: watch::Sender<Option<Wait>>,
     ) -> Result<ImportResult, Fault> {
-        let Some(first) = next(&mut chunks).await? else {
+        let first = tokio::time::timeout(FIRST_CHUNK_TIMEOUT, next(&mut chunks)).await;
+        let Some(first) = first.map_err(|_| stalled("no data received for five minutes"))?? else {
             return Err(Fault::Invalid("nothing was uploaded".into()));
         };
         let scope = ImageScope::of_request(&first.tenant)?;
@@ -82,7 +86,13 @@ impl Api {
         if let (Kind::StaticFolder, Some(name)) = (kind, &name) {
             scope.check_owns(name)?;
         }
-        let upload = self.receive(first, chunks, &progress).await?;
+
+        let slot = self.uploads.queue.join((&scope.tenant).into());
+        if let Some(reason) = slot.wait() {
+            wait.send_replace(Some(reason));
+            progress.set(WAITING, 0);
+        }
+        let upload = self.receive(slot, first, chunks, &progress).await?;
         if upload.bytes == 0 {
             return Err(Fault::Invalid("nothing was uploaded: the archive is empty".into()));
         }
@@ -151,11 +161,14 @@ impl Api {
         Ok(blocking(import).await?.into_iter().map(split).unzip())
     }
 
-    async fn receive(&self, first: Chunk, mut chunks: Chunks, progress: &Progress) -> Result<Upload, Fault> {
-        // Overwritten at once, unless the upload has to queue.
-        progress.set("waiting", 0);
-
-        let mut upload = self.uploads.create().await?;
+    async fn receive(
+        &self,
+        slot: Ticket,
+        first: Chunk,
+        mut chunks: Chunks,
+        progress: &Progress,
+    ) -> Result<Upload, Fault> {
+        let mut upload = self.uploads.create(slot).await?;
         let is_files = first.is_files;
         let mut chunk = Some(first);
         while let Some(piece) = chunk {
@@ -165,7 +178,7 @@ impl Api {
                 return Err(Fault::TooLarge(format!("the files of a release may have {limit} MiB in all")));
             }
             progress.set("receiving", upload.bytes);
-            chunk = next(&mut chunks).await?;
+            chunk = upload.slot.unless_idle(next(&mut chunks)).await.map_err(stalled)??;
         }
 
         upload.finish().await?;
@@ -234,17 +247,17 @@ fn has_names(state: &ClusterState, tenant: &TenantName, loaded: &[Loaded]) -> bo
     loaded.iter().all(|image| image.names.iter().all(|name| digest_of(name) == Some(&image.digest)))
 }
 
-/// Idle timeout. `docker save | nodectl image load -` may pause before it writes, but a client that is silent
-/// for this long is stopped or stuck, and blocks other uploads.
-const CHUNK_WITHIN: Duration = Duration::from_secs(300);
+/// `docker save | nodectl image load -` may pause before it writes. The upload holds no slot yet.
+const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
 async fn next(chunks: &mut Chunks) -> Result<Option<Chunk>, Fault> {
     let broke_off =
         |status: Status| Fault::Invalid(format!("the upload was interrupted: {}", status.message()));
-    match tokio::time::timeout(CHUNK_WITHIN, chunks.next()).await {
-        Ok(chunk) => chunk.transpose().map_err(broke_off),
-        Err(_) => Err(Fault::Invalid("the upload stalled: no data received for five minutes".into())),
-    }
+    chunks.next().await.transpose().map_err(broke_off)
+}
+
+fn stalled(cause: impl std::fmt::Display) -> Fault {
+    Fault::Invalid(format!("the upload stalled: {cause}"))
 }
 
 /// Names the images. An archive's own names take precedence, and `name` applies to a single unnamed image. A
@@ -280,7 +293,11 @@ fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result
 struct Import {
     task: AbortOnDropHandle<Result<ImportResult, Fault>>,
     steps: watch::Receiver<Step>,
+    /// The reason for the stage [`WAITING`].
+    wait: watch::Receiver<Option<Wait>>,
 }
+
+const WAITING: &str = "waiting";
 
 /// A progress bar needs at most ten updates a second.
 pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(100);
@@ -301,7 +318,10 @@ impl Import {
                 }
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let step = this.steps.borrow_and_update().clone();
-                    let message = v1::LoadProgress { stage: step.stage.into(), bytes: step.bytes, ..v1::LoadProgress::default() };
+                    let wait = this.wait.borrow().filter(|_| step.stage == WAITING);
+                    let notes = wait.map(|reason| format!("waiting for other uploads on this server: {reason}"));
+                    let (stage, notes) = (step.stage.into(), Vec::from_iter(notes));
+                    let message = v1::LoadProgress { stage, bytes: step.bytes, notes, ..Default::default() };
                     return Some((Ok(message), Some(this)));
                 }
                 // The progress sender is dropped before the task ends; after that, wait only for the task.

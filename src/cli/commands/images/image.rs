@@ -115,6 +115,9 @@ pub async fn watch_load(
     let mut loaded = None;
     while let Some(progress) = stream.message().await.map_err(from_status)? {
         bar.stage(&progress.stage);
+        if progress.stage == "waiting" {
+            progress.notes.iter().for_each(|reason| bar.note(reason));
+        }
         if progress.stage == "done" || !progress.images.is_empty() {
             loaded = Some(Loaded { images: progress.images, notes: progress.notes });
         }

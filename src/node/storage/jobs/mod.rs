@@ -17,6 +17,8 @@ pub use child::{VERB, main};
 
 use super::transfer::locate_volume;
 use nodectl_agent::containers::Host;
+use nodectl_base::fair_queue::{FairQueue, Owner, Ticket};
+use nodectl_controller::backups::JOBS_PER_NODE;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
@@ -25,13 +27,13 @@ use nodectl_proto::v1::{self, BackupJob, BackupJobFailure as Failure};
 use nodectl_runtime::volumes::DiskSpace;
 use process::{Files, Writers};
 use std::path::Path;
-use tokio::sync::Semaphore;
+use std::sync::LazyLock;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) type Outcome = Result<v1::BackupJobReply, Failure>;
 
 /// Bounds the memory and the disk space of backups, verifications and prunes. Restores do not wait for them.
-static MAINTENANCE: Semaphore = Semaphore::const_new(2);
+static MAINTENANCE: LazyLock<FairQueue> = LazyLock::new(|| FairQueue::new(JOBS_PER_NODE));
 
 /// Runs a job that names no volume, on a thread that may block, whether or not it belongs to a runtime.
 /// Prints its progress. A restore continues the one that its directory holds.
@@ -63,11 +65,11 @@ pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
                 })
         )
     );
-    let permit = if is_maintenance { MAINTENANCE.acquire().await.ok() } else { None };
+    let slot = if is_maintenance { Some(await_slot(repositories(&job)).await) } else { None };
 
     let host = host.clone();
     detach(move |cancelled| async move {
-        let _permit = permit;
+        let _slot = slot;
         match job.operation.clone() {
             Some(Operation::BackUpVolumes(request)) => back_up(&host, job, &request, &cancelled).await,
             Some(Operation::RestoreVolume(request)) => restore(&host, job, request, cancelled).await,
@@ -80,11 +82,24 @@ pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
     .await
 }
 
-/// Replaces the password with the keys of the repositories that the job names.
-pub(crate) fn narrow(mut job: BackupJob) -> BackupJob {
-    let password = std::mem::take(&mut job.password);
-    let paths: Vec<String> = match &job.operation {
-        _ if password.is_empty() => Vec::new(),
+async fn await_slot(repositories: Vec<String>) -> Ticket {
+    let slot = MAINTENANCE.join(repositories.first().map_or(Owner::Cluster, |path| owner_of(path)));
+    if let Some(reason) = slot.wait() {
+        tracing::info!(?repositories, %reason, "a backup job waits for a slot");
+        let progress = progress::Publisher::new(repositories);
+        progress.publish(&format!("waiting for other backup jobs on its node: {reason}"));
+        slot.admitted().await;
+    }
+    slot
+}
+
+/// A tenant's repositories are `KIND/TENANT[.CREATED]/…`.
+fn owner_of(repository: &str) -> Owner {
+    repository.split(['/', '.']).nth(1).map_or(Owner::Cluster, Owner::named)
+}
+
+fn repositories(job: &BackupJob) -> Vec<String> {
+    match &job.operation {
         Some(Operation::BackUpVolumes(it)) => {
             it.volumes.iter().map(|volume| volume.repository.clone()).collect()
         }
@@ -96,9 +111,17 @@ pub(crate) fn narrow(mut job: BackupJob) -> BackupJob {
         Some(Operation::Prune(it)) => vec![it.repository.clone()],
         Some(Operation::Database(it)) => vec![it.repository.clone()],
         _ => Vec::new(),
-    };
+    }
+}
 
-    for path in paths {
+/// Replaces the password with the keys of the repositories that the job names.
+pub(crate) fn narrow(mut job: BackupJob) -> BackupJob {
+    let password = std::mem::take(&mut job.password);
+    if password.is_empty() {
+        return job;
+    }
+
+    for path in repositories(&job) {
         let key = nodectl_backup::Key::derive(&password, &path);
         let (master_key, key_file) = key.parts();
         job.keys
