@@ -30,7 +30,9 @@ impl Driller for Api {
         let size_bytes = target.backups().fold(0, |sum: u64, (_, it)| sum.saturating_add(it.size_bytes));
         tracing::info!(instance = target.name(), "starting a restore drill");
 
-        let drill = match self.drill_on_some_node(&state, target, size_bytes).await {
+        let work = Box::pin(self.drill_on_some_node(&state, target, size_bytes));
+        let (description, need) = (format!("restore drill of {}", target.name()), target.spec().need());
+        let drill = match self.within_quota(&target.release.app, description, need.memory_bytes, work).await {
             Err(message) => Drill { verdict: Verdict::NotRun, message, ..Drill::default() },
             // A restore takes no lock, so a prune can delete a file that it was about to read.
             Ok((_, reply)) if reply.restore_ms == 0 && self.has_job_on_repositories(&state, target) => {

@@ -12,6 +12,7 @@ mod delegate;
 mod executors;
 pub mod machine;
 mod prepare;
+mod reservation;
 mod start;
 mod volumes;
 

@@ -14,6 +14,7 @@ use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::database::Engine;
 use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
+use nodectl_model::resources::Bytes;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use nodectl_model::{ClusterState, manifest};
@@ -67,6 +68,9 @@ impl Api {
             None => return Err(Fault::Invalid("a task needs a command or a build".into())),
         };
         prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
+        if prepared.task.kind == Kind::Build {
+            check_build_memory(state, &prepared.tenant, prepared.task.limits.memory_bytes)?;
+        }
         prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
         prepared.requirements.preferred.extend(self.node);
         prepared.requirements.needs_server |= prepared.task.kind == Kind::Build;
@@ -219,7 +223,7 @@ impl Api {
             self.node.and_then(|node| state.nodes.get(&node)).map_or(0, |node| node.capacity.memory_bytes);
         let limits = Limits {
             cpu_max_milli: None,
-            memory_bytes: capacity / 2,
+            memory_bytes: (capacity / 2).min(state.tenant(&tenant).quota.memory_bytes.unwrap_or(u64::MAX)),
             disk_bytes: DEFAULT_DISK_BYTES,
             timeout: DEFAULT_BUILD_TIMEOUT,
         };
@@ -316,6 +320,19 @@ fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretNa
         "your access is limited to app {app}, which does not use the secret {name}: deploy its manifest once as \
          a deployer of the tenant, or pass the value with --secret"
     )))
+}
+
+/// Like a release command, a build runs beside the tenant's apps, but must fit into the quota by itself.
+fn check_build_memory(state: &ClusterState, tenant: &TenantName, memory_bytes: u64) -> Result<(), Fault> {
+    match state.tenant(tenant).quota.memory_bytes {
+        Some(quota) if memory_bytes > quota => Err(Fault::Conflict(format!(
+            "the build would exceed the quota of tenant {tenant}: the memory quota is {}, and the build's limit is \
+             {}. Lower the limit, or ask an administrator to raise the quota",
+            Bytes(quota),
+            Bytes(memory_bytes)
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, Fault> {

@@ -1,0 +1,88 @@
+//! Records work that is not a task, such as a restore drill, as one. It then counts towards its tenant's quota on
+//! every server, and a restart of this server releases it as it does any task.
+
+use crate::{Api, Fault};
+use nodectl_agent::task::Session;
+use nodectl_base::clock;
+use nodectl_model::command::Action;
+use nodectl_model::ids::AppKey;
+use nodectl_model::task::{Limits, Outcome, State, Task};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+const AUTHOR: &str = "controller";
+
+/// One instance and its memory. Dropping it records the end of the task.
+struct Reservation {
+    api: Api,
+    task: Task,
+    session: Arc<Session>,
+    outcome: Outcome,
+}
+
+impl Api {
+    /// Runs `work`, which `description` names in `task ls`, if the quota has room for it.
+    pub(crate) async fn within_quota<T>(
+        &self,
+        app: &AppKey,
+        description: String,
+        memory_bytes: u64,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let quota = self.store.view().state.tenant(&app.tenant).quota;
+        if quota.memory_bytes.or(quota.instances).is_none() {
+            return work.await;
+        }
+
+        let mut held =
+            self.reserve(app, description, memory_bytes).await.map_err(|fault| fault.to_string())?;
+        let result = held.session.cancel.run_until_cancelled(work).await.ok_or("it was cancelled")?;
+        held.outcome = match &result {
+            Ok(_) => Outcome::new(State::Succeeded, ""),
+            Err(reason) => Outcome::new(State::Failed, reason),
+        };
+        result
+    }
+
+    async fn reserve(
+        &self,
+        app: &AppKey,
+        description: String,
+        memory_bytes: u64,
+    ) -> Result<Reservation, Fault> {
+        let task = Task {
+            id: hex::encode(clock::random_bytes::<5>()),
+            tenant: app.tenant.to_string(),
+            owner: app.app.to_string(),
+            node: self.node.map_or(0, |node| node.0),
+            command: vec![description],
+            limits: Limits { memory_bytes, ..Limits::default() },
+            created_by: AUTHOR.into(),
+            created_at_ms: self.store.now().unix_ms,
+            ..Task::default()
+        };
+        let session = Session::new(task.limits, self.stopping.child_token(), mpsc::channel(1).0);
+        let session =
+            self.task_runner()?.register(&task.id, session).map_err(|error| Fault::Internal(error.0))?;
+
+        // The guard comes first, since the record may be committed although the proposal fails or is dropped.
+        let changes = self.store.view().state.plan_new_task(&task);
+        let held =
+            Reservation { api: self.clone(), task, session, outcome: Outcome::new(State::Cancelled, "") };
+        self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await?;
+        Ok(held)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let (api, mut task, session) = (self.api.clone(), self.task.clone(), self.session.clone());
+        task.end(self.outcome.clone(), api.store.now().unix_ms);
+        tokio::spawn(async move {
+            if api.store.read().await.ok().is_none_or(|view| view.state.task(&task.id).is_some()) {
+                api.record_result(&task).await;
+            }
+            drop(session);
+        });
+    }
+}
