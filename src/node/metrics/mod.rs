@@ -2,6 +2,7 @@
 
 mod counts;
 mod jobs;
+mod machine;
 pub(crate) mod page;
 mod usage;
 

@@ -17,6 +17,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -29,9 +30,11 @@ pub async fn page(
     containers: &containers::Host,
     supervisor: &Supervisor,
     started: SystemTime,
+    data_dir: &Path,
 ) -> String {
     let mut families = Vec::new();
     families.extend(of_process(started));
+    families.extend(super::machine::families(data_dir));
     if let Some(raft) = state_source.store() {
         families.extend(of_raft(&raft.metrics()));
         families.extend(of_cluster(raft));
@@ -76,7 +79,7 @@ impl Family {
         Self { name, help, unit, values: Vec::new() }
     }
 
-    fn with(mut self, labels: Labels, value: Value) -> Self {
+    pub fn with(mut self, labels: Labels, value: Value) -> Self {
         self.values.push((labels, value));
         self
     }

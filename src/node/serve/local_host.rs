@@ -199,6 +199,7 @@ impl Host for LocalHost {
             &self.containers,
             &self.supervisor,
             self.started,
+            &self.data_dir,
         )
         .await)
     }
