@@ -193,7 +193,12 @@ pub fn doctor(options: &cli::DoctorOptions) -> ExitCode {
         fix,
         is_failure,
     };
-    cli::ended(checked.and_then(|checks| options.report(&checks.into_iter().map(shown).collect::<Vec<_>>())))
+    // Damaged settings are a finding too, and must not prevent a bundle.
+    let checks = checked.unwrap_or_else(|error| {
+        let (detail, fix) = (format!("{error:#}"), Some("correct node.toml in the data directory"));
+        vec![node::doctor::Check { name: "settings", detail, fix, is_failure: true }]
+    });
+    cli::ended(options.report(&checks.into_iter().map(shown).collect::<Vec<_>>()))
 }
 
 fn choice(options: &MemberOptions) -> node::Choice {

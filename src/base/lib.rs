@@ -4,6 +4,8 @@
 #[doc(hidden)]
 pub mod background;
 #[doc(hidden)]
+pub mod boot;
+#[doc(hidden)]
 pub mod chunks;
 pub mod clock;
 #[doc(hidden)]

@@ -175,7 +175,7 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
         Some(Verb::Node(NodeVerb::Keys(verb))) => Parsed::Over(ended(
             commands::nodes::keys::options(verb).map(|keys| extras.node_keys = Some(keys)),
         )),
-        Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args) {
+        Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args, client) {
             Ok(options) => Parsed::Doctor(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
@@ -304,6 +304,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,
         Verb::Token(TokenVerb::Rotate(args)) => commands::nodes::token::rotate(args, client).await?,
         Verb::Node(NodeVerb::Add(args)) => Box::pin(commands::nodes::add::run(*args, client)).await?,
+        Verb::Node(NodeVerb::Reboot(args)) => Box::pin(commands::nodes::reboot::run(args, client)).await?,
         Verb::Node(NodeVerb::Label(args)) => commands::nodes::node::label(args, client).await?,
         Verb::Node(NodeVerb::Rm(args)) => commands::nodes::node::remove(args, client).await?,
         Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,

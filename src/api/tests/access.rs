@@ -39,7 +39,9 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "DatabaseRoles" | "JobControl" => operators,
         "Stacks" => operators,
         "Tasks" if method == "List" => operators,
-        "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
+        "Tasks" | "Upgrades" | "Reboots" => {
+            [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()
+        }
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Priorities" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),

@@ -74,6 +74,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Previews",
                     "nodectl.v1.Priorities",
                     "nodectl.v1.Rebalancer",
+                    "nodectl.v1.Reboots",
                     "nodectl.v1.Registry",
                     "nodectl.v1.Repositories",
                     "nodectl.v1.Routing",

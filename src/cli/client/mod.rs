@@ -42,7 +42,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 pub const RESEAL_WITHIN: Duration = Duration::from_secs(15 * 60);
 
 /// The connection settings. Cheap to create; connects on demand.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Client {
     given: Option<String>,
     context: Option<String>,

@@ -86,9 +86,8 @@ fn spawn_worker_api(
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = nodectl_api::Blobs::server(images.store.clone(), Arc::new(images));
-    let upgrades = crate::upgrade::Service::server(host.node, &host.data_dir, None, None);
-    let routes =
-        nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs).add_service(upgrades);
+    let upgrades = crate::upgrade::Service::new(host.node, &host.data_dir, None, None);
+    let routes = upgrades.add_to(nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs));
 
     tasks.spawn("api", Policy::Essential, async move {
         nodectl_api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
@@ -140,9 +139,11 @@ fn spawn_server_api(
     }
 
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
-    let upgrades = crate::upgrade::Service::server(node, data_dir, Some(raft.clone()), deps.dialer.clone());
+    let upgrades = crate::upgrade::Service::new(node, data_dir, Some(raft.clone()), deps.dialer.clone());
+    let uncordon = crate::upgrade::uncordon_after_reboot(raft.clone(), node, data_dir.clone());
+    tasks.spawn_until_shutdown("uncordon", Policy::Finite, uncordon);
     let (routes, authorizer) = nodectl_api::supervised_routes(deps, stopping.clone(), tasks)?;
-    let mut routes = routes.add_service(upgrades);
+    let mut routes = upgrades.add_to(routes);
     if let Some(blobs) = blobs {
         routes = routes.add_service(nodectl_raft::Service::new(raft.clone())).add_service(blobs);
     }

@@ -10,11 +10,14 @@
 //! The process id never changes, so a service manager notices nothing. The installed file changes
 //! only after a successful test run, so a crash at any point leaves a binary that works.
 //! `service` takes the requests, `candidate` checks the file, and `supervisor` does the restart.
+//! `reboot` restarts the whole machine instead.
 
 mod candidate;
+mod reboot;
 mod service;
 mod supervisor;
 
+pub(crate) use reboot::uncordon_after_reboot;
 pub(crate) use service::Service;
 pub use supervisor::{SUPERVISOR_VERB, supervisor_main};
 pub(crate) use supervisor::{exec_supervisor, prepare_process};

@@ -3,13 +3,16 @@
 use super::{FAILURE, PHASE, Phase, candidate};
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::Dialer;
+use nodectl_proto::v1::reboots_server::RebootsServer;
 use nodectl_proto::v1::upgrades_client::UpgradesClient;
 use nodectl_proto::v1::upgrades_server::{Upgrades, UpgradesServer};
 use nodectl_proto::v1::{BinaryChunk, UpgradeRequest, UpgradeStatus, UploadBinaryReply};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, OnceCell};
 use tokio_stream::StreamExt;
+use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -19,7 +22,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 pub(crate) struct Service {
     node: NodeId,
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
     /// Absent on a worker.
     raft: Option<nodectl_raft::Handle>,
     dialer: Option<Dialer>,
@@ -29,37 +32,45 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn server(
+    pub(crate) fn new(
         node: NodeId,
         data_dir: &Path,
         raft: Option<nodectl_raft::Handle>,
         dialer: Option<Dialer>,
-    ) -> UpgradesServer<Self> {
+    ) -> Self {
         let (running_sha256, activation) = Default::default();
-        UpgradesServer::new(Self {
-            node,
-            data_dir: data_dir.into(),
-            raft,
-            dialer,
-            running_sha256,
-            activation,
-        })
+        Self { node, data_dir: data_dir.into(), raft, dialer, running_sha256, activation }
+    }
+
+    /// Adds the services `Upgrades` and `Reboots`.
+    pub(crate) fn add_to(self, routes: Routes) -> Routes {
+        let this = Arc::new(self);
+        routes.add_service(UpgradesServer::from_arc(this.clone())).add_service(RebootsServer::from_arc(this))
     }
 
     /// Prepares `request` for its node, and returns a client if that is another node.
     fn route(&self, request: &mut UpgradeRequest) -> Result<Option<UpgradesClient<Channel>>, Status> {
-        let name = std::mem::take(&mut request.node);
-        let state = self.raft.as_ref().map(|raft| raft.view().state).unwrap_or_default();
-        request.feature_level = request.feature_level.max(state.feature_level);
+        let level = self.raft.as_ref().map_or(0, |raft| raft.view().state.feature_level);
+        request.feature_level = request.feature_level.max(level);
+        Ok(self.peer(&std::mem::take(&mut request.node))?.map(UpgradesClient::new))
+    }
+
+    /// The connection to the node of that name; `None` for this one, or without a name.
+    pub(super) fn peer(&self, name: &str) -> Result<Option<Channel>, Status> {
         if name.is_empty() {
             return Ok(None);
         }
 
+        let state = self.raft.as_ref().map(|raft| raft.view().state).unwrap_or_default();
         match (state.nodes.values().find(|node| node.name.as_str() == name), &self.dialer) {
             (Some(node), _) if node.id == self.node => Ok(None),
-            (Some(node), Some(dialer)) => Ok(Some(UpgradesClient::new(dialer.channel(node.id)))),
+            (Some(node), Some(dialer)) => Ok(Some(dialer.channel(node.id))),
             _ => Err(Status::not_found(format!("there is no node {name}: see `nodectl node ls`"))),
         }
+    }
+
+    pub(super) fn is_standalone(&self) -> bool {
+        self.raft.is_some() && self.dialer.is_none()
     }
 
     async fn own_status(&self) -> Result<Response<UpgradeStatus>, Status> {
@@ -74,7 +85,7 @@ impl Service {
     }
 
     /// Passes leadership to the most up-to-date voter, so that writes need not wait for an election.
-    async fn transfer_leadership(&self) {
+    pub(super) async fn transfer_leadership(&self) {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.leadership().borrow().is_leader) else {
             return;
         };

@@ -3,6 +3,7 @@
 pub(crate) mod add;
 pub(crate) mod addresses;
 pub(crate) mod backup;
+mod bundle;
 pub(crate) mod chaos;
 pub(crate) mod cluster;
 pub(crate) mod dev;
@@ -14,7 +15,9 @@ pub(crate) mod login;
 mod login_oidc;
 pub(crate) mod node;
 pub(crate) mod rebalance;
+pub(crate) mod reboot;
 pub(crate) mod restore;
+mod running_work;
 pub(crate) mod service;
 mod stranding;
 pub(crate) mod sudo;

@@ -40,6 +40,9 @@ pub enum NodeVerb {
     /// Cordon a node and move its instances to other nodes
     #[command(after_help = "Example:\n  nodectl node drain node-1")]
     Drain(NodeDrainArguments),
+    /// Reboot machines one at a time, after their running jobs and database switchovers
+    #[command(after_help = "Examples:\n  nodectl node reboot node-2\n  nodectl node reboot --all")]
+    Reboot(super::reboot::RebootArguments),
     /// Label a node: KEY=VALUE sets, KEY- removes
     #[command(after_help = "Example:\n  nodectl node label node-1 disk=ssd rack-")]
     Label(NodeLabelArguments),

@@ -1,5 +1,6 @@
 //! `nodectl upgrade`: stages a binary on every node, then restarts the nodes one at a time.
 
+use super::running_work::{Cordon, WaitArguments, interruptible};
 use crate::client::{Client, request, request_within};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
@@ -29,6 +30,8 @@ pub struct UpgradeArguments {
     #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
     #[command(flatten)]
+    wait: WaitArguments,
+    #[command(flatten)]
     output: OutputArguments,
 }
 
@@ -48,16 +51,16 @@ enum Role {
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Member {
+pub(super) struct Member {
     role: Role,
-    name: String,
-    is_up: bool,
+    pub name: String,
+    pub is_up: bool,
 }
 
 pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output).surviving_reader();
     let (binary, sha256) = read_binary(&args.file, args.sha256.as_deref())?;
-    let nodes = plan(members(&client).await?, &args.nodes)?;
+    let nodes = plan("upgrade", members(&client).await?, &args.nodes)?;
     let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
 
     // One connection for all of this: the server that takes the upload also distributes it.
@@ -84,18 +87,34 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     drop(server);
 
     for (done, node) in report.upgraded.iter().enumerate() {
-        check_servers(&client, &report.upgraded[done..]).await.map_err(|cause| {
-            Failure::new(format!("upgrade halted before {node}: {cause}"))
-                .hint("see `nodectl cluster status`; running the command again skips the nodes that are done")
-        })?;
-        out.note(format!("{node}: restarting"));
-        let status = restart(&client, target(node)).await?;
+        let mut cordon = Cordon::new(&client, node);
+        let upgrade = async {
+            // Also before the wait, whose calls need a quorum.
+            let check = async || {
+                check_servers(&client, &report.upgraded[done..]).await.map_err(|cause| halted(node, &cause))
+            };
+            check().await?;
+            cordon.await_idle(&args.wait, &out).await?;
+            check().await?;
+
+            out.note(format!("{node}: restarting"));
+            restart(&client, target(node)).await
+        };
+        let status = interruptible(Box::pin(upgrade)).await;
+        cordon.lift(&out).await;
+
+        let status = status?;
         out.note(format!("{node}: healthy on nodectl {}", status.version));
     }
     if out.is_json() {
         return out.json(&report);
     }
     out.line(format!("{} upgraded, {} already up to date", report.upgraded.len(), report.unchanged.len()))
+}
+
+fn halted(node: &str, cause: &anyhow::Error) -> Failure {
+    Failure::new(format!("upgrade halted before {node}: {cause}"))
+        .hint("see `nodectl cluster status`; running the command again skips the nodes that are done")
 }
 
 fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), Failure> {
@@ -116,7 +135,7 @@ fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), F
     }
 }
 
-async fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
+pub(super) async fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
     let list = request(v1::ListNodesRequest::default());
     let nodes = client.nodes().await?.list(list).await.map_err(from_status)?.into_inner().nodes;
 
@@ -133,8 +152,12 @@ async fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
     Ok(nodes.into_iter().filter_map(|view| view.node).map(member).collect())
 }
 
-/// The nodes to upgrade, in order.
-fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, Failure> {
+/// The nodes to restart, in order. `verb` names the command in errors.
+pub(super) fn plan(
+    verb: &str,
+    mut members: Vec<Member>,
+    selection: &[String],
+) -> Result<Vec<String>, Failure> {
     if let Some(name) = selection.iter().find(|name| members.iter().all(|member| member.name != **name)) {
         return Err(Failure::new(format!("there is no node {name}")).hint("see `nodectl node ls`"));
     }
@@ -145,7 +168,7 @@ fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, F
     let restarts_server = members.iter().any(|member| is_selected(member) && member.role != Role::Worker);
     let is_needed = |member: &Member| is_selected(member) || (restarts_server && member.role != Role::Worker);
     if let Some(member) = members.iter().find(|member| !member.is_up && is_needed(member)) {
-        return Err(Failure::new(format!("cannot upgrade while {} is down", member.name))
+        return Err(Failure::new(format!("cannot {verb} while {} is down", member.name))
             .hint("start it, or remove it with `nodectl node rm`"));
     }
 
@@ -153,7 +176,7 @@ fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, F
 }
 
 /// Checks that the cluster can still spare a server, if one is among the `remaining` nodes.
-async fn check_servers(client: &Client, remaining: &[String]) -> anyhow::Result<()> {
+pub(super) async fn check_servers(client: &Client, remaining: &[String]) -> anyhow::Result<()> {
     let mut servers = members(client).await?;
     servers.retain(|member| member.role != Role::Worker);
     if servers.iter().all(|server| !remaining.contains(&server.name)) {
@@ -234,7 +257,7 @@ mod tests {
             [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower), ("d", Role::Worker)];
         let members = members.map(|(name, role)| Member { role, name: name.into(), is_up: name != down });
         let selection: Vec<String> = selection.iter().map(|name| name.to_string()).collect();
-        plan(members.into(), &selection).ok().map(|names| names.concat())
+        plan("upgrade", members.into(), &selection).ok().map(|names| names.concat())
     }
 
     #[test]
