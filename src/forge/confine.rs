@@ -19,6 +19,7 @@ use nodectl_model::ids::{AppKey, ProcessName, SecretName};
 use nodectl_model::project::{main_process, public_process};
 use nodectl_model::routes::options::{RouteOptions, TlsMode};
 use nodectl_model::routes::path_matches;
+use nodectl_model::task::{Kind, Limits, Task};
 use nodectl_model::tenant::hosts::LOCALHOST;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,6 +59,22 @@ impl<'a> Confinement<'a> {
 
     pub fn allows_secret(&self, name: &SecretName) -> bool {
         self.preview.options.secrets.contains(name)
+    }
+
+    /// Lowers the limits of a build to those of the original app's last one, or else to the `defaults`.
+    pub fn build_limits(&self, wanted: Limits, defaults: Limits) -> Limits {
+        let is_original = |task: &Task| {
+            task.kind == Kind::Build
+                && task.tenant == self.app.tenant.as_str()
+                && task.owner == self.preview.parent.as_str()
+        };
+        let allowed = self.state.tasks().into_iter().find(is_original).map_or(defaults, |task| task.limits);
+        Limits {
+            cpu_max_milli: lower_cap(wanted.cpu_max_milli, allowed.cpu_max_milli),
+            memory_bytes: wanted.memory_bytes.min(allowed.memory_bytes),
+            disk_bytes: wanted.disk_bytes.min(allowed.disk_bytes),
+            timeout: wanted.timeout.min(allowed.timeout),
+        }
     }
 
     /// The processes and routes of the original app, without its variables and files: the start for a preview that has
@@ -107,13 +124,17 @@ impl<'a> Confinement<'a> {
             processes.insert(name.clone(), self.process(name, process, &mut omitted));
         }
 
+        // A rollout holds its tenant's slot for pull requests.
+        let original_deadline = self.original.map_or(Duration::ZERO, |it| it.deploy.deadline);
+        let deadline = spec.deploy.deadline.min(original_deadline.max(DeployPolicy::default().deadline));
+
         *spec = AppSpec {
             processes,
             routes: self.routes(spec),
             env,
             secrets: names.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name))).collect(),
             config: (!sets.is_empty()).then_some(config),
-            deploy: DeployPolicy { deadline: spec.deploy.deadline, ..DeployPolicy::default() },
+            deploy: DeployPolicy { deadline, ..DeployPolicy::default() },
             tcp,
             images: spec.images.clone(),
             stored_files: spec.stored_files.clone(),
@@ -156,11 +177,13 @@ impl<'a> Confinement<'a> {
         });
 
         let can_sleep = wanted.port.is_some() && wanted.count > 0 && !wanted.once;
+        let cpu_max_milli = lower_cap(wanted.cpu_max_milli, original.and_then(|it| it.cpu_max_milli));
+        let cpu_milli = wanted.cpu_milli.min(original.map_or(0, |it| it.cpu_milli).max(CPU_MILLI_ALLOWED));
         ProcessSpec {
             command: wanted.command.clone(),
             count: wanted.count.min(1),
-            cpu_milli: wanted.cpu_milli.min(original.map_or(0, |it| it.cpu_milli).max(CPU_MILLI_ALLOWED)),
-            cpu_max_milli: wanted.cpu_max_milli,
+            cpu_milli: cpu_milli.min(cpu_max_milli.unwrap_or(u64::MAX)),
+            cpu_max_milli,
             memory_bytes: wanted
                 .memory_bytes
                 .min(original.map_or(0, |it| it.memory_bytes).max(MEMORY_BYTES_ALLOWED)),
@@ -306,6 +329,11 @@ pub fn check_nothing_omitted(notes: &[String]) -> Result<(), Fault> {
     }
 }
 
+/// `None` is no cap.
+fn lower_cap(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    one.into_iter().chain(other).min()
+}
+
 /// A volume is keyed by its app, so a preview's starts empty. It reserves no disk space.
 fn own_mount(mount: &Mount, omitted: &mut BTreeSet<String>) -> Option<Mount> {
     let source = match &mount.source {
@@ -409,6 +437,20 @@ mod tests {
         assert_eq!((web.mounts.len(), &web.placement), (1, &Placement::default()));
         assert_eq!(web.autoscale.as_ref().map(|policy| (policy.min, policy.max)), Some((0, 1)));
         assert!(notes.iter().any(|note| note.contains("the secret live-key")), "{notes:?}");
+    }
+
+    #[test]
+    fn a_preview_cannot_lift_the_cpu_cap_or_extend_its_rollout() {
+        let parse = |rest: &str| {
+            let text = format!("app = 'shop'\nimage = 'shop:1'\nprocess.web.port = 80\n{rest}");
+            manifest::parse("nodectl.toml", &text).unwrap().spec
+        };
+        let mut spec = parse("deploy.deadline = '1h'");
+
+        confine_beside(Some(&parse("process.web.cpu_max = '2'")), &mut spec, PreviewOptions::default());
+
+        let web = &spec.processes[&ProcessName::new("web").unwrap()];
+        assert_eq!((web.cpu_max_milli, spec.deploy.deadline.as_secs()), (Some(2000), 300));
     }
 
     #[test]

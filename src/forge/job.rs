@@ -208,7 +208,13 @@ impl Follower {
 
         // The slot also covers the fork of a database.
         let _slot = loop {
-            let slot = self.preview_slots.acquire().await;
+            let slot = self.preview_slots.join((&app.tenant).into());
+            if let Some(reason) = slot.wait() {
+                let message = format!("other pull requests are being deployed: {reason}");
+                self.record(target, &Attempt { message, ..attempt.clone() }).await?;
+                slot.admitted().await;
+            }
+
             let Some(message) = lack_of_room(&self.state(), parent, &app) else { break slot };
             drop(slot);
 

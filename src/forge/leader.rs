@@ -7,6 +7,7 @@ use super::records::{self, Preview, RENAMED, Target, progress_key};
 use crate::{Deployer, Fault, Forge};
 use futures_util::FutureExt;
 use nodectl_base::background::Tasks;
+use nodectl_base::fair_queue::{FairQueue, Limits};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::backoff::Backoff;
@@ -17,14 +18,14 @@ use nodectl_model::ids::AppKey;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 const RETRY: Backoff = Backoff::from_secs(2, 300);
-/// A server runs two builds at a time. The other one stays free for branches.
-const CONCURRENT_PREVIEWS: usize = 1;
+/// A server runs two builds of a tenant at a time. The other one stays free for branches.
+const PREVIEWS: Limits = Limits { per_tenant: 1, total: 16, reserve: 0 };
 
 pub fn spawn(tasks: &mut Tasks, forge: Forge, deployer: Arc<dyn Deployer>) {
     let store = forge.store.clone();
@@ -45,7 +46,7 @@ async fn run(forge: Forge, deployer: Arc<dyn Deployer>, term: u64) {
 
 /// Keeps one follower for the current version of each connection, and announces changes of settings and variables.
 async fn supervise(forge: &Forge, deployer: &Arc<dyn Deployer>, term: u64, announce: &watch::Sender<()>) {
-    let preview_slots = Arc::new(Semaphore::new(CONCURRENT_PREVIEWS));
+    let preview_slots = FairQueue::new(PREVIEWS);
     let mut followers: BTreeMap<AppKey, ([u64; 2], AbortOnDropHandle<()>)> = BTreeMap::new();
     let (mut views, mut seen) = (forge.store.watch(), ClusterState::default());
 
@@ -93,7 +94,7 @@ pub(crate) struct Follower {
     term: u64,
     pub version: u64,
     pub access: Access,
-    pub preview_slots: Arc<Semaphore>,
+    pub preview_slots: FairQueue,
     pub cache: Arc<Cache>,
 }
 

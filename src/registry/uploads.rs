@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use nodectl_base::clock;
+use nodectl_base::fair_queue::{self, Owner, TRANSFERS};
 use nodectl_base::requests::{header_text, query};
 use nodectl_images::registry::catalog::{Kind, Record, Repository};
 use nodectl_images::registry::route::chunk_range;
@@ -25,8 +26,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tonic::body::Body;
 
-/// Concurrent uploads; each holds an open file.
-const MAX_UPLOADS: usize = 512;
+/// Unfinished uploads; each holds an open file.
+const UNFINISHED: fair_queue::Limits = fair_queue::Limits { per_tenant: 512, total: 2048, reserve: 0 };
 /// Idle timeout between two requests of an upload.
 const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
 /// Idle timeout between two chunks of a request body.
@@ -70,10 +71,9 @@ impl Call<'_> {
 
         let (uploads, replicas) = (&self.registry.uploads, &self.registry.replicas);
         uploads.discard_abandoned();
-        if uploads.sessions().len() >= MAX_UPLOADS {
-            return Err(
-                Code::TooManyRequests.error(format!("this server has {MAX_UPLOADS} unfinished uploads"))
-            );
+        let owners: Vec<Owner> = uploads.sessions().keys().map(|(it, _)| (&it.tenant).into()).collect();
+        if let Err(reason) = UNFINISHED.admit(&self.owner(), &owners) {
+            return Err(Code::TooManyRequests.error(format!("too many unfinished uploads: {reason}")));
         }
 
         let images = replicas.images.clone();
@@ -138,12 +138,16 @@ impl Call<'_> {
                 Ok(refusal)
             }
             Method::PATCH => {
-                let session = append(session, body, self.upload_limit()).await?;
+                let session = append(session, body, self.owner(), self.upload_limit()).await?;
                 Ok(self.upload_status(StatusCode::ACCEPTED, id, size_of(&session)?))
             }
             Method::PUT => self.finish_upload(session, body).await,
             _ => Err(unsupported()),
         }
+    }
+
+    fn owner(&self) -> Owner {
+        (&self.repository.tenant).into()
     }
 
     fn is_next_chunk(&self, offset: u64) -> bool {
@@ -158,8 +162,11 @@ impl Call<'_> {
 
     async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: &mut Body) -> Reply {
         let digest = OciDigest::parse(&query(self.request, "digest").unwrap_or_default())?;
-        let writer =
-            append(session, body, self.upload_limit()).await?.writer.take().ok_or_else(unknown_upload)?;
+        let writer = append(session, body, self.owner(), self.upload_limit())
+            .await?
+            .writer
+            .take()
+            .ok_or_else(unknown_upload)?;
         let content = Content::commit(writer, digest, Record::default()).await?;
         self.record(Kind::Blob, &content).await?;
         self.evict_untagged().await?;
@@ -194,8 +201,10 @@ impl Call<'_> {
 async fn append(
     mut session: OwnedMutexGuard<Session>,
     body: &mut Body,
+    owner: Owner,
     quota: Option<UploadLimit>,
 ) -> Result<OwnedMutexGuard<Session>, Error> {
+    let _slot = TRANSFERS.acquire(owner).await;
     let mut writer = session.writer.take().ok_or_else(unknown_upload)?;
     let (sender, mut pieces) = mpsc::channel::<Bytes>(BATCHES_AHEAD);
     let writing = blocking(move || {

@@ -38,6 +38,8 @@ pub struct Build {
     pub revision: String,
     /// The build is that of a preview, so its steps reach none of the tenant's apps.
     pub is_isolated: bool,
+    /// The first line of its log.
+    pub note: Option<String>,
     pub fetch_image: FetchImage,
 }
 
@@ -60,6 +62,10 @@ impl Runner {
             std::env::var(CACHE_SIZE_VARIABLE).map_or(Ok(DEFAULT_CACHE_BYTES), |text| parse_bytes(&text));
         let cache_bytes = cache_bytes.map_err(|problem| Failure(problem).at(CACHE_SIZE_VARIABLE))?;
         let cache = self.cache().await?;
+        if let Some(note) = &build.note {
+            session.log(note).await;
+        }
+
         let slot = self.builds.join((&build.options.tenant).into());
         if let Some(reason) = slot.wait() {
             session.log(&format!("waiting for other builds on this server: {reason}")).await;

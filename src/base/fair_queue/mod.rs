@@ -7,7 +7,7 @@ mod limits;
 pub use limits::{Limits, Owner, Wait};
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -17,6 +17,11 @@ const CONTESTED_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for any slot. `docker save` can pause for minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// For work that keeps a blocking thread for as long as a tenant's client or server takes. Tokio has 512 of them,
+/// and without one the process cannot touch a file.
+pub static TRANSFERS: LazyLock<FairQueue> =
+    LazyLock::new(|| FairQueue::new(Limits { per_tenant: 32, total: 192, reserve: 0 }));
 
 /// Clones share the slots.
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use nodectl_api::HostError;
+use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_images::{Limits, Peer};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeRecord, missing_message};
@@ -44,7 +45,16 @@ pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<
             "volume {key} has no data: it is missing from its node's disk, or was never mounted"
         ))
     })?;
-    Ok(pipe::produce(move |out| archive::pack(&content, out).map(drop)))
+
+    let owner = (&key.app.tenant).into();
+    let start = async move {
+        let slot = TRANSFERS.acquire(owner).await;
+        pipe::produce(move |out| {
+            let _slot = slot;
+            archive::pack(&content, out).map(drop)
+        })
+    };
+    Ok(Box::pin(futures_util::FutureExt::flatten_stream(start)))
 }
 
 pub(crate) async fn stage_volume(
@@ -53,6 +63,7 @@ pub(crate) async fn stage_volume(
     tar: Chunks,
 ) -> Result<(), HostError> {
     let key = record.key.clone();
+    let _slot = TRANSFERS.acquire((&key.app.tenant).into()).await;
     let stage = move || {
         volumes.stage(&record, |dir| nodectl_images::tree::unpack(pipe::Reader::new(tar), dir))?;
         volumes.expect_data(&record)

@@ -263,6 +263,7 @@ impl Api {
             other_registries: Some(self.redirect_endpoints(state, scope)),
         };
 
+        let _slot = nodectl_base::fair_queue::TRANSFERS.acquire((&scope.tenant).into()).await;
         for mirror in self.mirror_endpoints(state, &scope.tenant, name)? {
             let host = mirror.host.clone();
             match self.download_from(mirror, name, machines, options.clone(), progress).await {

@@ -5,6 +5,7 @@ use crate::public::images::ImageScope;
 use crate::stream::Reply;
 use crate::{Api, Fault};
 use nodectl_base::chunks;
+use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_images::name::ImageName;
 use nodectl_proto::v1;
 use std::io::{self, Write};
@@ -28,6 +29,7 @@ impl Api {
             images.push((name, record.digest.clone()));
         }
 
+        let slot = TRANSFERS.acquire((&scope.tenant).into()).await;
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         tokio::spawn(async move {
             let client = sender.clone();
@@ -39,7 +41,7 @@ impl Api {
             if let Err(fault) = blocking(export).await {
                 _ = sender.send(Err(fault)).await;
             }
-            drop(pins);
+            drop((pins, slot));
         });
 
         Ok(self.until_stopped(ReceiverStream::new(receiver)))

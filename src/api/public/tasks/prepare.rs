@@ -15,7 +15,7 @@ use nodectl_model::database::Engine;
 use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::resources::Bytes;
-use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
+use nodectl_model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use nodectl_model::{ClusterState, manifest};
 use nodectl_proto::v1::{self, build_spec, task_start};
@@ -61,16 +61,16 @@ impl Api {
         start: v1::TaskStart,
     ) -> Result<Prepared, Fault> {
         let mut prepared = match start.work {
-            Some(task_start::Work::Run(spec)) => self.prepare_run(state, scope.tenant, spec).await?,
+            Some(task_start::Work::Run(spec)) => {
+                let mut run = self.prepare_run(state, scope.tenant, spec).await?;
+                run.task.limits = override_limits(run.task.limits, &start.limits.unwrap_or_default())?;
+                run
+            }
             Some(task_start::Work::Build(spec)) => {
                 self.prepare_build(state, scope, spec, start.limits.as_ref())?
             }
             None => return Err(Fault::Invalid("a task needs a command or a build".into())),
         };
-        prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
-        if prepared.task.kind == Kind::Build {
-            check_build_memory(state, &prepared.tenant, prepared.task.limits.memory_bytes)?;
-        }
         prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
         prepared.requirements.preferred.extend(self.node);
         prepared.requirements.needs_server |= prepared.task.kind == Kind::Build;
@@ -219,14 +219,7 @@ impl Api {
         let requirements =
             Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
 
-        let capacity =
-            self.node.and_then(|node| state.nodes.get(&node)).map_or(0, |node| node.capacity.memory_bytes);
-        let limits = Limits {
-            cpu_max_milli: None,
-            memory_bytes: (capacity / 2).min(state.tenant(&tenant).quota.memory_bytes.unwrap_or(u64::MAX)),
-            disk_bytes: DEFAULT_DISK_BYTES,
-            timeout: DEFAULT_BUILD_TIMEOUT,
-        };
+        let (limits, note) = self.build_limits(state, &tenant, given_limits, preview.as_ref())?;
         let task =
             Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
 
@@ -236,8 +229,14 @@ impl Api {
         }
         let images = tracker.clone();
         let fetch_image = Box::new(move |name: String| images.base_image(name));
-        let build =
-            Build { method, options, revision: spec.revision, is_isolated: preview.is_some(), fetch_image };
+        let build = Build {
+            method,
+            options,
+            revision: spec.revision,
+            is_isolated: preview.is_some(),
+            note,
+            fetch_image,
+        };
 
         // The build of a stack needs nothing from its client, which may be a browser.
         let is_detached = job.is_some();
@@ -246,6 +245,43 @@ impl Api {
             None => Work::Build { build, tags, tracker: Box::new(tracker) },
         };
         Ok(Prepared { tenant, task, requirements, work, is_detached })
+    }
+
+    /// Also returns a line for the build's log if a preview gets less than it asked for.
+    fn build_limits(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        given: Option<&v1::TaskLimits>,
+        preview: Option<&Confinement<'_>>,
+    ) -> Result<(Limits, Option<String>), Fault> {
+        // Like a release command, a build runs beside the tenant's apps, but must fit into the quota by itself.
+        let quota_bytes = state.tenant(tenant).quota.memory_bytes.unwrap_or(u64::MAX);
+        let capacity =
+            self.node.and_then(|node| state.nodes.get(&node)).map_or(0, |node| node.capacity.memory_bytes);
+        let defaults = Limits {
+            cpu_max_milli: None,
+            memory_bytes: (capacity / 2).min(quota_bytes),
+            disk_bytes: DEFAULT_DISK_BYTES,
+            timeout: DEFAULT_BUILD_TIMEOUT,
+        };
+
+        let wanted = override_limits(defaults, &given.cloned().unwrap_or_default())?;
+        let limits = preview.map_or(wanted, |preview| preview.build_limits(wanted, defaults));
+        let (memory, disk) = (Bytes(limits.memory_bytes), Bytes(limits.disk_bytes));
+        if limits.memory_bytes > quota_bytes {
+            return Err(Fault::Conflict(format!(
+                "the build would exceed the quota of tenant {tenant}: the memory quota is {}, and the build's limit \
+                 is {memory}. Lower the limit, or ask an administrator to raise the quota",
+                Bytes(quota_bytes)
+            )));
+        }
+
+        let time = Span(limits.timeout);
+        let note = format!(
+            "a preview cannot raise its app's build limits: {memory} of memory, {disk} of disk, {time}"
+        );
+        Ok((limits, (limits != wanted).then_some(note)))
     }
 
     /// The repository that owns a build, and the normalized names of its image.
@@ -320,19 +356,6 @@ fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretNa
         "your access is limited to app {app}, which does not use the secret {name}: deploy its manifest once as \
          a deployer of the tenant, or pass the value with --secret"
     )))
-}
-
-/// Like a release command, a build runs beside the tenant's apps, but must fit into the quota by itself.
-fn check_build_memory(state: &ClusterState, tenant: &TenantName, memory_bytes: u64) -> Result<(), Fault> {
-    match state.tenant(tenant).quota.memory_bytes {
-        Some(quota) if memory_bytes > quota => Err(Fault::Conflict(format!(
-            "the build would exceed the quota of tenant {tenant}: the memory quota is {}, and the build's limit is \
-             {}. Lower the limit, or ask an administrator to raise the quota",
-            Bytes(quota),
-            Bytes(memory_bytes)
-        ))),
-        _ => Ok(()),
-    }
 }
 
 fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, Fault> {
