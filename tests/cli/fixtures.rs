@@ -120,6 +120,7 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
     AppStatus {
         project: None,
         has_hidden_project_apps: false,
+        is_database: false,
         warnings: Vec::new(),
         edits: Vec::new(),
         source: None,

@@ -148,6 +148,7 @@ fn secret_ls_shows_versions_used_by_each_app() {
         set_at_ms: minutes_ago(),
         set_by: "ann".into(),
         used_by,
+        is_of_database: false,
     };
     node.scripts.secrets.answer(ListSecretsReply {
         secrets: vec![view("db", 3, vec![user("blog", 2), user("shop", 3)]), view("tls", 1, vec![])],

@@ -48,6 +48,7 @@ impl v1::secrets_server::Secrets for Api {
                 set_at_ms: newest.map_or(0, |(_, version)| version.at.unix_ms),
                 set_by: newest.map(|(_, version)| version.by.clone()).unwrap_or_default(),
                 used_by: users.map(user).collect(),
+                is_of_database: state.database_with_secret(&secret.id).is_some(),
             }
         };
 

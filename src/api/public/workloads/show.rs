@@ -40,6 +40,7 @@ pub(crate) fn app_status(
     v1::AppStatus {
         edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
+        is_database: state.database(&app.key).is_some(),
         app: Some(v1::App::from(app)),
         release: release.map(|release| super::redact::release(state, release)),
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
