@@ -10,6 +10,7 @@
 //! parts that differ, which `assets/patch.js` merges into the document.
 
 mod actions;
+mod builds;
 mod chart;
 mod client;
 mod feed;
@@ -34,6 +35,7 @@ pub use takeover::Takeover;
 use self::http::Fields;
 use ::http::request::Parts;
 use ::http::{Method, Response, StatusCode};
+use builds::Builds;
 use client::Client;
 use feed::{Denial, Feeds};
 use futures_util::future::BoxFuture;
@@ -102,12 +104,13 @@ pub struct Dashboard {
     /// Clones on the user's machine, with their Git credentials. Absent on servers.
     builder: Option<Builder>,
     feeds: Feeds,
+    builds: Builds,
     stopping: CancellationToken,
 }
 
 impl Dashboard {
     pub fn new(sessions: Arc<dyn Sessions>, builder: Option<Builder>, stopping: CancellationToken) -> Self {
-        Self { sessions, builder, feeds: Feeds::new(stopping.clone()), stopping }
+        Self { sessions, builder, feeds: Feeds::new(stopping.clone()), builds: Builds::default(), stopping }
     }
 
     pub fn handle(&self, request: Parts, body: Body) -> BoxFuture<'static, Response<Body>> {
@@ -161,9 +164,9 @@ impl Dashboard {
             return http::error(status, message);
         }
 
-        let context = pages::Context::new(feed, client, path.to_owned(), fields, self.builder.clone());
+        let context = pages::Context::new(feed, client, path.to_owned(), fields, &self);
         match context.path.strip_prefix("do/") {
-            Some(action) if is_post => actions::perform(action, &context).await,
+            Some(action) if is_post => actions::perform(action.to_owned(), context.clone()).await,
             Some(action) => actions::open_dialog(action, &context).await,
             None if is_post => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
             None if context.path == "shell" => shell::respond(self, request, context),

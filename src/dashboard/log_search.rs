@@ -3,7 +3,7 @@
 use super::live::Events;
 use super::logs;
 use super::pages::Context;
-use super::widgets::quote;
+use super::widgets::{quote, rfc_3339};
 use futures_util::StreamExt;
 use nodectl_proto::{rpc, v1};
 use serde_json::{Value, json};
@@ -68,7 +68,7 @@ fn request(context: &Context, target: &str) -> Result<v1::SearchLogsRequest, Sta
 }
 
 /// Reads the value of a `datetime-local` field in the browser's time zone.
-fn time_ms(text: &str, zone: &str) -> Result<Option<u64>, Status> {
+pub(super) fn time_ms(text: &str, zone: &str) -> Result<Option<u64>, Status> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -78,11 +78,6 @@ fn time_ms(text: &str, zone: &str) -> Result<Option<u64>, Status> {
     let time =
         time.map_err(|_| Status::invalid_argument(format!("{text:?} is not a time in the zone {zone}")))?;
     Ok(Some(u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)))
-}
-
-fn rfc_3339(at_ms: u64) -> String {
-    let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    format!("{:.0}", at.unwrap_or(jiff::Timestamp::MAX))
 }
 
 fn describe(missing: &v1::MissingLogs) -> String {

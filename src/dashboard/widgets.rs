@@ -76,6 +76,30 @@ pub(super) fn prose(text: &str) -> Markup {
     html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
 }
 
+pub(super) fn is_warning(line: &str) -> bool {
+    line.starts_with("warning: ")
+}
+
+/// The lines of a result, with its warnings as banners.
+pub(super) fn message(text: &str) -> Markup {
+    html! { @for line in text.lines() { p class=[is_warning(line).then_some("banner")] { (prose(line)) } } }
+}
+
+/// A field for a name, an address or a quantity.
+pub(super) fn input(label: &str, name: &str, value: &str, placeholder: &str, is_required: bool) -> Markup {
+    html! { label {
+        (label) input name=(name) value=(value) placeholder=(placeholder) required[is_required] spellcheck="false"
+            autocomplete="off" autocapitalize="off";
+    } }
+}
+
+pub(super) fn secret_input(label: &str, name: &str, placeholder: &str) -> Markup {
+    html! { label {
+        (label) input class="secret" name=(name) placeholder=(placeholder) spellcheck="false" autocomplete="off"
+            autocapitalize="off";
+    } }
+}
+
 /// A failed read takes the place of its section, not of the page.
 pub(super) fn unavailable(error: &Status) -> Markup {
     html! { p class="empty" { (badge((Tone::Degraded, "unavailable"))) " " (prose(error.message())) } }
@@ -83,9 +107,17 @@ pub(super) fn unavailable(error: &Status) -> Markup {
 
 /// The browser rewrites it as an age.
 pub(super) fn time(at_ms: u64) -> Markup {
+    html! { time datetime=(rfc_3339(at_ms)) { (rfc_3339(at_ms)) } }
+}
+
+/// The browser rewrites it in its own zone.
+pub(super) fn local_time(at_ms: u64) -> Markup {
+    html! { time datetime=(rfc_3339(at_ms)) data-local { (rfc_3339(at_ms)) } }
+}
+
+pub(super) fn rfc_3339(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    let text = format!("{:.0}", at.unwrap_or(jiff::Timestamp::MAX));
-    html! { time datetime=(text) { (text) } }
+    format!("{:.0}", at.unwrap_or(jiff::Timestamp::MAX))
 }
 
 /// `/ui/PATH?NAME=VALUE&…`, without the empty values.

@@ -3,7 +3,7 @@
 use super::dialogs::{dialog, dialog_url};
 use super::{Outcome, unknown_action};
 use crate::pages::Context;
-use crate::widgets::quote;
+use crate::widgets::{input, quote};
 use maud::{Markup, html};
 use nodectl_project::dotenv;
 use nodectl_proto::{rpc, v1};
@@ -28,9 +28,9 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
     let (verb, title, body) = match action {
         "dependency-request" => {
             let body = html! {
-                (name_field("Your app", "app", "shop", true))
-                (name_field("The other tenant's app", "peer", "TENANT/APP", true))
-                (name_field("Environment (optional)", "environment", "all", false))
+                (input("Your app", "app", "", "shop", true))
+                (input("The other tenant's app", "peer", "", "TENANT/APP", true))
+                (input("Environment (optional)", "environment", "", "all", false))
                 (reason)
             };
             let command = "dependency request TENANT/APP -a APP";
@@ -52,7 +52,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
             html! {
                 p { (peer) " is deployed again with the new values. Others keep theirs." }
                 (value_fields(scope))
-                (name_field("Remove these values", "unset", "NAME NAME", false))
+                (input("Remove these values", "unset", "", "NAME NAME", false))
             },
         ),
         "dependency-refuse" => (
@@ -75,16 +75,9 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
     Ok(dialog(&title, &dialog_url(context), body, &command, verb, is_destructive))
 }
 
-fn name_field(label: &str, name: &str, placeholder: &str, is_required: bool) -> Markup {
-    html! { label {
-        (label) input name=(name) placeholder=(placeholder) required[is_required] spellcheck="false" autocomplete="off"
-            autocapitalize="off";
-    } }
-}
-
 fn value_fields(scope: &str) -> Markup {
     html! {
-        @if scope.is_empty() { (name_field("Only in this environment (optional)", "environment", "all", false)) }
+        @if scope.is_empty() { (input("Only in this environment (optional)", "environment", "", "all", false)) }
         label {
             "Values, as NAME=VALUE lines (optional)"
             textarea class="secret" name="values" rows="4" spellcheck="false" autocomplete="off" {}

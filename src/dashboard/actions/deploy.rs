@@ -1,7 +1,7 @@
 //! Plans and deploys an image, a repository or a manifest, and rolls back.
 
 use super::dialogs::{checkbox, dialog};
-use super::{Outcome, is_checked, number};
+use super::{Outcome, is_checked, number, repository, with_warnings};
 use crate::Repository;
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
@@ -15,6 +15,21 @@ use tonic::Status;
 
 /// Shows the plan. The dialog carries the exact request, so that confirming deploys what was planned.
 pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
+    let is_build = context.field("from") == "repository";
+    let build = is_build.then(|| context.builds.begin(context, &repository::app_of(context), None));
+    let planned = plan_dialog(context).await;
+
+    // Keeps the form of any plan, because its rollout may still fail.
+    let build = build.or_else(|| Some(context.builds.begin(context, &planned.as_ref().ok()?.0, None)));
+    let result = planned.map(|(_, dialog)| Outcome::Dialog(dialog));
+    if let Some(build) = build {
+        build.finish(result.clone());
+    }
+    result
+}
+
+/// Returns the app's name too.
+async fn plan_dialog(context: &Context) -> Result<(String, Markup), Status> {
     let env = variables(context.field("env"))?;
     let (mut request, mut command) = source(context).await?;
     command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
@@ -25,18 +40,13 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
     let body = html! {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
+        input type="hidden" name="shown" value=(plan.notes.join("\n"));
         @if plan.compared_with.is_some() { (checkbox("force", "Supersede a rollout in progress (--force)", false)) }
     };
     let title = format!("Plan for {} v{}", plan.app, plan.release);
 
-    Ok(Outcome::Dialog(dialog(
-        &title,
-        "/ui/do/deploy",
-        body,
-        &command,
-        "Deploy",
-        plan.compared_with.is_some(),
-    )))
+    let dialog = dialog(&title, "/ui/do/deploy", body, &command, "Deploy", plan.compared_with.is_some());
+    Ok((plan.app, dialog))
 }
 
 /// The request for the form's source, and the equivalent command.
@@ -83,9 +93,9 @@ pub(super) fn port(context: &Context) -> Result<Option<u32>, Status> {
 }
 
 pub(super) fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
-    nodectl_project::dotenv::parse(&text.replace("\r\n", "\n")).map_err(|(line, problem)| {
-        Status::invalid_argument(format!("line {line} of the variables: {problem}"))
-    })
+    nodectl_project::dotenv::parse(&text.trim_start_matches('\u{feff}').replace("\r\n", "\n")).map_err(
+        |(line, problem)| Status::invalid_argument(format!("line {line} of the variables: {problem}")),
+    )
 }
 
 fn describe(plan: &v1::PlanReply) -> Markup {
@@ -97,7 +107,7 @@ fn describe(plan: &v1::PlanReply) -> Markup {
     let places: Vec<String> =
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
     let (warnings, notes): (Vec<String>, Vec<String>) =
-        plan.notes.iter().cloned().partition(|note| note.starts_with("warning: "));
+        plan.notes.iter().cloned().partition(|note| widgets::is_warning(note));
 
     html! {
         @if let Some(release) = plan.compared_with {
@@ -141,7 +151,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
     Ok(started(context, context.client.write(rpc::apps::ROLLBACK, request).await?).await)
 }
 
-/// Opens the app's page, once the feed has the app.
+/// Opens the app's page, once the feed has the app. It warns only of things that the dialog has not shown.
 async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
     let mut changes = context.feed.snapshot.subscribe();
     let is_listed = changes.wait_for(|snapshot| {
@@ -149,7 +159,11 @@ async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
         apps.any(|app| crate::states::app_name(app) == reply.app)
     });
     let _ = tokio::time::timeout(std::time::Duration::from_secs(2), is_listed).await;
-    Outcome::Moved(format!("Deploying {} v{}.", reply.app, reply.release), format!("/ui/apps/{}", reply.app))
+
+    let mut warnings = reply.notes.clone();
+    warnings.retain(|note| widgets::is_warning(note) && !context.field("shown").contains(note.as_str()));
+    let message = with_warnings(format!("Deploying {} v{}.", reply.app, reply.release), &warnings);
+    Outcome::Moved(message, format!("/ui/apps/{}", reply.app))
 }
 
 #[cfg(test)]

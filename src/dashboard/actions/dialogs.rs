@@ -54,7 +54,8 @@ const CONFIRMATIONS: &[Confirmation] = &[
 ];
 
 /// Their dialogs start with the focus on Cancel.
-const DESTRUCTIVE: [&str; 16] = [
+const DESTRUCTIVE: [&str; 17] = [
+    "build-cancel",
     "job-stop",
     "job-skip",
     "restart",
@@ -129,6 +130,10 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             };
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
+        "build-cancel" => {
+            let body = html! { p { "The build stops. A rollout that has started continues." } };
+            ("Stop the build".to_owned(), "task cancel ID".to_owned(), body)
+        }
         "key-add" => {
             let body = html! {
                 label {
@@ -184,6 +189,18 @@ pub(super) fn dialog(
     } }
 }
 
+/// A result that stays until it is read. `next` is the page to open then.
+pub(super) fn result(title: &str, body: Markup, next: Option<&str>) -> Markup {
+    html! { div class="fields" {
+        h2 id="dialog-title" { (title) }
+        (body)
+        div class="actions" { @match next {
+            Some(url) => { a class="button primary" href=(url) data-focus { "Continue" } }
+            None => { button type="button" data-close data-focus { "Close" } }
+        } }
+    } }
+}
+
 pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
     html! { label class="check" { input type="checkbox" name=(name) checked[is_checked]; (label) } }
 }
@@ -233,8 +250,10 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
         v1::RollbackRequest { app: app.to_owned(), release: Some(release.into()), ..Default::default() };
 
     let preview = context.read(rpc::volume_lifecycle::PREVIEW_ROLLBACK, rollback).await;
+    let warnings = preview.unwrap_or_default().warnings;
     let body = html! {
-        @for warning in preview.unwrap_or_default().warnings { p class="banner" { (warning) } }
+        @for warning in &warnings { p class="banner" { (warning) } }
+        input type="hidden" name="shown" value=(super::with_warnings(String::new(), &warnings));
         @match context.read(rpc::apps::COMPARE, request).await {
             Ok(reply) => { (widgets::differences(&reply.differences)) }
             Err(error) => { (widgets::unavailable(&error)) }

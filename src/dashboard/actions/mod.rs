@@ -1,7 +1,7 @@
 //! Changes at `/ui/do/ACTION`. GET returns the dialog that asks first, and POST calls the API.
 //!
 //! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
-//! `error` a failure.
+//! `error` a failure. A success with warnings also has `html`, which the page shows instead.
 
 mod dependencies;
 mod deploy;
@@ -23,12 +23,13 @@ use ::http::{Response, StatusCode};
 use maud::Markup;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, rolled_app::What};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-enum Outcome {
+#[derive(Clone)]
+pub(super) enum Outcome {
     Dialog(Markup),
     Done(String),
     /// A message, and the page to open.
@@ -38,6 +39,8 @@ enum Outcome {
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Body> {
     let dialog = if edits::ACTIONS.contains(&action) {
         edits::open_dialog(action, context).await
+    } else if action == "build-result" {
+        return respond(context, repository::result(context));
     } else if action == redeploy::ACTION {
         Box::pin(redeploy::open_dialog(context)).await
     } else if dependencies::ACTIONS.contains(&action) {
@@ -52,13 +55,21 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
     respond(context, dialog.map(Outcome::Dialog))
 }
 
-pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
+/// Runs the action in a task of its own, so that closing the page never leaves a change half made.
+pub(super) async fn perform(action: String, context: Context) -> Response<Body> {
+    let task = tokio::spawn(async move { dispatch(&action, &context).await });
+    task.await
+        .unwrap_or_else(|_| http::error(StatusCode::INTERNAL_SERVER_ERROR, "the action failed unexpectedly"))
+}
+
+async fn dispatch(action: &str, context: &Context) -> Response<Body> {
     let result = match action {
         "plan" if repository::is_for_server(context) => match repository::deploy(context).await {
             Ok(stream) => return stream,
             Err(error) => Err(error),
         },
         "plan" => deploy::plan(context).await,
+        "build-cancel" => repository::cancel(context),
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,
         redeploy::ACTION => Box::pin(redeploy::perform(context)).await,
@@ -85,13 +96,8 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
 }
 
 fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body> {
-    let scope = context.scope();
     match result {
-        Ok(Outcome::Dialog(html)) => http::json(&json!({"html": scope.apply(html).into_string()})),
-        Ok(Outcome::Done(message)) => http::json(&json!({"message": message})),
-        Ok(Outcome::Moved(message, location)) => {
-            http::json(&json!({"message": message, "location": scope.location(&location)}))
-        }
+        Ok(outcome) => http::json(&reply(context, outcome)),
         Err(error) => {
             let status = match error.code() {
                 Code::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -104,6 +110,26 @@ fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body>
             http::error(status, error.message())
         }
     }
+}
+
+fn reply(context: &Context, outcome: Outcome) -> Value {
+    let scope = context.scope();
+    let (message, location) = match outcome {
+        Outcome::Dialog(html) => return json!({"html": scope.apply(html).into_string()}),
+        Outcome::Done(message) => (message, None),
+        Outcome::Moved(message, location) => (message, Some(location)),
+    };
+
+    let mut reply = json!({"message": message});
+    if message.lines().any(widgets::is_warning) {
+        let body = widgets::message(&message);
+        let dialog = dialogs::result("Finished with warnings", body, location.as_deref());
+        reply["html"] = json!(scope.apply(dialog).into_string());
+    }
+    if let Some(location) = location {
+        reply["location"] = json!(scope.location(&location));
+    }
+    reply
 }
 
 fn unknown_action() -> Status {
@@ -130,7 +156,7 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
         "token-revoke" => {
             let request = v1::RevokeTokenRequest { id: field("id"), force: is_checked(context, "force") };
             let reply = client.write(rpc::tokens::REVOKE, request).await?;
-            return Ok(tenants::with_warnings("Revoked the token.".to_owned(), &reply.warnings));
+            return Ok(with_warnings("Revoked the token.".to_owned(), &reply.warnings));
         }
         "key-add" => {
             let app = if is_checked(context, "only_app") { field("app") } else { String::new() };
@@ -184,6 +210,11 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
 fn report(reply: v1::ChangeReply, done: String) -> String {
     let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
     [vec![headline], reply.notes].concat().join("\n")
+}
+
+fn with_warnings(message: String, warnings: &[String]) -> String {
+    let line = |warning: &String| format!("\nwarning: {}", warning.trim_start_matches("warning: "));
+    warnings.iter().map(line).fold(message, |message, line| message + &line)
 }
 
 fn number(name: &str, text: &str) -> Result<u32, Status> {
@@ -280,7 +311,8 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
 fn rolled(apps: &[v1::RolledApp]) -> Vec<String> {
     let line = |it: &v1::RolledApp| match &it.what {
         Some(What::Started(started)) => format!("Deploying {} v{}.", it.app, started.release),
-        Some(What::Skipped(reason) | What::Refused(reason)) => format!("Not deployed: {} {reason}", it.app),
+        Some(What::Skipped(reason)) => format!("Not deployed: {} {reason}", it.app),
+        Some(What::Refused(reason)) => format!("warning: not deployed: {} {reason}", it.app),
         Some(What::Pending(_)) | None => format!("{} gets it with its next deploy.", it.app),
     };
     apps.iter().map(line).collect()

@@ -69,10 +69,7 @@ fn repository_fields(source: &v1::AppSource) -> Markup {
         input type="hidden" name="url" value=(source.url);
         input type="hidden" name="ref" value=(source.reference);
         input type="hidden" name="directory" value=(source.directory);
-        label {
-            "Access token" input class="secret" name="token" placeholder="for a private repository; it is not stored"
-                autocomplete="off" spellcheck="false" autocapitalize="off";
-        }
-        pre class="output" role="log" {}
+        (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
+        pre class="output" role="log" tabindex="0" aria-label="Output" {}
     }
 }

@@ -1,7 +1,7 @@
 //! Creates, builds and removes stacks, and rebuilds the apps on outdated ones.
 
 use super::dialogs::{checkbox, dialog, dialog_url};
-use super::{Outcome, is_checked, unknown_action};
+use super::{Outcome, is_checked, unknown_action, with_warnings};
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
 use maud::{Markup, html};
@@ -64,7 +64,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 v1::RemoveStackRequest { stack: Some(named(context)), force: is_checked(context, "force") };
             let reply = context.client.write(rpc::stacks::REMOVE, request).await?;
             let headline = format!("Removed the stack {}.", context.field("name"));
-            Ok(Outcome::Done([vec![headline], reply.warnings].concat().join("\n")))
+            Ok(Outcome::Done(with_warnings(headline, &reply.warnings)))
         }
         "stack-rebuild" => rebuild(context).await,
         _ => Err(unknown_action()),

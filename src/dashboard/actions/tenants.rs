@@ -1,7 +1,7 @@
 //! The dialogs and actions for tenants and their users.
 
 use super::dialogs::{Content, checkbox};
-use super::{Outcome, is_checked, quota, unknown_action};
+use super::{Outcome, is_checked, quota, unknown_action, with_warnings};
 use crate::identity::role_name;
 use crate::pages::Context;
 use crate::widgets::{self, quote};
@@ -199,10 +199,6 @@ fn login_lifetime_s(context: &Context) -> Result<Option<u64>, Status> {
 
 pub(super) fn last_owner_field() -> Markup {
     checkbox("force", "Even if the tenant loses its last owner (--force)", false)
-}
-
-pub(super) fn with_warnings(message: String, warnings: &[String]) -> String {
-    warnings.iter().fold(message, |message, warning| format!("{message} Warning: {warning}."))
 }
 
 pub(super) fn role_field(label: &str, selected: &str) -> Markup {

@@ -28,7 +28,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             "Drill",
             "backups drill",
             "The newest backups are restored into a scratch instance without a network, which must pass its health \
-             check and uptests. The app itself is not touched. Keep this page open until the drill ends.",
+             check and uptests. The app itself is not touched.",
         ),
         "undelete" => ("Undelete", "volume undelete", "It leaves the trash, and its app can mount it again."),
         _ => return Err(unknown_action()),

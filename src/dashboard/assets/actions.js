@@ -1,6 +1,5 @@
 // Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
 
-import { ANSI_ESCAPE } from "./logs.js";
 import { parse } from "./patch.js";
 
 const dialog = document.getElementById("dialog");
@@ -18,7 +17,7 @@ async function follow(response, view) {
     for (const reply of lines.map((line) => JSON.parse(line))) {
       if (reply.output === undefined) return reply;
       const isFirst = !view.textContent;
-      view.textContent = (view.textContent + reply.output.replace(ANSI_ESCAPE, "")).slice(-OUTPUT_LENGTH_MAX);
+      view.textContent = (view.textContent + reply.output).slice(-OUTPUT_LENGTH_MAX);
       view.scrollTop = view.scrollHeight;
       if (isFirst) view.scrollIntoView({ block: "center" });
     }

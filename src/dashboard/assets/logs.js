@@ -1,7 +1,7 @@
 // The log view. Lines are inserted as text, never as HTML.
 
 const LINES_MAX = 5000;
-export const ANSI_ESCAPE = /\x1b\[[0-?]*[ -/]*[@-~]/g;
+const ANSI_ESCAPE = /\x1b\[[0-?]*[ -/]*[@-~]/g;
 
 // Each source's last position, now and when the stream started. A resumed stream repeats some lines.
 const latest = new Map();

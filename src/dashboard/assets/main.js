@@ -31,19 +31,6 @@ document.addEventListener("change", ({ target }) => {
   if (target.id === "tenant") location.assign(target.value);
 });
 
-// The cluster does not store an app's repository, so the browser remembers it for the next deploy.
-const source = document.querySelector("form:has([name=ref])");
-if (source) {
-  const key = () => `repository ${main.dataset.base} ${source.elements.app.value}`;
-  const saved = source.elements.app.value && JSON.parse(localStorage.getItem(key()));
-  for (const [name, value] of Object.entries(saved || {})) source.elements[name].value = value;
-  source.addEventListener("submit", () => {
-    const { url, ref, directory } = Object.fromEntries(new FormData(source));
-    // A URL with a user may hold a password too.
-    if (!/\/\/.*@/.test(url)) localStorage.setItem(key(), JSON.stringify({ url, ref, directory }));
-  });
-}
-
 let typing;
 document.addEventListener("input", ({ target }) => {
   if (target.id !== "filter") return;
@@ -68,8 +55,6 @@ document.addEventListener("keydown", (event) => {
 
 document.addEventListener("click", async ({ target }) => {
   if (target.matches(".marks > i")) location.href = `${main.dataset.base}/apps/${target.title.split(" ")[0]}`;
-  // Leaving the page would discard a build's plan.
-  if (target.matches("[data-new-tab] a")) target.target = "_blank";
   if (target.matches("[data-copy]")) {
     const command = target.previousElementSibling;
     getSelection().selectAllChildren(command);

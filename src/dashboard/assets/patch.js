@@ -71,7 +71,8 @@ export function showAges(root) {
     const seconds = (Date.now() - at) / 1000;
     const [unit, , size] = UNITS.find(([, from]) => Math.abs(seconds) >= from) ?? UNITS[0];
     const amount = `${Math.floor(Math.abs(seconds) / size)} ${unit}`;
-    const text = Math.abs(seconds) < 2 ? "now" : seconds < 0 ? `in ${amount}` : `${amount} ago`;
+    const age = Math.abs(seconds) < 2 ? "now" : seconds < 0 ? `in ${amount}` : `${amount} ago`;
+    const text = time.hasAttribute("data-local") ? at.toLocaleString() : age;
     if (time.firstChild.data !== text) time.firstChild.data = text;
     time.title ||= at.toString();
   }

@@ -99,6 +99,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
                 (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
             }
         } },
+        super::builds::notices(context, app),
         deploy_warnings(status),
         super::databases::notice(context, app).await,
         Box::pin(super::stacks::notice(context, status)).await,

@@ -11,7 +11,8 @@ pub(super) async fn render(context: &Context) -> Page {
         a class="button primary" href="/ui/new" { "New app" }
     };
     let body = if context.apps().is_empty() { first_app() } else { table(context, widgets::ROWS_MAX).await };
-    Page::new("Apps", "nodectl app ls", vec![widgets::heading("Apps", html! {}, actions), body])
+    let parts = vec![widgets::heading("Apps", html! {}, actions), super::builds::notices(context, ""), body];
+    Page::new("Apps", "nodectl app ls", parts)
 }
 
 /// At most `limit` apps. If they do not all fit, those in trouble come first.

@@ -7,6 +7,7 @@ mod app;
 mod apps;
 mod audit;
 mod backups;
+mod builds;
 mod config;
 mod databases;
 mod dependencies;
@@ -29,13 +30,14 @@ mod uptests;
 mod usage;
 mod volumes;
 
+use super::builds::Builds;
 use super::client::{Client, decode, encode};
 use super::feed::{Feed, Snapshot};
 use super::http::Fields;
 use super::identity::Identity;
 use super::scope::Scope;
 use super::states::{self, Tone};
-use super::{Builder, widgets};
+use super::{Builder, Dashboard, widgets};
 use http::StatusCode;
 use maud::{Markup, html};
 use nodectl_proto::rpc::{self, Method};
@@ -55,6 +57,7 @@ pub(super) struct Context {
     pub path: String,
     pub fields: Fields,
     pub builder: Option<Builder>,
+    pub builds: Builds,
     now_ms: u64,
 }
 
@@ -103,6 +106,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("apps", target) => app::render(context, target).await,
         ("new", "") => new_app::render(context).await,
         ("stacks", "") => Box::pin(stacks::render(context)).await,
+        ("builds", id) => builds::render(context, id),
         ("tasks", id) => tasks::render(context, id).await,
         ("nodes" | "zones", _) if !context.identity().is_administrator => {
             Page::forbidden("Only cluster administrators see nodes.")
@@ -143,15 +147,10 @@ fn stale_banner(context: &Context) -> Markup {
 }
 
 impl Context {
-    pub fn new(
-        feed: Arc<Feed>,
-        client: Client,
-        path: String,
-        fields: Fields,
-        builder: Option<Builder>,
-    ) -> Self {
+    pub fn new(feed: Arc<Feed>, client: Client, path: String, fields: Fields, dashboard: &Dashboard) -> Self {
+        let (builder, builds) = (dashboard.builder.clone(), dashboard.builds.clone());
         let mut context =
-            Self { feed, client, snapshot: Snapshot::default(), path, fields, builder, now_ms: 0 };
+            Self { feed, client, snapshot: Snapshot::default(), path, fields, builder, builds, now_ms: 0 };
         context.refresh();
         context
     }

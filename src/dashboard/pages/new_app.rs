@@ -1,7 +1,8 @@
 //! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
 
-use super::{Context, Page, git_push, tasks};
-use crate::widgets;
+use super::{Context, Page, builds, git_push, tasks};
+use crate::http::Fields;
+use crate::widgets::{self, input};
 use maud::{Markup, html};
 
 const SOURCES: [(&str, &str); 4] =
@@ -10,35 +11,26 @@ const AFTER_PLAN: &str = "Nothing is deployed until you confirm the plan.";
 const EXAMPLE: &str = "app = \"shop\"\nimage = \"nginx:alpine\"\n\n[process.web]\nport = 80\ncount = 2";
 
 pub(super) async fn render(context: &Context) -> Page {
-    let app = context.field("app");
+    let (app, last) = (context.field("app"), last_form(context));
     let title = if app.is_empty() { "New app".to_owned() } else { format!("Deploy {app}") };
-    let source =
-        SOURCES.into_iter().map(|(id, _)| id).find(|id| *id == context.field("from")).unwrap_or("image");
+    let known = |name: &str| SOURCES.into_iter().map(|(id, _)| id).find(|id| *id == name);
+    let source = known(context.field("from")).or(known(last.get("from"))).unwrap_or("image");
     let mut tabs = SOURCES
         .into_iter()
         .map(|(id, label)| (label, widgets::url("new", &[("from", id), ("app", app)]), id == source));
     let mut parts = vec![widgets::heading(&title, html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
 
     let (command, body) = match source {
-        "repository" => ("nodectl deploy --repo URL", repository(context)),
+        "repository" => ("nodectl deploy --repo URL", repository(context, &last)),
         "git" => ("nodectl git remote", git_push::render(context).await),
         "manifest" => {
-            let fields = html! {
-                label {
-                    "nodectl.toml" textarea name="manifest" rows="14" required spellcheck="false"
-                        placeholder=(EXAMPLE) {}
-                }
-            };
+            let fields = textarea("nodectl.toml", "manifest", last.get("manifest"), EXAMPLE, true);
             ("nodectl deploy -f nodectl.toml", form(source, "Show plan", "Planning…", AFTER_PLAN, fields))
         }
         _ => {
             let fields = html! {
-                label {
-                    "Image" input name="image" required placeholder="nginx:alpine" spellcheck="false"
-                        autocapitalize="off";
-                }
-                (name_and_port(app, "the image's name"))
-                (variables())
+                (input("Image", "image", last.get("image"), "nginx:alpine", true))
+                (app_fields(&last, "the image's name"))
             };
             (
                 "nodectl deploy --image IMAGE",
@@ -48,49 +40,70 @@ pub(super) async fn render(context: &Context) -> Page {
     };
 
     parts.push(body);
-    if source != "git" {
+    if matches!(source, "image" | "repository" | "manifest") {
         parts.push(git_push::summary(context).await);
     }
     if source == "repository" {
-        let mut builds = tasks::list(context, "build", "").await.unwrap_or_default();
-        builds.truncate(5);
-        parts.push(html! {
-            div data-new-tab {
-                (widgets::section("Recent builds", html! {}, tasks::table(&builds, "No builds.")))
-            }
-        });
+        let mut tasks = tasks::list(context, "build", "").await.unwrap_or_default();
+        tasks.truncate(5);
+        parts.push(builds::list(context));
+        parts.push(html! { @if !tasks.is_empty() {
+            (widgets::section("Recent build logs", html! {}, tasks::table(&tasks, "")))
+        } });
     }
 
     Page::new(&title, command, parts)
 }
 
-fn repository(context: &Context) -> Markup {
-    let (app, is_local) = (context.field("app"), context.builder.is_some());
+/// The values to start with: those of the build that the URL names, of the viewer's last deploy of the app, or
+/// of the source that the app remembers.
+fn last_form(context: &Context) -> Fields {
+    let (app, builds) = (context.field("app"), context.builds.of(context));
+    let named = builds.iter().find(|build| build.id == context.field("build"));
+    let has_failed = context.app(app).is_some_and(|status| status.release.is_none());
+    let source = context.app(app).and_then(|status| status.source.clone()).unwrap_or_default();
+
+    // The variables of an app that serves may have been changed since.
+    let mut form = match named.or(builds.iter().find(|build| has_failed && build.app == app)) {
+        Some(build) => build.form.clone(),
+        None => {
+            let from = if source.url.is_empty() { "image" } else { "repository" }.to_owned();
+            let fields = [
+                ("from", from),
+                ("image", source.image),
+                ("url", source.url),
+                ("ref", source.reference),
+                ("directory", source.directory),
+            ];
+            Fields(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
+        }
+    };
+    if !app.is_empty() {
+        form.0.insert("app".to_owned(), app.to_owned());
+    }
+    form
+}
+
+fn repository(context: &Context, last: &Fields) -> Markup {
+    let is_local = context.builder.is_some();
+    // A retry must not replace an app that only happens to have the name.
+    let build = context.builds.find(context, context.field("build"));
+    let created_at_ms = |app: &str| Some(context.app(app)?.app.as_ref()?.created_at_ms);
+    let is_retry = build.is_some_and(|it| created_at_ms(&it.app) >= Some(it.started_at_ms));
     let fields = html! {
-        label {
-            "Repository URL" input name="url" required placeholder="https://example.com/shop.git"
-                spellcheck="false" autocapitalize="off";
+        (input("Repository URL", "url", last.get("url"), "https://example.com/shop.git", true))
+        div class="columns" {
+            (input("Branch, tag or commit", "ref", last.get("ref"), "the default branch", false))
+            (input("Directory", "directory", last.get("directory"), "the repository's root", false))
         }
-        label {
-            "Branch, tag or commit" input name="ref" placeholder="the default branch" spellcheck="false"
-                autocapitalize="off";
-        }
-        label {
-            "Directory" input name="directory" placeholder="the repository's root" spellcheck="false"
-                autocapitalize="off";
-        }
-        label {
-            "Access token" input class="secret" name="token" placeholder="for a private repository; it is not stored"
-                autocomplete="off" spellcheck="false" autocapitalize="off";
-        }
+        (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
         label class="check" {
             input type="checkbox" name="allow_http";
             "Send the token even if the URL is plain http"
         }
-        (name_and_port(app, if is_local { "from nodectl.toml, or the repository's name" } else { "the repository's name" }))
-        (variables())
+        (app_fields(last, if is_local { "from nodectl.toml or the URL" } else { "the repository's name" }))
         label class="check" {
-            input type="checkbox" name="replace" checked[!app.is_empty()];
+            input type="checkbox" name="replace" checked[is_retry || !last.get("replace").is_empty() || !context.field("app").is_empty()];
             "If the app exists, replace its release" @if is_local { " (with a token)" }
         }
     };
@@ -100,29 +113,34 @@ fn repository(context: &Context) -> Markup {
             "This machine clones it, and you confirm a plan. With a token, a server deploys it at once.";
         form("repository", "Build", "Cloning and building…", note, fields)
     } else {
-        form("repository", "Build and deploy", "Deploying…", "Leaving this page cancels the build.", fields)
+        form("repository", "Build and deploy", "Deploying…", "It goes on if you leave this page.", fields)
     }
 }
 
-fn name_and_port(app: &str, default_name: &str) -> Markup {
+fn app_fields(last: &Fields, default_name: &str) -> Markup {
     html! {
-        label { "App name" input name="app" value=(app) placeholder=(default_name) spellcheck="false" autocapitalize="off"; }
-        label { "Port" input name="port" type="number" min="1" max="65535" placeholder="the image's exposed port"; }
-    }
-}
-
-fn variables() -> Markup {
-    html! {
-        label {
-            "Variables" textarea name="env" rows="3" placeholder="KEY=value, one a line" spellcheck="false" {}
+        div class="columns" {
+            (input("App name", "app", last.get("app"), default_name, false))
+            label {
+                "Port" input name="port" type="number" min="1" max="65535" value=(last.get("port"))
+                    placeholder="the image's";
+            }
         }
+        (textarea("Plain variables", "env", last.get("env"), "KEY=value, one a line. Add secrets on the app's Config tab.", false))
     }
+}
+
+fn textarea(label: &str, name: &str, value: &str, placeholder: &str, is_file: bool) -> Markup {
+    html! { label {
+        (label) textarea name=(name) rows=(if is_file { "14" } else { "3" }) required[is_file] spellcheck="false"
+            placeholder=(placeholder) { (value) }
+    } }
 }
 
 fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Markup) -> Markup {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
-        pre class="output" role="log" {}
+        pre class="output" role="log" tabindex="0" aria-label="Output" {}
         p class="error" role="alert" {}
         p {
             button class="primary" data-busy=(busy) { (submit) }

@@ -37,6 +37,7 @@ pub(super) async fn render(context: &Context) -> Page {
     let parts = vec![
         widgets::heading("Overview", facts, new_app),
         attention(context),
+        super::builds::notices(context, ""),
         super::alerts::summary(context, "").await,
         Box::pin(super::dependencies::summary(context)).await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
