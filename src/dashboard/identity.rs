@@ -26,6 +26,11 @@ impl Identity {
         self.has(role) && self.grant().is_none_or(|grant| grant.app.is_none())
     }
 
+    /// Databases and projects belong to the tenant, not to one app.
+    pub fn deploys_in_whole_tenant(&self) -> bool {
+        self.has_in_whole_tenant(TenantRole::Deployer)
+    }
+
     /// Lists of users, tokens and audit entries then cover all tenants.
     pub fn sees_whole_cluster(&self) -> bool {
         self.is_administrator && self.tenant == "default"

@@ -43,6 +43,10 @@ pub(super) fn spec(status: &v1::AppStatus) -> Option<&v1::AppSpec> {
     status.release.as_ref()?.spec.as_ref()
 }
 
+pub(super) fn is_stopped(status: &v1::AppStatus) -> bool {
+    status.app.as_ref().is_some_and(|app| app.stopped)
+}
+
 pub(super) fn is_private(status: &v1::AppStatus) -> bool {
     spec(status).and_then(|spec| spec.network.as_ref()).is_some_and(|network| network.is_private)
 }

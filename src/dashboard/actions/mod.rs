@@ -3,6 +3,8 @@
 //! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
 //! `error` a failure. A success with warnings also has `html`, which the page shows instead.
 
+mod backup_store;
+mod databases;
 mod dependencies;
 mod deploy;
 mod dialogs;
@@ -43,6 +45,10 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
         return respond(context, repository::result(context));
     } else if action == redeploy::ACTION {
         Box::pin(redeploy::open_dialog(context)).await
+    } else if action == backup_store::ACTION {
+        Box::pin(backup_store::open_dialog(context)).await
+    } else if databases::ACTIONS.contains(&action) {
+        Box::pin(databases::open_dialog(action, context)).await
     } else if dependencies::ACTIONS.contains(&action) {
         dependencies::open_dialog(action, context)
     } else if stacks::ACTIONS.contains(&action) {
@@ -73,6 +79,7 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,
         redeploy::ACTION => Box::pin(redeploy::perform(context)).await,
+        backup_store::ACTION => Box::pin(backup_store::perform(context)).await,
         "scale" => scale(context).await,
         "remove" => remove(context).await,
         "config-set" | "config-unset" => change_config(context, action == "config-set").await,
@@ -85,6 +92,7 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
         _ if dependencies::ACTIONS.contains(&action) => {
             Box::pin(dependencies::perform(action, context)).await
         }
+        _ if databases::ACTIONS.contains(&action) => Box::pin(databases::perform(action, context)).await,
         _ if stacks::ACTIONS.contains(&action) => Box::pin(stacks::perform(action, context)).await,
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if receivers::ACTIONS.contains(&action) => Box::pin(receivers::perform(action, context)).await,

@@ -84,12 +84,13 @@ export function toast(text) {
 document.addEventListener("submit", (event) => {
   event.preventDefault();
   const form = event.target;
-  if (form.getAttribute("method") !== "get") return submit(form);
+  const fields = new URLSearchParams(new FormData(form));
+  const hasTime = [...form.querySelectorAll("[type=datetime-local]")].some((input) => input.value);
+  if (hasTime) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  if (form.getAttribute("method") !== "get") return submit(form, fields);
 
-  // A search goes into the URL, with the zone that its times are in.
-  const fields = new URLSearchParams([...new FormData(form)].filter(([, value]) => value));
-  if (fields.has("from") || fields.has("until")) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
-  location.assign(`${form.action}?${fields}`);
+  // A search goes into the URL.
+  location.assign(`${form.action}?${new URLSearchParams([...fields].filter(([, value]) => value))}`);
 });
 
 document.addEventListener("click", async ({ target }) => {

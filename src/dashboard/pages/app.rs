@@ -28,7 +28,9 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let (tab, quoted) = (context.field("tab"), widgets::quote(target));
     let (command, body) = match tab {
         "logs" => super::logs::render(context, target),
-        "settings" => (format!("nodectl app export -a {app}"), super::settings::render(status)),
+        "settings" => {
+            (format!("nodectl app export -a {app}"), Box::pin(super::settings::render(context, status)).await)
+        }
         "volumes" => {
             (format!("nodectl backups ls {app}"), Box::pin(super::volumes::of_app(context, app)).await)
         }
@@ -101,7 +103,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         } },
         super::builds::notices(context, app),
         deploy_warnings(status),
-        super::databases::notice(context, app).await,
+        html! { @if status.is_database { p { "This app runs the managed database " (link("databases", app)) "." } } },
         Box::pin(super::stacks::notice(context, status)).await,
         super::alerts::summary(context, app).await,
         rollout::render(context, status).await,

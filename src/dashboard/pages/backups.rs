@@ -18,7 +18,7 @@ pub(super) fn state(series: &v1::BackupSeries) -> State {
         "opted-out" => (Tone::Stopped, "opted out"),
         "deleted" => (Tone::Stopped, "volume deleted"),
         _ if series.is_running => (Tone::Changing, "running"),
-        _ if series.count == 0 => (Tone::Degraded, "no backup"),
+        _ if series.count == 0 || series.status == "none" => (Tone::Degraded, "no backup"),
         "off" => (Tone::Degraded, "off"),
         _ => (Tone::Ready, "backed up"),
     }

@@ -1,30 +1,28 @@
 //! Managed databases: the list, and one database's members, lag and backups.
 
-use super::{Context, Page};
-use crate::states::Tone;
-use crate::widgets::{self, Bytes, badge, link, prose, section, time};
+use super::{Context, Page, backup_store, volumes};
+use crate::states::{State, Tone};
+use crate::widgets::{self, Bytes, badge, button, link, local_time, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::{rpc, v1};
-use tonic::Status;
-
-/// `name` is empty for all databases.
-async fn read(context: &Context, name: &str) -> Result<Vec<v1::DatabaseStatus>, Status> {
-    let request = v1::ListDatabasesRequest { name: name.to_owned(), stale: true, ..Default::default() };
-    Ok(context.read(rpc::databases::LIST, request).await?.databases)
-}
+use nodectl_proto::v1;
 
 pub(super) async fn list(context: &Context) -> Page {
-    let heading =
-        widgets::heading("Databases", html! {}, widgets::filter("Filter databases", context.field("q")));
-    let body = match read(context, "").await {
+    let may_create = context.identity().deploys_in_whole_tenant();
+    let has_store = may_create && volumes::newest_backups(context, "").await.is_ok_and(|list| list.is_on);
+    let actions = html! {
+        (widgets::filter("Filter databases", context.field("q")))
+        @if has_store { (button("Restore a backup", "db-restore", &[])) }
+        @if may_create { (button("New database", "db-create", &[])) }
+    };
+    let body = match context.databases("").await {
         Ok(databases) if databases.is_empty() => html! { div class="blank" {
             h2 { "No databases yet" }
-            p { "Create one with " code data-command { "nodectl db create postgres NAME" } "." }
+            p { "The cluster runs Postgres and Valkey for your apps, and gives them the URL." }
         } },
         Ok(databases) => table(context, databases),
         Err(error) => widgets::unavailable(&error),
     };
-    Page::new("Databases", "nodectl db ls", vec![heading, body])
+    Page::new("Databases", "nodectl db ls", vec![widgets::heading("Databases", html! {}, actions), body])
 }
 
 fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
@@ -38,7 +36,7 @@ fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
             td { (it.engine) " " (it.version) }
             td { (ready) " of " (it.wanted_members) }
             td { @if let Some(lag) = lag { (Bytes(lag).to_string()) } }
-            td { (backup_state(it)) }
+            td { (badge(backup_state(it))) }
             td { @for attachment in &it.attachments { (link("apps", &attachment.app)) " " } }
         } }
     });
@@ -49,7 +47,7 @@ fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
 
 pub(super) async fn render(context: &Context, name: &str) -> Page {
     let command = format!("nodectl db status {}", widgets::quote(name));
-    let status = match read(context, name).await {
+    let status = match context.databases(name).await {
         Ok(mut databases) => databases.pop().unwrap_or_default(),
         Err(error) if matches!(error.code(), tonic::Code::NotFound | tonic::Code::InvalidArgument) => {
             return Page::not_found(&format!("There is no database {name}."));
@@ -63,32 +61,45 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         span { (Bytes(status.memory_bytes).to_string()) }
         code { (status.host) ":" (status.port) }
     };
-    let path = format!("apps/{name}");
+    let (path, named) = (format!("apps/{name}"), [("name", name)]);
+    let may_change = context.identity().deploys_in_whole_tenant() && status.state != "removing";
+    let is_serving = matches!(status.state.as_str(), "ready" | "degraded" | "updating");
     let actions = html! {
-        a class="button" href=(widgets::url(&path, &[])) { "Usage" }
-        a class="button" href=(widgets::url(&path, &[("tab", "logs")])) { "Logs" }
-        a class="button" href=(widgets::url(&path, &[("tab", "events")])) { "Events" }
+        a href=(widgets::url(&path, &[])) { "Usage" }
+        a href=(widgets::url(&path, &[("tab", "logs")])) { "Logs" }
+        a href=(widgets::url(&path, &[("tab", "events")])) { "Events" }
+        @if may_change && is_serving && status.engine == "postgres" { (button("Fork", "db-fork", &named)) }
+        @if may_change && status.attachments.is_empty() && status.named_by.is_empty() {
+            (button("Remove", "db-remove", &named))
+        }
     };
     let reason = html! { @if !status.reason.is_empty() { p class="banner" { (prose(&status.reason)) } } };
+    let attach = html! { @if may_change { (button("Attach", "db-attach", &named)) } };
 
     let parts = vec![
         widgets::heading(name, facts, actions),
         reason,
+        section("Apps", attach, attachments(context, std::slice::from_ref(&status), "")),
+        backups(context, &status),
         section("Members", html! {}, members(context, &status)),
-        section("Backups", html! {}, backups(&status)),
-        section("Apps", widgets::hint(&format!("nodectl db attach {name} -a APP")), attachments(&status)),
     ];
     Page::new(name, &command, parts)
 }
 
-/// For the page of an app. Empty unless the app is a database.
-pub(super) async fn notice(context: &Context, app: &str) -> Markup {
-    // Asking for the name would add a failed call for every ordinary app.
-    let request = v1::ListDatabasesRequest { stale: true, ..Default::default() };
-    let reply = context.sample(rpc::databases::LIST, request).await.unwrap_or_default();
-    html! { @if let Some(status) = reply.databases.iter().find(|status| status.name == app) {
-        p { "This app runs the managed database " (link("databases", app)) " " (state_badge(status)) }
-    } }
+/// The databases of an app.
+pub(super) async fn of_app(context: &Context, app: &str) -> Markup {
+    let databases = match context.databases("").await {
+        Ok(databases) => databases,
+        Err(error) => return section("Databases", html! {}, widgets::unavailable(&error)),
+    };
+    let action = html! { @if context.identity().deploys_in_whole_tenant() {
+        @if databases.is_empty() {
+            (button("New database", "db-create", &[]))
+        } @else {
+            (button("Attach a database", "db-attach", &[("app", app)]))
+        }
+    } };
+    section("Databases", action, attachments(context, &databases, app))
 }
 
 fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
@@ -106,26 +117,57 @@ fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
     widgets::table(&["Member", "Role", "State", "Lag", "Node", "Zone"], "No members.", &mut rows)
 }
 
-fn backups(status: &v1::DatabaseStatus) -> Markup {
-    let backups = status.backups.clone().unwrap_or_default();
-    html! {
-        p { (backup_state(status)) " " span class="dim" { (prose(&backups.problem)) } }
-        @if !backups.enabled {
-            p { "An administrator turns them on with " code { "nodectl backups set --store s3://BUCKET/PREFIX" } "." }
+fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+    let (backups, is_postgres) = (status.backups.clone().unwrap_or_default(), status.engine == "postgres");
+    let volume = format!("{}/data.1", status.name);
+    let actions = html! {
+        @if is_postgres {
+            @if backups.latest_restore_ms > 0 && context.identity().deploys_in_whole_tenant() {
+                (button("Restore", "db-restore", &[("name", status.name.as_str())]))
+            }
+        } @else {
+            @if backups.last_backup_ms > 0 { a href={ "/ui/volumes/" (volume) } { "Restore a backup" } }
+            @if backups.enabled { (button("Back up", "backup-run", &[("volume", volume.as_str())])) }
         }
-        @if backups.last_backup_ms > 0 { p { "Last full backup: " (time(backups.last_backup_ms)) } }
-        @if backups.latest_restore_ms > 0 {
-            p { "Restorable to any time from " (time(backups.earliest_restore_ms)) " to " (time(backups.latest_restore_ms)) }
-        }
-        @if status.engine == "valkey" { p { "All backups: " (link("volumes", &format!("{}/data.1", status.name))) } }
-    }
+    };
+
+    let body = html! {
+        @if !backups.enabled { (backup_store::off_notice(context)) }
+        p { (badge(backup_state(status))) " " span class="dim" {
+            @if !backups.problem.is_empty() { (prose(&backups.problem)) } @else if backups.enabled && backups.latest_restore_ms > 0 { "continuously" }
+        } }
+        @if backups.last_backup_ms > 0 { p { "The last full backup was " (time(backups.last_backup_ms)) "." } }
+        @if backups.latest_restore_ms > 0 { p {
+            "Restorable to any time from " (local_time(backups.earliest_restore_ms)) " to "
+            (local_time(backups.latest_restore_ms)) "."
+        } }
+    };
+    section("Backups", actions, body)
 }
 
-fn attachments(status: &v1::DatabaseStatus) -> Markup {
-    let mut rows = status.attachments.iter().map(|it| {
-        html! { tr id={ "attachment-" (it.app) } { td { (link("apps", &it.app)) } td { code { (it.variable) } } } }
-    });
-    widgets::table(&["App", "Variable"], "No app is attached.", &mut rows)
+/// Those of `app`, or all if it is empty.
+fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -> Markup {
+    let all = databases.iter().flat_map(|database| database.attachments.iter().map(move |it| (database, it)));
+    let shown: Vec<_> = all.filter(|(_, it)| app.is_empty() || it.app == app).collect();
+    let mut rows = shown.into_iter().map(|(database, it)| html! { tr id={ "attachment-" (database.name) "-" (it.app) } {
+        td {
+            @if !app.is_empty() { (link("databases", &database.name)) }
+            @else if context.app(&it.app).is_some() { (link("apps", &it.app)) }
+            @else { (it.app) span class="dim" { " (not deployed yet)" } }
+        }
+        td { code { (it.variable) } }
+        td class="end" {
+            @if database.named_by.contains(&it.app) {
+                span class="dim" { "in its manifest" }
+            } @else if context.identity().deploys_in_whole_tenant() {
+                (button("Detach", "db-detach", &[("name", database.name.as_str()), ("app", it.app.as_str())]))
+            }
+        }
+    } });
+
+    let (first, empty) =
+        if app.is_empty() { ("App", "No app is attached.") } else { ("Database", "None is attached.") };
+    widgets::table(&[first, "Variable", ""], empty, &mut rows)
 }
 
 fn state_badge(status: &v1::DatabaseStatus) -> Markup {
@@ -139,12 +181,12 @@ fn state_badge(status: &v1::DatabaseStatus) -> Markup {
     badge((tone, status.state.as_str()))
 }
 
-fn backup_state(status: &v1::DatabaseStatus) -> Markup {
+pub(super) fn backup_state(status: &v1::DatabaseStatus) -> State {
     let backups = status.backups.clone().unwrap_or_default();
-    match backups.last_backup_ms.max(backups.latest_restore_ms) {
-        _ if !backups.enabled => badge((Tone::Degraded, "off")),
-        _ if !backups.problem.is_empty() => badge((Tone::Failed, "failing")),
-        0 => badge((Tone::Degraded, "no backup")),
-        at_ms => html! { (badge((Tone::Ready, "backed up"))) " " (time(at_ms)) },
+    match backups.last_backup_ms {
+        _ if !backups.problem.is_empty() => (Tone::Failed, "failing"),
+        0 => (Tone::Degraded, "no backup"),
+        _ if !backups.enabled => (Tone::Degraded, "off"),
+        _ => (Tone::Ready, "backed up"),
     }
 }

@@ -6,6 +6,7 @@ mod alerts;
 mod app;
 mod apps;
 mod audit;
+mod backup_store;
 mod backups;
 mod builds;
 mod config;
@@ -116,6 +117,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("zones", name) => nodes::zone(context, name).await,
         ("databases", "") => Box::pin(databases::list(context)).await,
         ("databases", name) => Box::pin(databases::render(context, name)).await,
+        ("backups", "") => Box::pin(backup_store::render(context)).await,
         ("volumes", "") => Box::pin(volumes::render(context)).await,
         ("volumes", name) => Box::pin(backups::render(context, name)).await,
         ("dependencies", "") => Box::pin(dependencies::render(context)).await,
@@ -195,7 +197,17 @@ impl Context {
         self.apps().iter().find(|status| states::app_name(status) == name)
     }
 
-    fn apps(&self) -> &[v1::AppStatus] {
+    pub fn is_database(&self, app: &str) -> bool {
+        self.app(app).is_some_and(|status| status.is_database)
+    }
+
+    /// `name` is empty for all databases.
+    pub async fn databases(&self, name: &str) -> Result<Vec<v1::DatabaseStatus>, Status> {
+        let request = v1::ListDatabasesRequest { name: name.to_owned(), stale: true, ..Default::default() };
+        Ok(self.read(rpc::databases::LIST, request).await?.databases)
+    }
+
+    pub fn apps(&self) -> &[v1::AppStatus] {
         self.snapshot.status.as_ref().map_or(&[], |status| &status.apps)
     }
 

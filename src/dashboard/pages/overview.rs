@@ -33,7 +33,7 @@ pub(super) async fn render(context: &Context) -> Page {
     let events = activity::table(&events);
 
     let app_table = super::apps::table(context, ITEMS_MAX).await;
-    let backups = super::volumes::summary(context).await;
+    let backups = Box::pin(super::backup_store::report(context, false)).await;
     let parts = vec![
         widgets::heading("Overview", facts, new_app),
         attention(context),

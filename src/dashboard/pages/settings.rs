@@ -1,15 +1,43 @@
-//! An app's processes with their main settings. `actions/edits.rs` changes them.
+//! An app's processes with their main settings, its databases, and its removal. `actions/edits.rs` changes them.
 
+use super::{Context, databases};
 use crate::states;
 use crate::widgets::{self, Bytes, button, section};
 use maud::{Markup, html};
 use nodectl_model::resources::Cpu;
 use nodectl_proto::v1;
 
-pub(super) fn render(status: &v1::AppStatus) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
+    let app = states::app_name(status);
+    let of_app = [("app", app)];
+    // After a failed first deploy, an edit starts from the release that failed.
+    let actions = html! { @if status.deployment.is_some() {
+        (button("Change any key", "settings", &of_app))
+        (button("Export", "export", &of_app))
+    } };
+    let edits = html! {
+        @if !status.edits.is_empty() { (widgets::list(&status.edits)) }
+        p class="empty" { "An edit outlasts deploys and rollbacks, until the manifest changes that key." }
+    };
+
+    let ending = html! {
+        @if status.release.is_some() && !states::is_stopped(status) { (button("Stop", "stop", &of_app)) }
+        (button("Remove", "remove", &of_app))
+    };
+    let effect =
+        html! { p class="empty" { "A stopped app keeps its settings and data, and can be started again." } };
+    vec![
+        section("Processes", html! {}, processes(status)),
+        databases::of_app(context, app).await,
+        section("Edits", actions, edits),
+        section("Stop or remove", ending, effect),
+    ]
+}
+
+fn processes(status: &v1::AppStatus) -> Markup {
     let app = states::app_name(status);
     let Some(spec) = states::spec(status) else {
-        return vec![html! { p class="empty" { "The app has no release yet." } }];
+        return html! { p class="empty" { "No release is running." } };
     };
 
     let mut rows = spec.processes.iter().map(|(name, it)| {
@@ -30,15 +58,5 @@ pub(super) fn render(status: &v1::AppStatus) -> Vec<Markup> {
         } }
     });
     let columns = ["Process", "Instances", "Memory", "CPU", "Port", "Command", ""];
-    let table = widgets::table(&columns, "No processes.", &mut rows);
-
-    let actions = html! {
-        (button("Change any key", "settings", &[("app", app)]))
-        (button("Export", "export", &[("app", app)]))
-    };
-    let edits = html! {
-        @if !status.edits.is_empty() { (widgets::list(&status.edits)) }
-        p class="empty" { "An edit outlasts deploys and rollbacks, until the manifest changes that key." }
-    };
-    vec![section("Processes", html! {}, table), section("Edits", actions, edits)]
+    widgets::table(&columns, "No processes.", &mut rows)
 }

@@ -1,17 +1,15 @@
-//! Volumes with their newest backups: of the tenant, of one app, and in short on the overview.
+//! Volumes with their newest backups, of the tenant or of one app.
 
-use super::{Context, Page, backups};
+use super::{Context, Page, backup_store, backups};
 use crate::states::Tone;
-use crate::widgets::{self, Bytes, badge, button, link, plural, prose, section, time};
+use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
 use tonic::Status;
 
-const SUMMARY_MAX: usize = 3;
-
 /// `app` is empty for all apps.
-async fn newest_backups(context: &Context, app: &str) -> Result<v1::ListBackupsReply, Status> {
+pub(super) async fn newest_backups(context: &Context, app: &str) -> Result<v1::ListBackupsReply, Status> {
     let request = v1::ListBackupsRequest {
         volume: app.to_owned(),
         latest_only: true,
@@ -31,20 +29,28 @@ pub(super) async fn render(context: &Context) -> Page {
 /// `app` is empty for all apps.
 pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListVolumesRequest { app: app.to_owned(), stale: true, ..Default::default() };
-    let volumes = match context.read(rpc::volumes::LIST, request.clone()).await {
+    let mut volumes = match context.read(rpc::volumes::LIST, request.clone()).await {
         Ok(reply) => reply.volumes,
         Err(error) => return vec![widgets::unavailable(&error)],
     };
     let (list, notice) = match newest_backups(context, app).await {
         Ok(list) => {
-            let notice = off_notice(&list);
+            let notice =
+                html! { @if !list.is_on && !list.volumes.is_empty() { (backup_store::off_notice(context)) } };
             (list, notice)
         }
         Err(_) if volumes.is_empty() => (v1::ListBackupsReply::default(), html! {}),
         Err(error) => (v1::ListBackupsReply::default(), widgets::unavailable(&error)),
     };
 
-    let actions = html! { @if list.is_on && !volumes.is_empty() {
+    // Postgres has backups of its own, on the database's page.
+    volumes.retain(|volume| {
+        let name = name_of(volume.record.as_ref());
+        !context.is_database(app_of(&name)) || list.volumes.iter().any(|series| series.volume == name)
+    });
+
+    let is_wanted = |series: &v1::BackupSeries| !matches!(series.status.as_str(), "opted-out" | "deleted");
+    let actions = html! { @if list.is_on && list.volumes.iter().any(is_wanted) {
         (button("Back up all", "backup-run", &[("volume", app)]))
     } };
     let table = section("Volumes and backups", actions, table(context, &volumes, &list));
@@ -69,13 +75,8 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
     vec![notice, table, cluster, operations, drills, trash]
 }
 
-fn off_notice(list: &v1::ListBackupsReply) -> Markup {
-    html! { @if !list.is_on && !list.volumes.is_empty() {
-        p class="banner" {
-            "Backups are off, so each volume has one copy, on one disk. An administrator turns them on with "
-            code { "nodectl backups set --store s3://BUCKET/PREFIX" } "."
-        }
-    } }
+fn app_of(volume: &str) -> &str {
+    volume.split('/').next().unwrap_or_default()
 }
 
 fn name_of(record: Option<&v1::VolumeRecord>) -> String {
@@ -140,6 +141,10 @@ fn row(
 async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
     let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
     let deleted = reply.unwrap_or_default().volumes;
+    let is_of_postgres = |volume: &str| {
+        let status = context.app(app_of(volume)).filter(|status| status.is_database);
+        status.is_some_and(|status| status.processes.iter().any(|it| it.process == "postgres"))
+    };
     let mut rows = deleted.iter().map(|it| {
         let (name, id) = (name_of(it.record.as_ref()), it.id.to_string());
         html! { tr id={ "deleted-" (name) "-" (id) } {
@@ -148,41 +153,12 @@ async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
             td { (time(it.expires_at_ms)) }
             td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
             td { (it.node) }
-            td class="end" { (button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())])) }
+            td class="end" { @if !is_of_postgres(&name) {
+                (button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
+            } }
         } }
     });
 
     let table = widgets::table(&["Volume", "Deleted", "Expires", "Size", "Node", ""], "", &mut rows);
     html! { @if !deleted.is_empty() { (section("Trash", html! {}, table)) } }
-}
-
-/// For the overview. Empty without volumes.
-pub(super) async fn summary(context: &Context) -> Markup {
-    let list = newest_backups(context, "").await.unwrap_or_default();
-    let volumes: Vec<&v1::BackupSeries> =
-        list.volumes.iter().filter(|series| series.status != "deleted").collect();
-    if volumes.is_empty() {
-        return html! {};
-    }
-
-    let mut problems = volumes.clone();
-    problems.retain(|series| backups::state(series).0 <= Tone::Degraded);
-    problems.sort_by_key(|series| backups::state(series).0);
-    let newest: Vec<u64> =
-        volumes.iter().filter_map(|series| series.backups.last()).map(|it| it.at_ms).collect();
-
-    let body = html! {
-        p {
-            (newest.len()) " of " (plural(volumes.len(), "volume")) " backed up"
-            @if let Some(at) = newest.iter().min() { ", the least recent " (time(*at)) }
-            "." @if !list.is_on { " Backups are off." }
-        }
-        ul class="attention" { @for series in problems.iter().take(SUMMARY_MAX) {
-            li { (badge(backups::state(series))) div {
-                (link("volumes", &series.volume)) " " span class="dim" { (prose(&series.error)) }
-            } }
-        } }
-        (widgets::omitted(problems.len(), SUMMARY_MAX))
-    };
-    section("Backups", html! { a href="/ui/volumes" { "All volumes" } }, body)
 }
