@@ -1,15 +1,23 @@
 //! Changes to a running app: its settings, domains, visibility and secrets, and its exported manifest.
 
 use super::dialogs::{checkbox, dialog, dialog_url, secret_value_field};
-use super::{Outcome, is_checked, roll, rolled, secret_value, unknown_action};
+use super::{Outcome, config_key, deploy, is_checked, roll, rolled, secret_value, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 7] =
-    ["settings", "settings-apply", "visibility", "export", "domain-add", "domain-remove", "app-secret"];
+pub(super) const ACTIONS: [&str; 8] = [
+    "settings",
+    "settings-apply",
+    "visibility",
+    "export",
+    "domain-add",
+    "domain-remove",
+    "app-secret",
+    "variables",
+];
 
 /// The keys that have a field of their own in a process's dialog, with a label and an example.
 const PROCESS_KEYS: [(&str, &str, &str); 5] = [
@@ -61,6 +69,24 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             let body = html! { p { "All routes of this host are removed from " (app) "." } };
             let command = format!("domain rm {} {of_app}", quote(host));
             dialog(&format!("Remove {host}"), &url, body, &command, "Remove", true)
+        }
+        "variables" => {
+            let body = html! {
+                label {
+                    "KEY=value, one a line, or paste a .env file"
+                    textarea name="variables" rows="8" required spellcheck="false" autocomplete="off" autocapitalize="off" {}
+                }
+                (checkbox("secret", "Store them as secrets: encrypted, and never shown again", true))
+                (checkbox("deploy", "Deploy the change now", true))
+            };
+            dialog(
+                &format!("Add variables to {app}"),
+                &url,
+                body,
+                &format!("secret import .env {of_app}"),
+                "Add",
+                false,
+            )
         }
         "app-secret" => {
             let name = context.field("name");
@@ -142,6 +168,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let reply: v1::EditReply = match action {
         "settings" => return preview(context).await,
         "app-secret" => return set_secret(context).await,
+        "variables" => return add_variables(context).await,
         "settings-apply" => {
             context
                 .client
@@ -208,7 +235,7 @@ async fn preview(context: &Context) -> Result<Outcome, Status> {
         return Ok(Outcome::Done("Nothing would change.".to_owned()));
     }
 
-    let is_warning = |note: &String| note.starts_with("warning: ");
+    let is_warning = |note: &String| widgets::is_warning(note);
     let (warnings, notes): (Vec<String>, Vec<String>) = reply.notes.iter().cloned().partition(is_warning);
     let body = html! {
         (widgets::differences(&reply.differences))
@@ -244,4 +271,29 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
     let headline =
         if reply.changed { format!("Changed {variable}.") } else { format!("{variable} is unchanged.") };
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
+}
+
+async fn add_variables(context: &Context) -> Result<Outcome, Status> {
+    let (variables, roll) = (deploy::variables(context.field("variables"))?, roll(context));
+    if variables.is_empty() {
+        return Err(Status::invalid_argument("the text has no KEY=value line"));
+    }
+
+    let (changed, apps, notes) = if is_checked(context, "secret") {
+        let app = context.field("app").to_owned();
+        let request = v1::SetAppSecretRequest { app, variables, roll, ..Default::default() };
+        let reply = context.client.write(rpc::edits::SET_SECRET, request).await?;
+        (reply.changed_variables, reply.apps, reply.notes)
+    } else {
+        let request =
+            v1::ChangeConfigRequest { key: config_key(context), set: variables, roll, ..Default::default() };
+        let reply = context.client.write(rpc::config::CHANGE, request).await?;
+        (reply.changed_variables, reply.apps, reply.notes)
+    };
+    let headline = if changed.is_empty() {
+        "Nothing changed.".to_owned()
+    } else {
+        format!("Set {}.", changed.join(", "))
+    };
+    Ok(Outcome::Done([vec![headline], rolled(&apps), notes].concat().join("\n")))
 }

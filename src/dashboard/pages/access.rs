@@ -1,6 +1,6 @@
 //! Users, tokens, SSH keys, and the names of secrets.
 
-use super::{Context, Page, config};
+use super::{Context, Page};
 use crate::identity;
 use crate::widgets::{self, button, hint, section};
 use maud::{Markup, html};
@@ -14,7 +14,7 @@ pub(super) async fn render(context: &Context) -> Page {
     if !identity.has_in_whole_tenant(TenantRole::Owner) {
         let note =
             html! { p class="empty" { "Only the tenant's owners see its users, tokens and SSH keys." } };
-        let parts = vec![widgets::heading("Access", role, html! {}), note, config::secrets(context).await];
+        let parts = vec![widgets::heading("Access", role, html! {}), note, secrets(context).await];
         return Page::new("Access", "nodectl secret ls", parts);
     }
 
@@ -41,7 +41,7 @@ pub(super) async fn render(context: &Context) -> Page {
         section("Users", button("Invite", "invite", &[]), users),
         section("Tokens", hint("nodectl token create"), tokens),
         section("SSH keys", hint("nodectl key add"), keys),
-        config::secrets(context).await,
+        secrets(context).await,
     ];
 
     Page::new("Access", "nodectl user ls", parts)
@@ -128,4 +128,24 @@ fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
         } }
     });
     widgets::table(&["Name", "Fingerprint", "Role", ""], "No keys may push.", &mut rows)
+}
+
+/// Without those of databases, which nobody can change.
+async fn secrets(context: &Context) -> Markup {
+    let mut secrets = match context.read(rpc::secrets::LIST, v1::ListSecretsRequest::default()).await {
+        Ok(reply) => reply.secrets,
+        Err(error) => return section("Secrets", html! {}, widgets::unavailable(&error)),
+    };
+    secrets.retain(|secret| !secret.is_of_database);
+
+    let may_set = context.identity().deploys_in_whole_tenant();
+    let mut rows = secrets.iter().map(|it| html! { tr id={ "secret-" (it.name) } {
+        td { code { (it.name) } }
+        td { (it.version) }
+        td { (widgets::time(it.set_at_ms)) " by " (it.set_by) }
+        td class="wrap" { @for user in &it.used_by { (widgets::link("apps", &user.app)) " " } }
+        td class="end" { @if may_set { (button("Replace", "secret-set", &[("name", it.name.as_str())])) } }
+    } });
+    let table = widgets::table(&["Secret", "Version", "Set", "Used by", ""], "No secrets.", &mut rows);
+    section("Secrets", html! { @if may_set { (button("Set secret", "secret-set", &[])) } }, table)
 }

@@ -1,4 +1,4 @@
-//! An app's variables with their origins, and the names of the tenant's secrets.
+//! An app's variables, plain and secret, with their origins.
 
 use super::Context;
 use crate::states::Tone;
@@ -16,10 +16,9 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
 
     let actions = html! {
         (widgets::filter("Filter variables", context.field("q")))
-        (button("Set variable", "config-set", &[("app", app)]))
-        (button("Set secret variable", "app-secret", &[("app", app)]))
+        (button("Add variables", "variables", &[("app", app)]))
     };
-    vec![section("Variables", actions, body), secrets(context).await]
+    vec![section("Variables", actions, body)]
 }
 
 fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Markup {
@@ -32,7 +31,10 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             td class="wrap" { @if it.is_secret { span class="dim" { (it.value) } } @else { code { (it.value) } } }
             td { (it.origin) @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
             td class="end" {
-                (button("Edit", if it.is_secret { "app-secret" } else { "config-set" }, &parameters))
+                // The app that publishes a variable, or the database, decides its value.
+                @if !it.origin.starts_with("dependency ") {
+                    (button("Edit", if it.is_secret { "app-secret" } else { "config-set" }, &parameters))
+                }
                 @if matches!(it.origin.as_str(), "config set" | "[env]") { (button("Unset", "config-unset", &parameters)) }
             }
         } }
@@ -42,24 +44,4 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
         (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows))
             (widgets::list(&reply.notes))
     }
-}
-
-pub(super) async fn secrets(context: &Context) -> Markup {
-    let body =
-        match context.read(rpc::secrets::LIST, v1::ListSecretsRequest::default()).await {
-            Ok(reply) => {
-                let mut rows = reply.secrets.iter().map(|it| html! { tr id={ "secret-" (it.name) } {
-                td { code { (it.name) } }
-                td { (it.version) }
-                td { (widgets::time(it.set_at_ms)) " by " (it.set_by) }
-                td class="wrap" { @for user in &it.used_by { (widgets::link("apps", &user.app)) " " } }
-                td class="end" { (button("Replace", "secret-set", &[("name", it.name.as_str())])) }
-            } });
-                widgets::table(&["Secret", "Version", "Set", "Used by", ""], "No secrets.", &mut rows)
-            }
-            Err(error) => widgets::unavailable(&error),
-        };
-
-    let is_allowed = context.identity().has_in_whole_tenant(v1::TenantRole::Deployer);
-    section("Secrets", html! { @if is_allowed { (button("Set secret", "secret-set", &[])) } }, body)
 }
