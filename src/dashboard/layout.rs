@@ -1,24 +1,32 @@
 //! The HTML document around a page.
 
 use super::pages::{Context, Page};
-use super::{scope, widgets};
+use super::{scope, states, widgets};
 use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 12] = [
-    ("", "Overview"),
-    ("apps", "Apps"),
-    ("stacks", "Stacks"),
-    ("databases", "Databases"),
-    ("volumes", "Volumes"),
-    ("dependencies", "Dependencies"),
-    ("nodes", "Nodes"),
-    ("alerts", "Alerts"),
-    ("activity", "Activity"),
-    ("access", "Access"),
-    ("tenants", "Tenants"),
-    ("audit", "Audit"),
+/// The paths and labels of the pages under one item of the main menu.
+type Pages = &'static [(&'static str, &'static str)];
+
+/// An item opens its first page, and a second menu leads to its others.
+const NAVIGATION: [(&str, Pages); 7] = [
+    ("Overview", &[("", "Overview")]),
+    ("Apps", &[("apps", "Apps")]),
+    ("Databases", &[("databases", "Databases")]),
+    ("Volumes", &[("volumes", "Volumes")]),
+    ("Nodes", &[("nodes", "Nodes")]),
+    ("Activity", &[("activity", "Events"), ("alerts", "Alerts"), ("audit", "Audit log")]),
+    (
+        "Settings",
+        &[
+            ("access", "Access"),
+            ("backups", "Backups"),
+            ("tenants", "Tenants"),
+            ("stacks", "Stacks"),
+            ("dependencies", "Dependencies"),
+        ],
+    ),
 ];
 
 /// Identifies the content of a part.
@@ -29,18 +37,27 @@ pub(super) fn hash(part: &Markup) -> String {
 pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String>) -> Markup {
     let (identity, scope) = (context.identity(), context.scope());
     let current = match context.path.split('/').next().unwrap_or_default() {
-        "new" | "tasks" => "apps",
+        "new" | "tasks" | "builds" => "apps",
         "zones" => "nodes",
         section => section,
     };
 
-    let sections = NAVIGATION.into_iter().filter(|(path, _)| match *path {
+    let is_offered = |path: &str| match path {
         "nodes" => identity.is_administrator,
+        "volumes" => {
+            current == path || context.apps().iter().any(|it| !it.is_database && states::has_volumes(it))
+        }
         // A cluster with one tenant has nobody to ask.
         "dependencies" => !identity.is_administrator || tenants.len() > 1,
         "audit" => identity.has_in_whole_tenant(TenantRole::Owner),
         _ => true,
-    });
+    };
+    let is_open = |pages: Pages| pages.iter().any(|(path, _)| *path == current);
+    let siblings =
+        NAVIGATION.into_iter().map(|(_, pages)| pages).find(|pages| pages.len() > 1 && is_open(pages));
+    let link = |path: &str, label: &str, mark: Option<&str>| {
+        html! { @if is_offered(path) { a href={ (scope.base()) "/" (path) } aria-current=[mark] { (label) } } }
+    };
     let name = if identity.grants.is_empty() { &context.feed.name } else { &identity.name };
 
     let is_read_only = context.snapshot.has_data() && !identity.has(TenantRole::Deployer);
@@ -50,14 +67,17 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
             (brand())
             (switcher(&identity.tenant, tenants))
             nav aria-label="Main" {
-                @for (path, label) in sections {
-                    a href={ (scope.base()) "/" (path) } aria-current=[(path == current).then_some("page")] { (label) }
-                }
+                @for (label, pages) in NAVIGATION { (link(pages[0].0, label, is_open(pages).then_some("true"))) }
             }
             span id="connection" role="status" {}
             form method="post" action="/ui/logout" {
                 span class="dim" { (name) }
                 button class="quiet" { "Log out" }
+            }
+        }
+        @if let Some(pages) = siblings {
+            nav class="siblings" aria-label="Section" {
+                @for (path, label) in pages { (link(path, label, (*path == current).then_some("page"))) }
             }
         }
         main id="main" tabindex="-1" data-live data-base=(scope.base()) data-read-only[is_read_only] {

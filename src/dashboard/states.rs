@@ -27,7 +27,7 @@ impl Tone {
             "failed" | "failing" | "timed_out" | "lost" | "expired" | "missing" | "critical" => Tone::Failed,
             "reverted" | "expiring" | "warning" => Tone::Degraded,
             "running" | "queued" | "deploying" | "pending" | "renewing" => Tone::Changing,
-            "succeeded" | "serving" | "valid" | "passed" | "done" | "ok" => Tone::Ready,
+            "succeeded" | "deployed" | "serving" | "valid" | "passed" | "done" | "ok" => Tone::Ready,
             _ => Tone::Stopped,
         }
     }
@@ -45,6 +45,12 @@ pub(super) fn spec(status: &v1::AppStatus) -> Option<&v1::AppSpec> {
 
 pub(super) fn is_stopped(status: &v1::AppStatus) -> bool {
     status.app.as_ref().is_some_and(|app| app.stopped)
+}
+
+pub(super) fn has_volumes(status: &v1::AppStatus) -> bool {
+    let mut mounts =
+        spec(status).into_iter().flat_map(|spec| spec.processes.values()).flat_map(|it| &it.mounts);
+    mounts.any(|mount| matches!(mount.source, Some(v1::mount::Source::Volume(_))))
 }
 
 pub(super) fn is_private(status: &v1::AppStatus) -> bool {

@@ -45,11 +45,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             let (word, is_public, effect) = if is_checked(context, "public") {
                 ("public", true, "Anyone who reaches the cluster can open it at its default hosts.")
             } else {
-                (
-                    "private",
-                    false,
-                    "Only other apps can then reach it, at its internal name. Remove its domains first.",
-                )
+                ("private", false, "Only other apps can then reach it, at its internal name.")
             };
             let (title, command) =
                 (format!("Make {app} {word}"), format!("app set public={is_public} {of_app}"));

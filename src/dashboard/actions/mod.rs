@@ -4,6 +4,7 @@
 //! `error` a failure. A success with warnings also has `html`, which the page shows instead.
 
 mod backup_store;
+mod connection;
 mod databases;
 mod dependencies;
 mod deploy;
@@ -47,6 +48,8 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
         Box::pin(redeploy::open_dialog(context)).await
     } else if action == backup_store::ACTION {
         Box::pin(backup_store::open_dialog(context)).await
+    } else if connection::ACTIONS.contains(&action) {
+        Ok(connection::open_dialog(action, context))
     } else if databases::ACTIONS.contains(&action) {
         Box::pin(databases::open_dialog(action, context)).await
     } else if dependencies::ACTIONS.contains(&action) {
@@ -92,6 +95,7 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
         _ if dependencies::ACTIONS.contains(&action) => {
             Box::pin(dependencies::perform(action, context)).await
         }
+        _ if connection::ACTIONS.contains(&action) => Box::pin(connection::perform(action, context)).await,
         _ if databases::ACTIONS.contains(&action) => Box::pin(databases::perform(action, context)).await,
         _ if stacks::ACTIONS.contains(&action) => Box::pin(stacks::perform(action, context)).await,
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,

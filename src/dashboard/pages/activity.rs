@@ -17,6 +17,15 @@ pub(super) fn of_target(context: &Context, target: &str) -> Vec<Markup> {
     vec![widgets::section("Events", filter, table(&matching(context, Some(target))))]
 }
 
+/// The last few, for the status of an app.
+pub(super) fn recent(context: &Context, target: &str) -> Markup {
+    let mut events = matching(context, Some(target));
+    events.truncate(5);
+    let all =
+        html! { a href=(widgets::url(&format!("apps/{target}"), &[("tab", "events")])) { "All events" } };
+    widgets::section("Recent events", all, table(&events))
+}
+
 fn matching<'a>(context: &'a Context, target: Option<&str>) -> Vec<&'a Arc<v1::Event>> {
     let events = context.snapshot.events.iter().rev();
     events

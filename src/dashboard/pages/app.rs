@@ -1,23 +1,22 @@
 //! An app, a process or an instance: the heading, the tabs and the status tab.
 
-use super::{Context, Page, activity, config, releases, rollout, routes, tasks, topology};
+use super::{Context, Page, activity, config, connections, releases, rollout, routes, tasks, topology};
 use crate::states;
 use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
-const TABS: [(&str, &str); 12] = [
+const TABS: [(&str, &str); 11] = [
     ("", "Status"),
     ("logs", "Logs"),
-    ("shell", "Shell"),
-    ("releases", "Releases"),
+    ("releases", "Deploys"),
     ("config", "Config"),
-    ("settings", "Settings"),
     ("routes", "Domains"),
+    ("settings", "Settings"),
     ("volumes", "Volumes"),
-    ("builds", "Builds"),
     ("jobs", "Jobs"),
     ("uptests", "Uptests"),
+    ("shell", "Shell"),
     ("events", "Events"),
 ];
 
@@ -25,7 +24,14 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let app = target.split('/').next().unwrap_or_default();
     let Some(status) = context.app(app) else { return Page::not_found(&format!("There is no app {app}.")) };
 
-    let (tab, quoted) = (context.field("tab"), widgets::quote(target));
+    let tab = match context.field("tab") {
+        "logs" | "shell" | "events" => context.field("tab"),
+        // The other tabs change things that only the database's own page may change.
+        _ if status.is_database => "",
+        "builds" => "releases",
+        tab => tab,
+    };
+    let quoted = widgets::quote(target);
     let (command, body) = match tab {
         "logs" => super::logs::render(context, target),
         "settings" => {
@@ -35,10 +41,9 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
             (format!("nodectl backups ls {app}"), Box::pin(super::volumes::of_app(context, app)).await)
         }
         "shell" => (format!("nodectl exec {quoted} sh"), super::shell::render(context, status, target)),
-        "releases" => (format!("nodectl releases {app}"), releases::render(context, app).await),
+        "releases" => (format!("nodectl releases {app}"), Box::pin(deploys_tab(context, app)).await),
         "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
         "routes" => (format!("nodectl route ls {app}"), routes::render(context, status).await),
-        "builds" => ("nodectl task ls".to_owned(), tasks::of_app(context, app).await),
         "jobs" => (format!("nodectl job ls -a {app}"), super::jobs::render(context, app).await),
         "uptests" => (format!("nodectl uptest {quoted}"), super::uptests::render(context, target).await),
         "events" => (format!("nodectl events {quoted}"), activity::of_target(context, target)),
@@ -46,12 +51,33 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     };
 
     let path = format!("apps/{target}");
-    let mut tabs =
-        TABS.into_iter().map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
+    let shown = TABS.into_iter().filter(|(id, _)| *id == tab || is_offered(status, id));
+    let mut tabs = shown.map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
     let mut parts = vec![heading(status, target), widgets::tabs("App", &mut tabs)];
     parts.extend(body);
 
     Page::new(target, &command, parts)
+}
+
+/// A rare tab appears once the app uses it. Links lead to the shell and the events.
+fn is_offered(status: &v1::AppStatus, tab: &str) -> bool {
+    let spec = states::spec(status);
+    match tab {
+        "" | "logs" => true,
+        "shell" | "events" => false,
+        _ if status.is_database => false,
+        "volumes" => states::has_volumes(status),
+        "jobs" => spec.is_some_and(|spec| !spec.jobs.is_empty()),
+        "uptests" => spec.is_some_and(|spec| spec.processes.values().any(|it| it.uptests.is_some())),
+        _ => true,
+    }
+}
+
+async fn deploys_tab(context: &Context, app: &str) -> Vec<Markup> {
+    let mut parts = vec![connections::of_app(context, app).await, super::builds::notices(context, app)];
+    parts.extend(releases::render(context, app).await);
+    parts.extend(tasks::of_app(context, app).await);
+    parts
 }
 
 /// Whether `name`, such as `shop/web.1`, is `target` or belongs to it.
@@ -71,18 +97,18 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
     };
 
     let of_app = [("app", app)];
+    let is_running = status.release.is_some() && !states::is_stopped(status);
     let actions = html! {
-        a class="button" href=(widgets::url("new", &[("from", "repository"), ("app", app)])) { "Deploy" }
-        @if target == app { (button("Redeploy", "redeploy", &of_app)) }
-        (button("Scale", "scale", &of_app))
-        (button("Restart", "restart", &[("target", target)]))
-        @if target == app {
-            @if status.app.as_ref().is_some_and(|app| app.stopped) {
-                (button("Start", "start", &of_app))
-            } @else {
-                (button("Stop", "stop", &of_app))
-            }
-            (button("Remove", "remove", &of_app))
+        @if target == app && !status.is_database { (button("Redeploy", "redeploy", &of_app)) }
+        @if !status.processes.is_empty() {
+            a class="button" href=(widgets::url(&format!("apps/{target}"), &[("tab", "shell")])) { "Shell" }
+            @if !status.is_database { (button("Scale", "scale", &of_app)) }
+            @if is_running { (button("Restart", "restart", &[("target", target)])) }
+        }
+        @if states::is_stopped(status) {
+            (button("Start", "start", &of_app))
+        } @else if status.is_database && target == app {
+            (button("Stop", "stop", &of_app))
         }
     };
 
@@ -111,6 +137,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         section("Placement", topology::legend(), topology::render(context, instances.clone(), false)),
         topology::instance_table(context, &instances),
         why(context, target).await,
+        activity::recent(context, target),
     ]
 }
 

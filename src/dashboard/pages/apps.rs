@@ -11,7 +11,9 @@ pub(super) async fn render(context: &Context) -> Page {
         a class="button primary" href="/ui/new" { "New app" }
     };
     let body = if context.apps().is_empty() { first_app() } else { table(context, widgets::ROWS_MAX).await };
-    let parts = vec![widgets::heading("Apps", html! {}, actions), super::builds::notices(context, ""), body];
+    let (builds, connections) =
+        (super::builds::notices(context, ""), super::connections::without_app(context).await);
+    let parts = vec![widgets::heading("Apps", html! {}, actions), builds, connections, body];
     Page::new("Apps", "nodectl app ls", parts)
 }
 

@@ -10,6 +10,7 @@ mod backup_store;
 mod backups;
 mod builds;
 mod config;
+mod connections;
 mod databases;
 mod dependencies;
 mod git_push;

@@ -4,6 +4,7 @@ use super::{Context, Page, builds, git_push, tasks};
 use crate::http::Fields;
 use crate::widgets::{self, input};
 use maud::{Markup, html};
+use nodectl_proto::v1::TenantRole;
 
 const SOURCES: [(&str, &str); 4] =
     [("image", "Image"), ("repository", "Repository"), ("git", "Git push"), ("manifest", "Manifest")];
@@ -21,6 +22,9 @@ pub(super) async fn render(context: &Context) -> Page {
     let mut parts = vec![widgets::heading(&title, html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
 
     let (command, body) = match source {
+        _ if !context.identity().has(TenantRole::Deployer) => {
+            ("nodectl deploy", html! { p class="empty" { "Deploying needs the role deployer." } })
+        }
         "repository" => ("nodectl deploy --repo URL", repository(context, &last)),
         "git" => ("nodectl git remote", git_push::render(context).await),
         "manifest" => {
@@ -48,7 +52,7 @@ pub(super) async fn render(context: &Context) -> Page {
         tasks.truncate(5);
         parts.push(builds::list(context));
         parts.push(html! { @if !tasks.is_empty() {
-            (widgets::section("Recent build logs", html! {}, tasks::table(&tasks, "")))
+            (widgets::section("Recent build logs", html! {}, tasks::table(&tasks)))
         } });
     }
 
@@ -91,6 +95,10 @@ fn repository(context: &Context, last: &Fields) -> Markup {
     let created_at_ms = |app: &str| Some(context.app(app)?.app.as_ref()?.created_at_ms);
     let is_retry = build.is_some_and(|it| created_at_ms(&it.app) >= Some(it.started_at_ms));
     let fields = html! {
+        p {
+            "This deploys one commit. To deploy each push: "
+            (widgets::button("Connect a repository", "repo-connect", &[("app", context.field("app"))]))
+        }
         (input("Repository URL", "url", last.get("url"), "https://example.com/shop.git", true))
         div class="columns" {
             (input("Branch, tag or commit", "ref", last.get("ref"), "the default branch", false))

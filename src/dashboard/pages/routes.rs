@@ -24,25 +24,31 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     };
 
     let app = states::app_name(status);
-    let visibility = if states::is_private(status) {
-        html! { span class="dim" { "Private" } (button("Make public", "visibility", &[("app", app), ("public", "1")])) }
-    } else {
-        button("Make private", "visibility", &[("app", app)])
+    let (domains, has_domains) = domains(context, app).await;
+    let (has_release, is_private) = (status.release.is_some(), states::is_private(status));
+    let visibility = html! {
+        @if is_private {
+            span class="dim" { "Private" } (button("Make public", "visibility", &[("app", app), ("public", "1")]))
+        } @else if has_release && !has_domains {
+            (button("Make private", "visibility", &[("app", app)]))
+        }
     };
-    let domains = domains(context, app).await;
+    let add =
+        html! { @if has_release && !is_private { (button("Add domain", "domain-add", &[("app", app)])) } };
     vec![
         section("Addresses", visibility, addresses),
-        section("Domains", button("Add domain", "domain-add", &[("app", app)]), domains),
+        section("Domains", add, domains),
         section("Routes", html! {}, rules),
         section("Certificates", html! {}, certificates),
     ]
 }
 
-async fn domains(context: &Context, app: &str) -> Markup {
+/// The table, and whether it has a row.
+async fn domains(context: &Context, app: &str) -> (Markup, bool) {
     let request = v1::ListDomainsRequest { app: app.to_owned(), ..Default::default() };
     let domains = match context.read(rpc::edits::LIST_DOMAINS, request.clone()).await {
         Ok(reply) => reply.domains,
-        Err(error) => return widgets::unavailable(&error),
+        Err(error) => return (widgets::unavailable(&error), false),
     };
 
     // DNS may be slow, so its answers follow when they are in.
@@ -67,11 +73,8 @@ async fn domains(context: &Context, app: &str) -> Markup {
         } }
     });
 
-    widgets::table(
-        &["Host", "DNS", "Certificate", "Process", "Note", ""],
-        "No domains of its own.",
-        &mut rows,
-    )
+    let columns = ["Host", "DNS", "Certificate", "Process", "Note", ""];
+    (widgets::table(&columns, "No domains of its own.", &mut rows), !domains.is_empty())
 }
 
 fn rules(routes: &[v1::RouteView]) -> Markup {

@@ -13,17 +13,16 @@ pub(super) async fn list(context: &Context, kind: &str, owner: &str) -> Result<V
 }
 
 pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
-    let (builds, runs) = match list(context, "", app).await {
-        Ok(tasks) => {
-            let (builds, runs): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| task.kind == "build");
-            (table(&builds, "No builds."), table(&runs, "No commands have been run."))
-        }
-        Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
+    let tasks = match list(context, "", app).await {
+        Ok(tasks) => tasks,
+        Err(error) => return vec![section("Builds", html! {}, widgets::unavailable(&error))],
     };
-    vec![section("Builds", html! {}, builds), section("Commands", html! {}, runs)]
+    let (builds, runs): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| task.kind == "build");
+    let part = |title: &str, tasks: &[v1::Task]| html! { @if !tasks.is_empty() { (section(title, html! {}, table(tasks))) } };
+    vec![part("Builds", &builds), part("Commands", &runs)]
 }
 
-pub(super) fn table(tasks: &[v1::Task], empty: &str) -> Markup {
+pub(super) fn table(tasks: &[v1::Task]) -> Markup {
     let mut rows = tasks.iter().map(|it| {
         html! { tr id={ "task-" (it.id) } {
             td { (widgets::link("tasks", &it.id)) }
@@ -42,7 +41,7 @@ pub(super) fn table(tasks: &[v1::Task], empty: &str) -> Markup {
         } }
     });
 
-    widgets::table(&["Task", "State", "Subject", "Started", "Took", "Node", "Note"], empty, &mut rows)
+    widgets::table(&["Task", "State", "Subject", "Started", "Took", "Node", "Note"], "", &mut rows)
 }
 
 pub(super) fn duration(start_ms: Option<u64>, end_ms: Option<u64>) -> String {

@@ -56,8 +56,8 @@ fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Markup {
             td { (share("Volume size", usage.volume_bytes, quota.volume_bytes, bytes)) }
             td class="end" { @if context.identity().is_administrator {
                 (button("Quota", "tenant-quota", &of_tenant))
-                @if it.name != "default" { (button("Remove", "tenant-remove", &of_tenant)) }
-            } @else if is_owner && it.is_self_service {
+                @if it.name != "default" && it.apps == 0 { (button("Remove", "tenant-remove", &of_tenant)) }
+            } @else if is_owner && it.is_self_service && it.apps == 0 {
                 span class="any-role" { (button("Remove", "tenant-remove", &of_tenant)) }
             } }
         } }

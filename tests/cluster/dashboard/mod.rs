@@ -13,7 +13,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 26] = [
+const PAGES: [&str; 30] = [
     "",
     "apps",
     "new",
@@ -36,6 +36,10 @@ const PAGES: [&str; 26] = [
     "apps/shop?tab=volumes",
     "apps/shop?tab=logs&search=1",
     "volumes",
+    "backups",
+    "databases",
+    "stacks",
+    "new?from=repository",
     "apps/shop?tab=builds",
     "apps/shop?tab=jobs",
     "apps/shop?tab=uptests",

@@ -39,9 +39,11 @@ fn an_administrator_manages_tenants_and_a_member_sees_only_its_own() {
         );
         confirm(&browser, "Revoked the token.");
 
+        browser.click("nav a[href='/ui/t/billing/activity']");
         browser.click("nav a[href='/ui/t/billing/audit']");
         browser.sees("Tokens/Revoke");
         browser.sees("nodectl --tenant billing audit");
+        browser.click("nav a[href='/ui/t/billing/access']");
         browser.click("nav a[href='/ui/t/billing/tenants']");
         click_action(&browser, "tenant-remove");
         browser.fill("dialog [name=confirm]", "billing");
@@ -65,6 +67,7 @@ fn confirm(browser: &Browser, result: &str) {
 
 /// Returns the token of the invitation, and leaves the tenant's access page open.
 fn creates_a_tenant_and_invites_a_viewer(browser: &Browser) -> String {
+    browser.click("nav a[href='/ui/access']");
     browser.click("nav a[href='/ui/tenants']");
     click_action(browser, "tenant-create");
     browser.fill("dialog [name=name]", "billing");
