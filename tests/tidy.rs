@@ -250,6 +250,20 @@ fn unsafe_code_is_confined_to_runtime() {
 }
 
 #[test]
+fn settings_are_read_through_their_record_types() {
+    let (mut files, mut wrong) = (Vec::new(), Vec::new());
+    sources(&root().join("src"), &mut files);
+    for path in files {
+        let source = fs::read_to_string(&path).expect("a readable source");
+        let parses = |line: &str| line.contains(".json()") || line.contains(".json::<");
+        let lines = source.lines().enumerate().filter(|(_, line)| parses(line) && !line.contains(".await"));
+        let advice = "parses a setting: declare its type as in model/cluster/records.rs";
+        wrong.extend(lines.map(|(index, _)| (path.clone(), index + 1, advice.to_owned())));
+    }
+    report(wrong);
+}
+
+#[test]
 fn every_file_has_a_module_doc_comment() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);

@@ -3,6 +3,7 @@
 
 use crate::store::StoreError;
 use nodectl_images::registry;
+use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::command::Rejection;
 use nodectl_model::manifest::{ManifestError, edit};
 use nodectl_proto::EXIT_STATUS_KEY;
@@ -83,6 +84,12 @@ impl From<Rejection> for Fault {
             Rejection::Invalid(text) => Fault::Invalid(text),
             Rejection::Conflict(text) => Fault::Conflict(text),
         }
+    }
+}
+
+impl From<Unreadable> for Fault {
+    fn from(unreadable: Unreadable) -> Self {
+        Rejection::from(unreadable).into()
     }
 }
 

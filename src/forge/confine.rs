@@ -3,7 +3,7 @@
 //!
 //! The new spec is assembled from a list of fields. A field that is added later stays out until it is listed.
 
-use super::records::Preview;
+use super::records::{PREVIEW, Preview};
 use crate::Fault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{APP_RULES, AlertSpec};
@@ -15,6 +15,7 @@ use nodectl_model::app::placement::Placement;
 use nodectl_model::app::secret::SecretRef;
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{AppSpec, DeployPolicy, ProcessSpec, RouteSpec};
+use nodectl_model::forge::{PREVIEWS, setting_key};
 use nodectl_model::ids::{AppKey, ProcessName, SecretName};
 use nodectl_model::project::{main_process, public_process};
 use nodectl_model::routes::options::{RouteOptions, TlsMode};
@@ -46,7 +47,7 @@ impl<'a> Confinement<'a> {
     /// # Errors
     /// The preview was removed during its build or deploy.
     pub fn of(state: &'a ClusterState, app: &'a AppKey) -> Result<Option<Self>, Fault> {
-        match Preview::of(state, app) {
+        match state.read(&PREVIEW, &setting_key(PREVIEWS, app))? {
             None => Ok(None),
             Some(preview) if !Preview::has_ended(state, app) => {
                 let preview = Preview { options: preview.current_options(state, app), ..preview };

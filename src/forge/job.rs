@@ -5,7 +5,7 @@ use super::leader::Follower;
 use super::paths::WatchedPaths;
 use super::plan::Step;
 use super::previews::{lack_of_room, preview_key};
-use super::records::{Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
+use super::records::{ATTEMPT, Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
 use crate::git::{self, DeployOptions, Fetched, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
@@ -87,7 +87,7 @@ impl Follower {
     }
 
     fn attempt(&self, target: Target) -> Option<Attempt> {
-        self.state().setting(&attempt_key(&self.access.app, target))?.json()
+        self.state().readable(&ATTEMPT, &attempt_key(&self.access.app, target))
     }
 
     /// That of the running code, if it was deployed for the same request.

@@ -1,6 +1,6 @@
 //! The life of a preview: its name, its reservation, and its removal.
 
-use super::records::{self, Preview, PreviewOptions, Status, Target};
+use super::records::{self, PREVIEW, Preview, PreviewOptions, Status, Target};
 use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
@@ -55,7 +55,7 @@ impl Forge {
         let mut preview =
             Preview { parent, pull_request, expires_at_ms, options, own_grants, is_suspended: false };
         check_name_is_free(&state, app, &preview)?;
-        if Preview::of(&state, app).is_none() {
+        if state.read(&PREVIEW, &setting_key(PREVIEWS, app))?.is_none() {
             self.detach_databases(&state, app, by).await?;
         }
 

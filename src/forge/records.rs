@@ -31,6 +31,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Once webhooks arrive, a poll only has to find the lost ones.
 const POLL_INTERVAL_WITH_WEBHOOK: Duration = Duration::from_secs(120);
 
+nodectl_model::records! {
+    kept {
+        pub CONNECTION: Connection = CONNECTIONS;
+        pub PREVIEW: Preview = PREVIEWS;
+    }
+    replaceable {
+        pub ATTEMPT: Attempt = PROGRESS;
+        RENAME: Renamed = PROGRESS;
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Connection {
@@ -75,9 +86,9 @@ pub enum Sponsor {
 impl Connection {
     pub fn of(state: &ClusterState, app: &AppKey) -> Option<Self> {
         let setting = state.setting(&setting_key(CONNECTIONS, app))?;
-        let mut connection: Self = setting.json()?;
+        let mut connection: Self = setting.readable(&CONNECTION)?;
 
-        let renamed = state.setting(&progress_key(app, RENAMED)).and_then(|it| it.json::<Renamed>());
+        let renamed = state.readable(&RENAME, &progress_key(app, RENAMED));
         if let Some(renamed) = renamed.filter(|it| it.connection_version == setting.version) {
             (connection.url, connection.api) = (renamed.url, Some(renamed.api));
         }
@@ -150,19 +161,22 @@ pub struct Preview {
 
 impl Preview {
     pub fn of(state: &ClusterState, app: &AppKey) -> Option<Self> {
-        state.setting(&setting_key(PREVIEWS, app))?.json()
+        state.readable(&PREVIEW, &setting_key(PREVIEWS, app))
     }
 
     pub fn all(state: &ClusterState) -> impl Iterator<Item = (AppKey, Self)> {
         state
             .settings_under(PREVIEWS)
-            .filter_map(|(name, setting)| Some((app_of(name)?, setting.json::<Self>()?)))
+            .filter_map(|(name, setting)| Some((app_of(name)?, setting.readable(&PREVIEW)?)))
     }
 
     pub fn all_of(state: &ClusterState, tenant: &TenantName) -> Vec<(AppKey, Self)> {
         let records = state.settings_under(&format!("{PREVIEWS}{tenant}/"));
         let previews = records.filter_map(|(name, setting)| {
-            Some((AppKey { tenant: tenant.clone(), app: AppName::new(name).ok()? }, setting.json::<Self>()?))
+            Some((
+                AppKey { tenant: tenant.clone(), app: AppName::new(name).ok()? },
+                setting.readable(&PREVIEW)?,
+            ))
         });
         previews.collect()
     }
@@ -277,7 +291,7 @@ pub fn attempts(state: &ClusterState, app: &AppKey) -> BTreeMap<Target, Attempt>
             0 => Target::Branch,
             number => Target::PullRequest(number),
         };
-        Some((target, setting.json::<Attempt>()?))
+        Some((target, setting.readable(&ATTEMPT)?))
     });
     attempts.collect()
 }

@@ -2,6 +2,7 @@
 //!
 //! `controller::addresses` chooses each holder, and `node::network::floating` configures the host.
 
+use crate::cluster::records::ADDRESS;
 use crate::ids::NodeId;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -170,7 +171,7 @@ impl FloatingAddress {
 impl ClusterState {
     #[doc(hidden)]
     pub fn floating_addresses(&self) -> Vec<FloatingAddress> {
-        self.settings_under(RECORDS).filter_map(|(_, setting)| setting.json()).collect()
+        self.settings_under(RECORDS).filter_map(|(_, setting)| setting.readable(&ADDRESS)).collect()
     }
 }
 

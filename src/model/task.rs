@@ -11,9 +11,10 @@ use super::ClusterState;
 use super::cluster::node::NodeStatus;
 use super::cluster::settings::SettingChange;
 use super::ids::NodeId;
+use crate::cluster::records::TASK;
 use serde::{Deserialize, Serialize};
 
-const KEY_PREFIX: &str = "task/";
+pub(crate) const KEY_PREFIX: &str = "task/";
 /// Finished tasks kept of each kind, for each tenant.
 const HISTORY_LENGTH: usize = 100;
 /// The same for all tenants together, since every new task reads all records.
@@ -163,14 +164,14 @@ impl Task {
 impl ClusterState {
     #[doc(hidden)]
     pub fn task(&self, id: &str) -> Option<Task> {
-        self.setting(&key(id))?.json()
+        self.readable(&TASK, &key(id))
     }
 
     /// All recorded tasks, newest first.
     #[doc(hidden)]
     pub fn tasks(&self) -> Vec<Task> {
         let mut tasks: Vec<Task> =
-            self.settings_under(KEY_PREFIX).filter_map(|(_, record)| record.json()).collect();
+            self.settings_under(KEY_PREFIX).filter_map(|(_, record)| record.readable(&TASK)).collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(task.created_at_ms));
         tasks
     }

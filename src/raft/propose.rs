@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use nodectl_base::clock;
 use nodectl_base::telemetry::figures;
 use nodectl_model::cluster::features;
-use nodectl_model::command::{Action, Command, Outcome, Reply};
+use nodectl_model::command::{Action, Command, Outcome, Rejection, Reply};
 use nodectl_model::idempotency::Call;
 use nodectl_proto::{levels, v1};
 use openraft::error::{ClientWriteError, RaftError};
@@ -85,7 +85,7 @@ impl Handle {
     /// Like [`Handle::propose`], but returns the full outcome, which includes any rejection.
     ///
     /// # Errors
-    /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level.
+    /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level or an unreadable record.
     pub async fn propose_outcome(&self, by: &str, action: Action) -> Result<Outcome, ProposeError> {
         self.propose_command(Command::new(self.now(), by, action)).await
     }
@@ -139,6 +139,7 @@ impl Handle {
     }
 
     fn encode(&self, call: &PendingCall<'_>, command: Command) -> Result<Encoded, ProposeError> {
+        self.shared_view().state.check_records(&command.action).map_err(Rejection::from)?;
         let command = Encoded::new(&Command { call: Some(call.name), ..command });
         if command.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge {

@@ -19,6 +19,12 @@ use nodectl_model::instance::Instance;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+nodectl_model::records! {
+    kept {
+        pub POLICY: Policy = Policy::SETTING;
+    }
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
@@ -39,8 +45,12 @@ impl Default for Policy {
 impl Policy {
     pub const SETTING: &str = "scheduler/rebalance";
 
+    /// Nothing moves automatically while the record is unreadable.
     pub fn of(state: &ClusterState) -> Self {
-        state.setting(Self::SETTING).and_then(|setting| setting.json()).unwrap_or_default()
+        match state.read(&POLICY, Self::SETTING) {
+            Ok(stored) => stored.unwrap_or_default(),
+            Err(_) => Self { automatic: false, ..Self::default() },
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::address::{ADDRESSES_MAX, EVER_USED, FloatingAddress, NodeRequest, Target, parse_ip};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::records::ADDRESS;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_proto::v1;
 use std::time::Duration;
@@ -135,7 +136,7 @@ impl Api {
         let mut views = self.store.watch();
         loop {
             let state = views.changed().await?.state;
-            let record: FloatingAddress = state.setting(&added.key())?.json()?;
+            let record: FloatingAddress = state.readable(&ADDRESS, &added.key())?;
             if record.holder.is_some() || record.problem.is_some() {
                 return Some(to_wire(&state, record));
             }

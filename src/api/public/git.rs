@@ -3,7 +3,7 @@
 
 mod fetch;
 mod gate;
-mod keys;
+pub(super) mod keys;
 
 pub(crate) use gate::PushGate;
 pub(crate) use keys::sponsor_of_key;

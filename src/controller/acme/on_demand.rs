@@ -6,6 +6,7 @@ use crate::store::{Store, StoreError};
 use nodectl_base::outbound::{self, names, tls};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::records::ACME_ALLOWANCE;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::ids::{AppKey, TenantName};
@@ -187,7 +188,7 @@ async fn record(store: &dyn Store, host: &str, app: AppKey) -> Result<(), Refusa
             .get(&state)
             .and_then(|rate| rate.parse().ok())
             .unwrap_or(DEFAULT_RATE);
-        let full_at_ms = state.setting(&allowance_key).and_then(|setting| setting.json()).unwrap_or(0);
+        let full_at_ms = state.readable(&ACME_ALLOWANCE, &allowance_key).unwrap_or(0);
         let Some(full_at_ms) = take_allowance(full_at_ms, rate, store.now().unix_ms) else {
             let tenant = &app.tenant;
             return Err(Refusal::Unknown(format!(

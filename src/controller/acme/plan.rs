@@ -2,6 +2,7 @@
 
 use super::Error;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::ACME_ORDER;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::edge::wildcard_for;
 use nodectl_model::ids::AppKey;
@@ -112,7 +113,7 @@ impl OnDemand {
         }
 
         for (host, setting) in state.settings_under(ORDERS) {
-            let Some(app) = setting.json::<OrderRecord>().and_then(|order| order.app) else { continue };
+            let Some(app) = setting.readable(&ACME_ORDER).and_then(|order| order.app) else { continue };
             if !state.apps.contains_key(&app) {
                 found.orphaned.push(order_key(host));
             } else if is_wanted(host, &app) {

@@ -10,6 +10,7 @@ use instant_acme::CertificateIdentifier;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::records::ACME_RENEWAL;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
 use nodectl_model::ingress::certificates::{Certificate, RenewalAdvice, acme_key, renewal_key};
@@ -84,7 +85,7 @@ async fn refresh(
     let (info, retry_after) = source.client.get::<RenewalInfo>(&format!("{}/{id}", source.url)).await?;
     let window_ms =
         info.window_ms().ok_or_else(|| Error::Interrupted("the CA suggested an invalid window".into()))?;
-    let previous = state.setting(&renewal_key(host)).and_then(|setting| setting.json::<RenewalAdvice>());
+    let previous = state.readable(&ACME_RENEWAL, &renewal_key(host));
     let version = state.setting_version(&acme_key(host));
     if let Some(mut advice) = advise(previous.as_ref(), version, window_ms, now_ms, clock::random_u64()) {
         advice.explanation_url = info.explanation_url.filter(|url| url.len() <= EXPLANATION_BYTES_MAX);

@@ -5,6 +5,7 @@
 
 use super::receiver::{Endpoint, Receiver, SmtpTls};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::DESTINATION_LIST;
 use nodectl_model::tenant::self_service::ALERT_DESTINATIONS;
 use reqwest::Url;
 use std::fmt;
@@ -109,7 +110,7 @@ impl fmt::Display for Destination {
 
 /// The allowed destinations, in their normal form.
 pub fn list(state: &ClusterState) -> Vec<String> {
-    state.setting(ALERT_DESTINATIONS).and_then(|setting| setting.json()).unwrap_or_default()
+    state.readable(&DESTINATION_LIST, ALERT_DESTINATIONS).unwrap_or_default()
 }
 
 /// Whether one of `destinations` covers the receiver's address.

@@ -22,6 +22,17 @@ const CLUSTER_TEAM: &str = "cluster";
 const SUMMARY_BYTES_MAX: usize = 400;
 const DETAILS_BYTES_MAX: usize = 2000;
 
+nodectl_model::records! {
+    kept {
+        RECEIVER: Receiver = RECEIVERS;
+        SILENCE: Silence = SILENCES;
+        TENANT_RECEIVER: Receiver = ALERT_RECEIVERS;
+    }
+    replaceable {
+        ALERT: Alert = ALERTS;
+    }
+}
+
 /// The setting of a receiver. The name of a tenant's receiver is `TENANT/NAME`.
 pub fn receiver_key(name: &str) -> String {
     Service::Receiver(name.to_owned()).setting_key()
@@ -217,16 +228,16 @@ impl Records {
         let alert = |(id, setting): (&str, &Setting)| {
             let unchanged = known.remove_entry(id).filter(|(_, alert)| alert.version == setting.version);
             unchanged.or_else(|| {
-                let alert: Alert = setting.json()?;
+                let alert: Alert = setting.readable(&ALERT)?;
                 Some((id.to_owned(), Arc::new(Alert { version: setting.version, ..alert })))
             })
         };
         self.alerts = state.settings_under(ALERTS).filter_map(alert).collect();
 
-        let silence = |(id, setting): (&str, &Setting)| Some((id.to_owned(), setting.json::<Silence>()?));
+        let silence = |(id, setting): (&str, &Setting)| Some((id.to_owned(), setting.readable(&SILENCE)?));
         self.silences = state.settings_under(SILENCES).filter_map(silence).collect();
         let receiver = |(name, setting): (&str, &Setting)| {
-            let receiver: Receiver = setting.json()?;
+            let receiver: Receiver = setting.readable(&RECEIVER)?;
             Some((name.to_owned(), Receiver { version: setting.version, ..receiver }))
         };
         self.receivers = state.settings_under(RECEIVERS).filter_map(receiver).collect();
@@ -262,7 +273,7 @@ fn tenant_receiver(state: &ClusterState, name: &str, setting: &Setting) -> Optio
     let tenant = TenantName::new(name.split_once('/')?.0).ok().filter(|tenant| state.has_tenant(tenant))?;
     let created_ms = state.tenant_created_at(&tenant).map_or(0, |at| at.unix_ms);
     let owner = Some(Owner { tenant, created_ms });
-    Some(Receiver { version: setting.version, owner, ..setting.json::<Receiver>()? })
+    Some(Receiver { version: setting.version, owner, ..setting.readable(&TENANT_RECEIVER)? })
 }
 
 /// Removes terminal colours and control characters other than newlines, and cuts the text to size.

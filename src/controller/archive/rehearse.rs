@@ -9,6 +9,7 @@ use crate::jobs::Command;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{AppSpec, Deployment, Release};
+use nodectl_model::cluster::records::DATABASE_REHEARSAL;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::database::Engine;
@@ -186,7 +187,7 @@ impl Archiver {
         }
 
         for key in spent_records(&state) {
-            let rehearsal = state.setting(&key).and_then(|setting| setting.json::<Rehearsal>());
+            let rehearsal = state.readable(&DATABASE_REHEARSAL, &key);
             let task = rehearsal.and_then(|rehearsal| state.task(&rehearsal.task?));
             if let Some(task) = task.filter(|task| task.state == State::Running) {
                 let _ = timeout(CANCEL_TIMEOUT, self.executors.execute(task.node(), &task.id, None)).await;

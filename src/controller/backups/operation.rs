@@ -3,6 +3,7 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Backup, Subject};
+use nodectl_model::cluster::records::Record;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::{NodeId, ProcessName};
@@ -13,6 +14,8 @@ const OPERATIONS: &str = "backup/operation/";
 const QUEUE_KEY: &str = "backup/queue";
 /// For each tenant, and for the cluster. Finished operations count while they are kept.
 const OPERATIONS_MAX: usize = 2000;
+
+static OPERATION: Record<Operation> = Record::new(OPERATIONS);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -130,7 +133,7 @@ impl Operation {
 
     pub fn get(state: &ClusterState, id: &str) -> Option<Self> {
         let setting = state.setting(&format!("{OPERATIONS}{id}"))?;
-        Some(Self { id: id.to_owned(), version: setting.version, ..setting.json::<Self>()? })
+        Some(Self { id: id.to_owned(), version: setting.version, ..setting.readable(&OPERATION)? })
     }
 
     /// Oldest first.

@@ -6,6 +6,7 @@ use super::series::{Series, is_up, retry_at_ms, subjects};
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
+use nodectl_model::cluster::records::Record;
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
@@ -13,6 +14,8 @@ use serde::{Deserialize, Serialize};
 
 /// Spares the store at midnight. Restores may exceed it, since an app waits for them.
 const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
+static DISCOVERY: Record<Discovery> = Record::new(DISCOVERY_KEY);
+
 /// Bounds the memory and the disk space that jobs take on a node.
 #[doc(hidden)]
 pub const JOBS_PER_NODE: Limits = Limits { per_tenant: 2, total: 6, reserve: 2 };
@@ -77,7 +80,7 @@ pub(super) struct Discovery {
 
 impl Discovery {
     pub fn of(state: &ClusterState) -> Self {
-        state.setting(DISCOVERY_KEY).and_then(|setting| setting.json()).unwrap_or_default()
+        state.readable(&DISCOVERY, DISCOVERY_KEY).unwrap_or_default()
     }
 }
 

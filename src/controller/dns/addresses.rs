@@ -9,6 +9,7 @@ use crate::vault::Vault;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::records::{NAMES, NameRecord, name_key};
@@ -208,10 +209,7 @@ impl Publisher<'_> {
 
     fn stored(&self, name: &str) -> (NameRecord, u64) {
         let (state, key) = (self.raft.view().state, name_key(name));
-        (
-            state.setting(&key).and_then(|setting| setting.json()).unwrap_or_default(),
-            state.setting_version(&key),
-        )
+        (state.readable(&DNS_NAME, &key).unwrap_or_default(), state.setting_version(&key))
     }
 
     /// Returns the new version.

@@ -7,6 +7,7 @@ use super::{AFTER_FAILURE, Client, POLL_INTERVAL, write};
 use crate::services;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::PROVIDER;
@@ -63,7 +64,7 @@ pub(super) async fn run(raft: &Handle, client: Option<&Client>) {
 fn covered_hosts(state: &ClusterState, client: &Client) -> BTreeMap<String, String> {
     let version = state.setting_version(PROVIDER);
     let is_published = |domain: &str| {
-        let record = state.setting(&name_key(&format!("*.{domain}"))).and_then(|it| it.json::<NameRecord>());
+        let record = state.readable(&DNS_NAME, &name_key(&format!("*.{domain}")));
         record.is_some_and(|record| record.confirmed_by == version && record.error.is_none())
     };
 

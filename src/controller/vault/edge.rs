@@ -2,6 +2,7 @@
 
 use super::Vault;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::{ACME_CHALLENGE, CERTIFICATE};
 use nodectl_model::edge::{EdgeCertificate, EdgeConfig, wildcard_for};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::certificate_set::{CertificateChanges, ServedCertificate, StoredChanges};
@@ -31,7 +32,10 @@ impl Vault {
             certificates: Vec::new(),
             pending_hosts: pending_hosts(state),
             has_on_demand: state.apps.keys().any(|app| state.has_on_demand_route(app)),
-            challenges: state.settings_under(CHALLENGES).filter_map(|(_, setting)| setting.json()).collect(),
+            challenges: state
+                .settings_under(CHALLENGES)
+                .filter_map(|(_, setting)| setting.readable(&ACME_CHALLENGE))
+                .collect(),
             tcp: state.apps.keys().flat_map(|app| state.public_ports(app)).collect(),
             trusted_proxies: trusted.map(str::to_owned).collect(),
             proxy_protocol: IngressOption::ProxyProtocol.get(state) == Some("on"),
@@ -51,7 +55,7 @@ impl Vault {
     }
 
     fn open_certificate(&self, state: &ClusterState, key: &str) -> Option<Arc<ServedCertificate>> {
-        let Certificate { hosts, not_after_ms, chain_pem, app, .. } = state.setting(key)?.json()?;
+        let Certificate { hosts, not_after_ms, chain_pem, app, .. } = state.readable(&CERTIFICATE, key)?;
         let secret = self.open_setting(state, key);
         let secret = secret.inspect_err(|error| tracing::warn!(%error, "skipping a certificate")).ok()?;
 

@@ -19,6 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const PREFIX: &str = "oci/";
 
+nodectl_model::records! {
+    kept {
+        pub(super) CONTENT: Record = PREFIX, where |name| !name.contains("@tag/");
+        TAG: Tag = PREFIX, where |name| name.contains("@tag/");
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Blob,
@@ -89,24 +96,31 @@ impl Repository {
         format!("{PREFIX}{}/{}@{kind}/{id}", self.tenant, self.name)
     }
 
+    /// Whether a record is unreadable, so that the content that is still needed is unknown.
+    pub(super) fn has_unreadable_record(&self, state: &ClusterState) -> bool {
+        !state.unreadable_records(KEPT, &format!("{PREFIX}{}/{}@", self.tenant, self.name)).is_empty()
+    }
+
     pub fn image_name(&self, tag: &str) -> String {
         format!("{}:{tag}", self.name)
     }
 
     pub fn record(&self, state: &ClusterState, kind: Kind, digest: &OciDigest) -> Option<Record> {
-        state.setting(&self.key(kind, digest.as_str()))?.json()
+        state.readable(&CONTENT, &self.key(kind, digest.as_str()))
     }
 
     pub fn manifests(&self, state: &ClusterState) -> BTreeMap<OciDigest, Record> {
         let records = state.settings_under(&self.key(Kind::Manifest, ""));
         records
-            .filter_map(|(digest, setting)| Some((OciDigest::parse(digest).ok()?, setting.json()?)))
+            .filter_map(|(digest, setting)| {
+                Some((OciDigest::parse(digest).ok()?, setting.readable(&CONTENT)?))
+            })
             .collect()
     }
 
     /// The tag as it was pushed, unless its image name has changed since.
     pub fn pushed_tag(&self, state: &ClusterState, tag: &str) -> Option<Tag> {
-        let pushed: Tag = state.setting(&self.key(Kind::Tag, tag))?.json()?;
+        let pushed: Tag = state.readable(&TAG, &self.key(Kind::Tag, tag))?;
         (pushed.image.clone().ok() == self.named_image(state, tag)).then_some(pushed)
     }
 
@@ -142,7 +156,7 @@ impl Repository {
 pub fn recorded_content(state: &ClusterState) -> BTreeSet<Digest> {
     let stored = state.settings_under(PREFIX).filter_map(|(key, setting)| {
         let digest = OciDigest::parse(key.rsplit('/').next()?).ok()?;
-        digest.sha256().or_else(|| setting.json::<Record>()?.stored_as)
+        digest.sha256().or_else(|| setting.readable(&CONTENT)?.stored_as)
     });
     stored.collect()
 }

@@ -32,6 +32,10 @@ pub fn plan_renewal(state: &ClusterState, key: &str, now: Timestamp) -> Option<S
 /// Removals of the records that no tag or lease reaches. Manifests come before blobs, so a caller
 /// that stops at the first conflict leaves no manifest without its blobs.
 pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timestamp) -> Vec<SettingWrite> {
+    if repository.has_unreadable_record(state) {
+        return Vec::new();
+    }
+
     let is_leased = |setting: &Setting| now < setting.updated_at.saturating_add(LEASE);
     let records = |kind| state.settings_under(&repository.key(kind, ""));
     let manifests = repository.manifests(state);

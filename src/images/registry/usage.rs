@@ -5,7 +5,7 @@
 //! a member cannot collect it; its oldest records are dropped once it is larger than the quota.
 
 use super::OciDigest;
-use super::catalog::{Kind, PREFIX, Record, Repository};
+use super::catalog::{CONTENT, Kind, PREFIX, Record, Repository};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
@@ -50,6 +50,10 @@ pub fn attached_bytes(state: &ClusterState, tenant: &TenantName, push: Option<&P
 /// Removals of the oldest records that no tag reaches, so that the others have at most `bytes_max`.
 pub fn plan_evictions(state: &ClusterState, tenant: &TenantName, bytes_max: u64) -> Vec<SettingWrite> {
     let repositories = repositories(state, tenant);
+    if repositories.iter().any(|repository| repository.has_unreadable_record(state)) {
+        return Vec::new();
+    }
+
     let contents: Vec<(&Repository, Content)> =
         repositories.iter().map(|repository| (repository, Content::of(state, repository, None))).collect();
     let tagged: Vec<BTreeSet<OciDigest>> = contents.iter().map(|(_, content)| content.tagged()).collect();
@@ -61,7 +65,7 @@ pub fn plan_evictions(state: &ClusterState, tenant: &TenantName, bytes_max: u64)
                 let Ok(digest) = OciDigest::parse(id) else { continue };
                 // A blob that was mounted from a tagged image takes no further space.
                 if !tagged.iter().any(|reached| reached.contains(&digest)) {
-                    let size = setting.json::<Record>().map_or(0, |record| record.size);
+                    let size = setting.readable(&CONTENT).map_or(0, |record| record.size);
                     untagged.push((setting.version, position, digest, size));
                 }
             }

@@ -8,6 +8,7 @@ use super::{App, ProcessSpec, Release};
 use crate::ClusterState;
 use crate::backup::Backup;
 use crate::cluster::features::LEVEL_4;
+use crate::cluster::records::DRILL;
 use crate::cluster::settings::SettingChange;
 use crate::database::Database;
 use crate::event::{EventKind, Notice};
@@ -229,7 +230,7 @@ impl ClusterState {
         // An earlier app of the same name may have left one.
         let created_at = self.app(&target.release.app).map(|app| app.created_at).unwrap_or_default();
         let setting = self.setting(&target.key()).filter(|setting| setting.updated_at >= created_at);
-        setting.and_then(|setting| setting.json()).unwrap_or_default()
+        setting.and_then(|setting| setting.readable(&DRILL)).unwrap_or_default()
     }
 
     /// The targets whose periodic drill is due.
@@ -246,7 +247,7 @@ impl ClusterState {
     /// The targets whose drills fail or cannot be run, with the reason.
     pub fn drill_problems(&self) -> Vec<(DrillTarget, String)> {
         // Alerts ask every second, and nearly always there is none.
-        let mut records = self.settings_under(KEY_PREFIX).filter_map(|(_, it)| it.json::<DrillRecord>());
+        let mut records = self.settings_under(KEY_PREFIX).filter_map(|(_, it)| it.readable(&DRILL));
         if records.all(|record| record.problem().is_none()) {
             return Vec::new();
         }

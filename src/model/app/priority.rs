@@ -5,6 +5,7 @@ use super::ProcessSpec;
 use super::volume::Source;
 use crate::ClusterState;
 use crate::apply::Effects;
+use crate::cluster::records::{PREEMPTION, PRIORITY_LIMIT};
 use crate::cluster::settings::SettingChange;
 use crate::event::EventKind;
 use crate::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName};
@@ -24,7 +25,7 @@ const NAMES: [(&str, u32); 3] = [("low", LOW), ("normal", NORMAL), ("high", HIGH
 /// The settings area with each tenant's priority limit.
 pub const LIMITS: &str = "scheduler/priority/";
 /// The settings area with the last [`Preemption`] of each slot.
-const PREEMPTIONS: &str = "scheduler/preempted/";
+pub(crate) const PREEMPTIONS: &str = "scheduler/preempted/";
 /// One plan's worth of victims.
 const RECORDS_MAX: usize = 1000;
 /// Longer than the slowest stop, and long enough to explain the night on the next morning.
@@ -107,8 +108,13 @@ impl ClusterState {
     /// The highest priority that counts against other tenants.
     #[doc(hidden)]
     pub fn priority_limit(&self, tenant: &TenantName) -> u32 {
-        let limit = self.setting(&format!("{LIMITS}{tenant}")).and_then(|record| record.json());
-        limit.unwrap_or(if tenant.is_default() { MAX } else { NORMAL })
+        match self.read(&PRIORITY_LIMIT, &format!("{LIMITS}{tenant}")) {
+            Ok(Some(limit)) => limit,
+            // A lower limit would let other tenants preempt this one.
+            Err(_) if self.restricts_unreadable() => NORMAL,
+            _ if tenant.is_default() => MAX,
+            _ => NORMAL,
+        }
     }
 
     #[doc(hidden)]
@@ -137,7 +143,7 @@ impl ClusterState {
     pub fn preemptions(&self, now: Timestamp) -> impl Iterator<Item = (Timestamp, Preemption)> + use<'_> {
         let records = self.settings_under(PREEMPTIONS).map(|(_, record)| record);
         let recent = records.filter(move |record| now.since(record.updated_at) < RECORD_LIFETIME);
-        recent.filter_map(|record| Some((record.updated_at, record.json()?)))
+        recent.filter_map(|record| Some((record.updated_at, record.readable(&PREEMPTION)?)))
     }
 
     /// The preemptions that the state `earlier` does not have.
@@ -146,7 +152,7 @@ impl ClusterState {
         let added = self
             .settings_under(PREEMPTIONS)
             .filter(|(name, record)| earlier.setting(&format!("{PREEMPTIONS}{name}")) != Some(*record));
-        added.filter_map(|(_, record)| record.json()).collect()
+        added.filter_map(|(_, record)| record.readable(&PREEMPTION)).collect()
     }
 
     /// Stops an instance for `by`. Events name no process of another tenant.
@@ -200,7 +206,7 @@ impl ClusterState {
 
     /// Drops the records that name a removed app.
     pub(crate) fn forget_preemptions(&mut self, app: &AppKey) {
-        let records = self.settings_under(PREEMPTIONS).filter_map(|(_, record)| record.json::<Preemption>());
+        let records = self.settings_under(PREEMPTIONS).filter_map(|(_, record)| record.readable(&PREEMPTION));
         let named = records.filter(|record| record.app == *app || record.by_app == *app);
         for key in named.map(|record| record.key()).collect::<Vec<_>>() {
             self.settings.remove(&key);

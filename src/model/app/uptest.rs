@@ -5,6 +5,7 @@
 
 use super::App;
 use crate::ClusterState;
+use crate::cluster::records::UPTEST;
 use crate::cluster::settings::SettingChange;
 use crate::event::{EventKind, Notice};
 use crate::ids::{AppKey, InstanceId};
@@ -16,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-const KEY_PREFIX: &str = "uptest/";
+pub(crate) const KEY_PREFIX: &str = "uptest/";
 /// The start of the message of an attempt that was ended by a failed uptest.
 #[doc(hidden)]
 pub const FAILURE_PREFIX: &str = "uptest ";
@@ -132,7 +133,7 @@ impl ClusterState {
     pub fn uptest_failures(&self) -> Vec<UptestFailure> {
         let mut failures = Vec::new();
         for (id, record) in self.settings_under(KEY_PREFIX) {
-            let Some((instance, run)) = self.tested_instance(id).zip(record.json::<UptestRun>()) else {
+            let Some((instance, run)) = self.tested_instance(id).zip(record.readable(&UPTEST)) else {
                 continue;
             };
 
@@ -157,7 +158,7 @@ impl ClusterState {
 
     #[doc(hidden)]
     pub fn latest_uptest_run(&self, instance: InstanceId) -> Option<UptestRun> {
-        self.setting(&key(instance))?.json()
+        self.readable(&UPTEST, &key(instance))
     }
 
     /// The serving instances whose interval has passed since their last run, most overdue last.

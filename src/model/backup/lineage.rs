@@ -9,12 +9,13 @@
 use super::{Store, Subject};
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::cluster::features::LEVEL_4;
+use crate::cluster::records::BACKUP_LINEAGE;
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const LINEAGE_KEY: &str = "backup/lineage";
+pub(crate) const LINEAGE_KEY: &str = "backup/lineage";
 /// Followed by a repository's path. The value is the last generation that started without data.
 pub(super) const EMPTY_STARTS: &str = "backup/empty-start/";
 const WRITER_LABEL: &str = "writer";
@@ -98,8 +99,7 @@ impl Lineage {
 
 impl ClusterState {
     pub fn lineage(&self) -> Lineage {
-        let stored: Lineage =
-            self.setting(LINEAGE_KEY).and_then(|setting| setting.json()).unwrap_or_default();
+        let stored: Lineage = self.readable(&BACKUP_LINEAGE, LINEAGE_KEY).unwrap_or_default();
         Lineage { owner: self.backup_store().map(|store| store.owner).unwrap_or_default(), ..stored }
     }
 

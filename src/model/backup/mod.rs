@@ -14,14 +14,17 @@ mod lineage;
 mod repository;
 mod store;
 
+pub(crate) use lineage::LINEAGE_KEY;
 pub use lineage::{Lineage, Provenance};
 pub use repository::{Backup, Consistency, Failure, Repository, Shrinkage};
+pub(crate) use repository::{CATALOGUES, REPOSITORIES};
 pub use store::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
 
 use crate::app::ProcessSpec;
 use crate::app::backup::BackupSpec;
 use crate::app::job::schedule::{Schedule, find_zone};
 use crate::app::volume::VolumeKey;
+use crate::cluster::records::BACKUP_STORE;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::state::ClusterState;
@@ -94,7 +97,7 @@ impl Policy {
 impl ClusterState {
     /// The store, whether backups are on or off. A rehearsal can only read it.
     pub fn backup_store(&self) -> Option<Store> {
-        let (store, is_read_only) = (self.setting(STORE_KEY)?.json::<Store>()?, self.is_rehearsal());
+        let (store, is_read_only) = (self.readable(&BACKUP_STORE, STORE_KEY)?, self.is_rehearsal());
         Some(Store { is_on: store.is_on && !is_read_only, is_read_only, ..store })
     }
 

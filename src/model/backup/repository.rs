@@ -6,12 +6,13 @@
 use super::lineage::EMPTY_STARTS;
 use super::{Provenance, Store, Subject};
 use crate::app::volume::VolumeKey;
+use crate::cluster::records::{BACKUP_CATALOGUE, BACKUP_REPOSITORY};
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
-const REPOSITORIES: &str = "backup/repository/";
-const CATALOGUES: &str = "backup/catalogue/";
+pub(crate) const REPOSITORIES: &str = "backup/repository/";
+pub(crate) const CATALOGUES: &str = "backup/catalogue/";
 /// About 45 kB, below the limit for a setting.
 const BACKUPS_PER_PAGE: usize = 100;
 
@@ -173,7 +174,7 @@ impl ClusterState {
     /// As [`Self::repository`], but without a subject, which the repositories of a removed tenant lack.
     pub fn repository_at(&self, store: &Store, path: &str) -> Repository {
         let (key, store_id) = (format!("{REPOSITORIES}{path}"), store.id());
-        let stored = self.setting(&key).and_then(|setting| setting.json::<Repository>());
+        let stored = self.readable(&BACKUP_REPOSITORY, &key);
         let stored = stored.filter(|stored| stored.store_id == store_id).unwrap_or_default();
         Repository { version: self.setting_version(&key), path: path.to_owned(), store_id, ..stored }
     }
@@ -194,7 +195,7 @@ impl ClusterState {
             return Vec::new();
         }
         let pages = self.settings_under(&format!("{CATALOGUES}{}/", repository.path));
-        pages.filter_map(|(_, page)| page.json::<Vec<Backup>>()).flatten().collect()
+        pages.filter_map(|(_, page)| page.readable(&BACKUP_CATALOGUE)).flatten().collect()
     }
 
     /// The newest backup of the volume that is not known to be damaged.
@@ -209,7 +210,7 @@ impl ClusterState {
 
         let mut changes = Vec::new();
         for (number, page) in backups.chunks(BACKUPS_PER_PAGE).enumerate() {
-            let stored = self.setting(&key(number)).and_then(|stored| stored.json::<Vec<Backup>>());
+            let stored = self.readable(&BACKUP_CATALOGUE, &key(number));
             if stored.as_deref() != Some(page) {
                 changes.push(SettingChange::json(key(number), &page));
             }

@@ -7,6 +7,7 @@ use super::features::LEVEL_2;
 use super::settings::SettingChange;
 use crate::ClusterState;
 use crate::app::DeploymentStatus;
+use crate::cluster::records::DEPLOY_FAILURES;
 use crate::ids::{AppKey, DeploymentId, NodeId};
 
 const NODES_KEPT: usize = 3;
@@ -15,7 +16,7 @@ impl ClusterState {
     /// Oldest first. Empty after a successful deployment.
     #[doc(hidden)]
     pub fn nodes_of_failed_deploys(&self, app: &AppKey) -> Vec<NodeId> {
-        self.setting(&key(app)).and_then(|setting| setting.json()).unwrap_or_default()
+        self.readable(&DEPLOY_FAILURES, &key(app)).unwrap_or_default()
     }
 
     /// Call before the deployment ends with `status`.

@@ -5,9 +5,10 @@
 
 use crate::app::App;
 use crate::backup::STORE_KEY;
+use crate::cluster::records::JOB_STATE;
 use crate::database::Database;
 use crate::state::ClusterState;
-use crate::task::job::{JobState, STATE_PREFIX};
+use crate::task::job::STATE_PREFIX;
 use std::fmt::Write;
 
 /// The settings in which the cluster records its own activity. Every other setting counts, so that a new
@@ -68,7 +69,7 @@ impl ClusterState {
             }
         }
         for (job, record) in self.settings_under(STATE_PREFIX) {
-            if record.json::<JobState>().is_some_and(|state| state.pause.is_some()) {
+            if record.readable(&JOB_STATE).is_some_and(|state| state.pause.is_some()) {
                 let _ = writeln!(text, "paused {job}");
             }
         }

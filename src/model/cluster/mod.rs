@@ -18,6 +18,8 @@ mod key_wrapping;
 pub mod members;
 pub mod node;
 pub mod quarantine;
+#[doc(hidden)]
+pub mod records;
 mod relocate;
 mod rewind;
 #[doc(hidden)]

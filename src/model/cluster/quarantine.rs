@@ -12,6 +12,7 @@ use super::settings::SettingChange;
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::backoff::Backoff;
+use crate::cluster::records::NODE_FAILURES;
 use crate::event::EventKind;
 use crate::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use crate::instance::Instance;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const KEY_PREFIX: &str = "node-failures/";
+pub(crate) const KEY_PREFIX: &str = "node-failures/";
 /// How long a failure keeps its process off the node, and counts towards a quarantine.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(3600);
 const APPS_TO_QUARANTINE: usize = 2;
@@ -33,7 +34,7 @@ const FAILURES_KEPT: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Record {
+pub(super) struct Record {
     /// Oldest first.
     failures: Vec<Failure>,
     /// Quarantines in a row.
@@ -128,7 +129,7 @@ impl ClusterState {
     /// A quarantine is suspended while its node is the last one of its zone.
     pub fn suspects(&self, now: Timestamp) -> Suspects {
         let records = self.settings_under(KEY_PREFIX).filter_map(|(node, setting)| {
-            let mut record: Record = setting.json()?;
+            let mut record: Record = setting.readable(&NODE_FAILURES)?;
             record.failures.retain(|failure| failure.expires_at() > now);
             Some((node.parse().ok()?, record))
         });

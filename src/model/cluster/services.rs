@@ -10,10 +10,11 @@
 use super::condition::{Condition, Kind};
 use super::settings::SettingChange;
 use crate::ClusterState;
+use crate::cluster::records::{ACME_ORDER, ADDRESS, SERVICE_HEALTH};
 use crate::dns::{NOTIFY, PROVIDER};
 use crate::forge::{CONNECTIONS, setting_key};
 use crate::ids::{AppKey, AppName, TenantName};
-use crate::ingress::certificates::{ORDERS, OrderRecord};
+use crate::ingress::certificates::ORDERS;
 use crate::ingress::options::IngressOption;
 use crate::tenant::self_service::ALERT_RECEIVERS;
 use serde::{Deserialize, Serialize};
@@ -62,7 +63,7 @@ pub struct Health {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+pub(super) struct Record {
     service: Service,
     /// See [`ClusterState::service_version`].
     version: String,
@@ -168,7 +169,9 @@ impl ClusterState {
 
         let mut all = configured.clone();
         all.insert(Service::CertificateAuthority);
-        all.extend(self.settings_under(RECORDS).filter_map(|(_, it)| Some(it.json::<Record>()?.service)));
+        all.extend(
+            self.settings_under(RECORDS).filter_map(|(_, it)| Some(it.readable(&SERVICE_HEALTH)?.service)),
+        );
 
         let listed = all.into_iter().filter_map(|service| {
             let health = self.service_health(&service);
@@ -237,7 +240,9 @@ impl ClusterState {
     /// The removals of the records whose service has changed or gone.
     pub fn plan_service_cleanup(&self) -> Vec<SettingChange> {
         let outdated = self.settings_under(RECORDS).filter(|(_, setting)| {
-            setting.json::<Record>().is_none_or(|it| self.service_version(&it.service) != Some(it.version))
+            setting
+                .readable(&SERVICE_HEALTH)
+                .is_none_or(|it| self.service_version(&it.service) != Some(it.version))
         });
         outdated
             .map(|(key, it)| SettingChange::remove(format!("{RECORDS}{key}")).if_version(it.version))
@@ -257,13 +262,13 @@ impl ClusterState {
     }
 
     fn reported_health(&self, service: &Service) -> Option<Health> {
-        let record: Record = self.setting(&service.record_key())?.json()?;
+        let record: Record = self.readable(&SERVICE_HEALTH, &service.record_key())?;
         (self.service_version(service)? == record.version).then_some(record.health)
     }
 
     fn first_item_error(&self, service: &Service) -> Option<String> {
         let mut orders =
-            self.settings_under(ORDERS).filter_map(|(host, it)| Some((host, it.json::<OrderRecord>()?)));
+            self.settings_under(ORDERS).filter_map(|(host, it)| Some((host, it.readable(&ACME_ORDER)?)));
         match service {
             Service::CertificateAuthority => orders.find_map(|(_, order)| order.authority_error),
             Service::DnsProvider if self.setting(PROVIDER).is_some() => {
@@ -271,9 +276,7 @@ impl ClusterState {
                 let hosts = orders.filter_map(|(host, order)| Some((host, order.provider_error?)));
                 names.chain(hosts).next().map(|(name, error)| format!("{name}: {error}"))
             }
-            Service::FloatingAddress(_) => {
-                self.setting(&service.setting_key())?.json::<crate::address::FloatingAddress>()?.problem
-            }
+            Service::FloatingAddress(_) => self.readable(&ADDRESS, &service.setting_key())?.problem,
             _ => None,
         }
     }

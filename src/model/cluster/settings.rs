@@ -33,7 +33,8 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// Parses a value written by [`SettingWrite::json`]; `None` if it has another shape.
+    /// Parses a value written by [`SettingWrite::json`]; `None` if it has another shape. nodectl itself uses the
+    /// typed accessors of `records.rs`.
     pub fn json<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_str(&self.value).ok()
     }

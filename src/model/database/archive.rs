@@ -9,6 +9,7 @@ use crate::app::job::schedule::format_time;
 use crate::app::volume::VolumeRecord;
 use crate::backup::{Failure, Store};
 use crate::cluster::node::NodeStatus;
+use crate::cluster::records::DATABASE_ARCHIVE;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::state::ClusterState;
@@ -115,7 +116,7 @@ impl Database {
 impl ClusterState {
     /// The archive that the database writes to, or would if backups were on.
     pub fn database_archive(&self, database: &Database) -> Option<Archive> {
-        let archive: Archive = self.setting(&Archive::key(database))?.json()?;
+        let archive: Archive = self.readable(&DATABASE_ARCHIVE, &Archive::key(database))?;
         (archive.scope == self.archive_scope(&self.backup_store()?)).then_some(archive)
     }
 

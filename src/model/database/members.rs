@@ -6,6 +6,7 @@ use super::{Database, Engine, VOLUME};
 use crate::apply::Effects;
 use crate::apply::trash::Disposal;
 use crate::cluster::node::{Node, NodeStatus};
+use crate::cluster::records::{DATABASE_FULL_MEMBERS, DATABASE_REGROWTH};
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::AppKey;
@@ -45,14 +46,14 @@ impl ClusterState {
 
     /// The number of members that a rebuilt database has yet to return to.
     pub fn members_to_regrow(&self, database: &Database) -> Option<u32> {
-        let members = self.setting(&format!("{REGROWTH_PREFIX}{}", database.id))?.json::<u32>()?;
+        let members = self.readable(&DATABASE_REGROWTH, &format!("{REGROWTH_PREFIX}{}", database.id))?;
         (members > database.members).then_some(members)
     }
 
     /// The slots whose members last reported a full disk.
     pub fn full_members(&self, database: &Database) -> Vec<u32> {
         let setting = self.setting(&format!("{FULL_PREFIX}{}", database.id));
-        setting.and_then(|setting| setting.json()).unwrap_or_default()
+        setting.and_then(|setting| setting.readable(&DATABASE_FULL_MEMBERS)).unwrap_or_default()
     }
 
     /// The instance that should run in each slot.

@@ -5,6 +5,7 @@
 
 use super::Database;
 use super::protocol::{Report, State};
+use crate::cluster::records::DATABASE_PARAMETERS;
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -235,10 +236,9 @@ impl Parameters {
 impl ClusterState {
     /// `None` if the record is unreadable, which must not count as having no settings.
     pub fn database_parameters(&self, database: &Database) -> Option<Parameters> {
-        match self.setting(&format!("{PREFIX}{}", database.id)) {
-            Some(setting) => setting.json(),
-            None => Some(Parameters::default()),
-        }
+        self.read(&DATABASE_PARAMETERS, &format!("{PREFIX}{}", database.id))
+            .ok()
+            .map(Option::unwrap_or_default)
     }
 }
 

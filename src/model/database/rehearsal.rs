@@ -5,6 +5,7 @@ use super::origin::Purpose;
 use super::{Credential, Database};
 use crate::app::secret::{SecretId, SecretRef};
 use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
+use crate::cluster::records::DATABASE_REHEARSAL;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName};
 use crate::state::ClusterState;
@@ -41,7 +42,7 @@ pub fn fork_name(deployment: &Deployment, number: usize) -> AppName {
 #[doc(hidden)]
 impl ClusterState {
     pub fn rehearsal(&self, deployment: &Deployment) -> Option<Rehearsal> {
-        self.setting(&format!("{PREFIX}{}", deployment.id.0))?.json()
+        self.readable(&DATABASE_REHEARSAL, &format!("{PREFIX}{}", deployment.id.0))
     }
 
     /// `None` while the deployment waits for its rehearsal. One that needs none has passed: a rollback to a

@@ -7,6 +7,7 @@ use crate::ClusterState;
 use crate::app::config::check_variable;
 use crate::apply::Effects;
 use crate::audit::{AuditBatch, AuditEntry};
+use crate::cluster::records::RECENT_REQUESTS;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply, Touched};
 use crate::event::EventKind;
@@ -188,7 +189,7 @@ impl ClusterState {
             return Err(Rejection::Conflict(format!("app {consumer} is being removed")));
         }
 
-        let old = self.dependency_request(key);
+        let old = self.request_to_change(key)?;
         if old.as_ref().is_some_and(|old| matches!(old.status, Status::Pending | Status::Approved)) {
             return Ok(Reply::Unchanged);
         }
@@ -234,7 +235,7 @@ impl ClusterState {
 
         let setting = format!("{RECENT}{tenant}");
         let mut recent: Vec<(TenantName, Timestamp)> =
-            self.setting(&setting).and_then(|setting| setting.json()).unwrap_or_default();
+            self.readable(&RECENT_REQUESTS, &setting).unwrap_or_default();
         recent.retain(|(_, at)| *at <= self.now && self.now.since(*at) < RATE_WINDOW);
         let to_addressee = recent.iter().filter(|(other, _)| other == addressee).count();
         if recent.len() >= RECENT_MAX || to_addressee >= PER_PROVIDER_MAX {
@@ -289,7 +290,7 @@ impl ClusterState {
         edit: &ValueEdit,
         values: &[SealedValue],
     ) -> Result<Reply, Rejection> {
-        let old = match self.dependency_request(key) {
+        let old = match self.request_to_change(key)? {
             Some(request) => request,
             None => self.narrowed_request(key)?,
         };

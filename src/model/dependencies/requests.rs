@@ -12,6 +12,7 @@
 
 use crate::ClusterState;
 use crate::app::AppSpec;
+use crate::cluster::records::{DEPENDENCY_REQUEST, Unreadable};
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::time::Timestamp;
@@ -101,7 +102,15 @@ pub type Requests = Vec<(RequestKey, Request)>;
 #[doc(hidden)]
 impl ClusterState {
     pub fn dependency_request(&self, key: &RequestKey) -> Option<Request> {
-        self.setting(&key.setting())?.json()
+        self.readable(&DEPENDENCY_REQUEST, &key.setting())
+    }
+
+    /// As [`Self::dependency_request`], for a change that must not replace an unreadable request.
+    pub(super) fn request_to_change(&self, key: &RequestKey) -> Result<Option<Request>, Unreadable> {
+        match self.read(&DEPENDENCY_REQUEST, &key.setting()) {
+            Err(_) if !self.restricts_unreadable() => Ok(None),
+            stored => stored,
+        }
     }
 
     /// The requests that the apps of `tenant` have made.
@@ -175,7 +184,7 @@ impl ClusterState {
         let records = self.settings_under(&format!("{REQUESTS}{start}"));
         let parsed = records.filter_map(|(rest, setting)| {
             let key = RequestKey::parse(&format!("{start}{rest}")).filter(&is_wanted)?;
-            Some((key, setting.json::<Request>()?))
+            Some((key, setting.readable(&DEPENDENCY_REQUEST)?))
         });
         parsed.collect()
     }

@@ -7,6 +7,7 @@ pub mod names;
 pub mod records;
 
 use crate::ClusterState;
+use crate::cluster::records::{DNS_PROVIDER, DNS_WEBHOOK};
 use crate::ids::TenantName;
 use crate::ingress::options::IngressOption;
 use serde::{Deserialize, Serialize};
@@ -105,7 +106,7 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn dns_provider(&self) -> Option<Provider> {
         let setting = self.setting(PROVIDER)?;
-        let mut provider: Provider = setting.json()?;
+        let mut provider: Provider = setting.readable(&DNS_PROVIDER)?;
         provider.tenant_domains.retain(|_, tenant| {
             self.has_tenant(tenant)
                 && self.tenant_created_at(tenant).is_none_or(|at| at <= setting.updated_at)
@@ -119,7 +120,7 @@ impl ClusterState {
 
     #[doc(hidden)]
     pub fn notify_webhook(&self) -> Option<Webhook> {
-        self.setting(NOTIFY)?.json()
+        self.readable(&DNS_WEBHOOK, NOTIFY)
     }
 }
 

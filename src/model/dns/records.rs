@@ -2,6 +2,7 @@
 //! stored before the write that it describes, so a new leader knows everything that may have happened.
 
 use crate::ClusterState;
+use crate::cluster::records::{DNS_CHALLENGE, DNS_DELIVERY, DNS_NAME};
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,17 +71,18 @@ pub fn name_key(name: &str) -> String {
 impl ClusterState {
     #[doc(hidden)]
     pub fn dns_records(&self) -> impl Iterator<Item = (&str, NameRecord)> {
-        self.settings_under(NAMES).filter_map(|(name, setting)| Some((name, setting.json()?)))
+        self.settings_under(NAMES).filter_map(|(name, setting)| Some((name, setting.readable(&DNS_NAME)?)))
     }
 
     /// Each with the value of its TXT record.
     #[doc(hidden)]
     pub fn dns_challenges(&self) -> impl Iterator<Item = (&str, ChallengeRecord)> {
-        self.settings_under(CHALLENGES).filter_map(|(value, setting)| Some((value, setting.json()?)))
+        self.settings_under(CHALLENGES)
+            .filter_map(|(value, setting)| Some((value, setting.readable(&DNS_CHALLENGE)?)))
     }
 
     #[doc(hidden)]
     pub fn notify_delivery(&self) -> Delivery {
-        self.setting(DELIVERY).and_then(|setting| setting.json()).unwrap_or_default()
+        self.readable(&DNS_DELIVERY, DELIVERY).unwrap_or_default()
     }
 }

@@ -1,6 +1,7 @@
 //! Stored certificates and ACME orders, and the rules for when a host needs a new certificate.
 
 use crate::ClusterState;
+use crate::cluster::records::{ACME_RENEWAL, CERTIFICATE};
 use crate::cluster::settings::Setting;
 use crate::edge::wildcard_for;
 use crate::ids::{AppKey, TenantName};
@@ -118,7 +119,7 @@ pub struct RenewalAdvice {
 }
 
 pub(super) fn advice(state: &ClusterState, host: &str) -> Option<RenewalAdvice> {
-    let advice: RenewalAdvice = state.setting(&renewal_key(host))?.json()?;
+    let advice: RenewalAdvice = state.readable(&ACME_RENEWAL, &renewal_key(host))?;
     (advice.certificate_version == state.setting_version(&acme_key(host))).then_some(advice)
 }
 
@@ -210,7 +211,7 @@ impl CertificateIndex {
     }
 
     fn insert(&mut self, state: &ClusterState, key: &str, setting: &Setting) {
-        let Some(mut certificate) = setting.json::<Certificate>() else { return };
+        let Some(mut certificate) = setting.readable(&CERTIFICATE) else { return };
         certificate.chain_pem = String::new();
         certificate.advice = key.strip_prefix("acme/").and_then(|host| advice(state, host));
 

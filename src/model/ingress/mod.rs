@@ -22,6 +22,7 @@ use super::project::routing::implicit_rules;
 use super::routes::Rule;
 use super::routes::options::TlsMode;
 use super::state::ClusterState;
+use crate::cluster::records::{ACME_ORDER, CERTIFICATE};
 use certificates::{Certificate, OrderRecord, acme_key, order_key};
 use options::{IngressOption, LETS_ENCRYPT};
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,13 +189,13 @@ impl ClusterState {
     /// The certificate that ACME issued for `host`, with the CA's advice on its renewal.
     #[doc(hidden)]
     pub fn acme_certificate(&self, host: &str) -> Option<Certificate> {
-        let certificate: Certificate = self.setting(&acme_key(host))?.json()?;
+        let certificate: Certificate = self.readable(&CERTIFICATE, &acme_key(host))?;
         Some(Certificate { advice: certificates::advice(self, host), ..certificate })
     }
 
     #[doc(hidden)]
     pub fn acme_order(&self, host: &str) -> Option<OrderRecord> {
-        self.setting(&order_key(host))?.json()
+        self.readable(&ACME_ORDER, &order_key(host))
     }
 
     /// The public TCP ports of the release that the routing table has for `key`.

@@ -3,11 +3,12 @@
 //! A name belongs to the app in its order record, and later to the app in its certificate. Proxies route it
 //! to that app's rules for [`rule_host`], unless a route names it.
 
-use super::certificates::{Certificate, ORDERS, acme_key};
+use super::certificates::{ORDERS, acme_key};
 use super::is_orderable;
 use super::options::IngressOption;
 use crate::ClusterState;
 use crate::app::{AppSpec, RouteSpec};
+use crate::cluster::records::CERTIFICATE;
 use crate::dns::{is_below, is_within};
 use crate::ids::{AppKey, TenantName};
 use crate::manifest::edit::check_host;
@@ -52,7 +53,7 @@ impl ClusterState {
     /// The app that has `host` as an on-demand name.
     #[doc(hidden)]
     pub fn on_demand_app(&self, host: &str) -> Option<AppKey> {
-        let issued = || self.setting(&acme_key(host))?.json::<Certificate>()?.app;
+        let issued = || self.readable(&CERTIFICATE, &acme_key(host))?.app;
         self.acme_order(host).and_then(|order| order.app).or_else(issued)
     }
 

@@ -8,6 +8,7 @@ mod logins;
 pub mod signed;
 
 use crate::ClusterState;
+use crate::cluster::records::{ADMINISTRATOR_GROUPS, GROUP_ROLES, IDENTITY_PROVIDER};
 use crate::ids::TenantName;
 use crate::tenant::rights::Role;
 use crate::time::Timestamp;
@@ -118,19 +119,19 @@ pub fn parse_group(typed: &str) -> Result<String, String> {
 impl ClusterState {
     #[doc(hidden)]
     pub fn identity_provider(&self) -> Option<Provider> {
-        self.setting(PROVIDER)?.json()
+        self.readable(&IDENTITY_PROVIDER, PROVIDER)
     }
 
     #[doc(hidden)]
     pub fn administrator_groups(&self) -> BTreeSet<String> {
-        self.setting(ADMINISTRATORS).and_then(|setting| setting.json()).unwrap_or_default()
+        self.readable(&ADMINISTRATOR_GROUPS, ADMINISTRATORS).unwrap_or_default()
     }
 
     /// The mapped groups of each tenant that has any.
     #[doc(hidden)]
     pub fn group_roles(&self) -> BTreeMap<TenantName, GroupRoles> {
         let all = self.settings_under(ROLES).filter_map(|(tenant, setting)| {
-            Some((TenantName::new(tenant).ok()?, setting.json::<GroupRoles>()?))
+            Some((TenantName::new(tenant).ok()?, setting.readable(&GROUP_ROLES)?))
         });
         all.filter(|(tenant, _)| self.has_tenant(tenant)).collect()
     }

@@ -14,6 +14,7 @@ pub use provenance::{Provenance, SOURCE_BYTES_MAX, StackUse};
 pub use rebuild::{Obstacle, Standing};
 
 use crate::ClusterState;
+use crate::cluster::records::STACK;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Rejection};
 use crate::event::{EventKind, Notice};
@@ -22,7 +23,7 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-const RECORDS: &str = "stack/";
+pub(crate) const RECORDS: &str = "stack/";
 const SCRIPTS: &str = "stack-script/";
 pub(crate) const TENANT_RECORDS: &str = "stack/tenant/";
 pub(crate) const TENANT_SCRIPTS: &str = "stack-script/tenant/";
@@ -131,7 +132,7 @@ fn scope_prefix(area: &str, tenant: Option<&TenantName>) -> String {
 #[doc(hidden)]
 impl ClusterState {
     pub fn stack(&self, id: &StackId) -> Option<Stack> {
-        self.setting(&id.key(RECORDS))?.json()
+        self.readable(&STACK, &id.key(RECORDS))
     }
 
     pub fn stack_script(&self, id: &StackId) -> &str {
@@ -140,12 +141,14 @@ impl ClusterState {
 
     /// The cluster's stacks, then those of each tenant.
     pub fn stacks(&self) -> impl Iterator<Item = Stack> {
-        self.settings_under(RECORDS).filter_map(|(_, record)| record.json())
+        self.settings_under(RECORDS).filter_map(|(_, record)| record.readable(&STACK))
     }
 
     /// The stacks of a tenant, or with `None` those of the cluster.
     pub fn stacks_of(&self, tenant: Option<&TenantName>) -> Vec<Stack> {
-        self.settings_under(&scope_prefix(RECORDS, tenant)).filter_map(|(_, record)| record.json()).collect()
+        self.settings_under(&scope_prefix(RECORDS, tenant))
+            .filter_map(|(_, record)| record.readable(&STACK))
+            .collect()
     }
 
     /// The stack that `name` means in a tenant: its own, or else the cluster's.

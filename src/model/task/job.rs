@@ -16,6 +16,7 @@ use crate::ClusterState;
 use crate::app::Release;
 use crate::app::job::JobSpec;
 use crate::app::job::upstream::{JobGraph, Upstream};
+use crate::cluster::records::{JOB_HEALTH, JOB_RUN, JOB_STATE, Unreadable};
 use crate::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -320,7 +321,7 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
         let problems = self.settings_under(HEALTH_PREFIX).filter_map(|(path, record)| {
-            let health = record.json::<Health>().filter(|health| !health.is_muted)?;
+            let health = record.readable(&JOB_HEALTH).filter(|health| !health.is_muted)?;
             Some(health.problems(&JobKey::parse(path)?, now))
         });
         problems.flatten().collect()
@@ -385,26 +386,36 @@ impl ClusterState {
 
     #[doc(hidden)]
     pub fn job_state(&self, key: &JobKey) -> JobState {
-        self.setting(&key.setting(STATE_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
+        self.readable(&JOB_STATE, &key.setting(STATE_PREFIX)).unwrap_or_default()
+    }
+
+    /// # Errors
+    /// The job's state or one of its active runs is unreadable, so a due time might run twice.
+    #[doc(hidden)]
+    pub fn check_job_records(&self, key: &JobKey) -> Result<(), Unreadable> {
+        self.read(&JOB_STATE, &key.setting(STATE_PREFIX))?;
+        let runs = self.unreadable_records(&[&JOB_RUN.keys], &format!("{}/", key.setting(ACTIVE_PREFIX)));
+        runs.into_iter().next().map_or(Ok(()), Err)
     }
 
     #[doc(hidden)]
     pub fn job_health(&self, key: &JobKey) -> Health {
-        self.setting(&key.setting(HEALTH_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
+        self.readable(&JOB_HEALTH, &key.setting(HEALTH_PREFIX)).unwrap_or_default()
     }
 
     /// A job's active or finished runs, oldest first.
     #[doc(hidden)]
     pub fn job_runs(&self, prefix: &str, key: &JobKey) -> Vec<Run> {
         self.settings_under(&format!("{}/", key.setting(prefix)))
-            .filter_map(|(_, record)| record.json())
+            .filter_map(|(_, record)| record.readable(&JOB_RUN))
             .collect()
     }
 
     /// The active or finished runs of all jobs.
     #[doc(hidden)]
     pub fn all_job_runs(&self, prefix: &str) -> impl Iterator<Item = (JobKey, Run)> + use<'_> {
-        self.settings_under(prefix).filter_map(|(path, record)| Some((JobKey::parse(path)?, record.json()?)))
+        self.settings_under(prefix)
+            .filter_map(|(path, record)| Some((JobKey::parse(path)?, record.readable(&JOB_RUN)?)))
     }
 
     #[doc(hidden)]
@@ -412,7 +423,7 @@ impl ClusterState {
         let records = self.settings_under(ACTIVE_PREFIX).chain(self.settings_under(HISTORY_PREFIX));
         records.filter(|(_, record)| !id.is_empty() && record.value.contains(id)).find_map(
             |(path, record)| {
-                let task = record.json::<Run>()?.tasks.into_iter().find(|task| task.id == id)?;
+                let task = record.readable(&JOB_RUN)?.tasks.into_iter().find(|task| task.id == id)?;
                 Some((JobKey::parse(path)?, task))
             },
         )

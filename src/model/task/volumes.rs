@@ -5,6 +5,7 @@ use super::{KEY_PREFIX, State, Task};
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::apply::Effects;
+use crate::cluster::records::TASK;
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, TenantName};
@@ -38,7 +39,7 @@ impl ClusterState {
 
     fn mounting_tasks(&self) -> impl Iterator<Item = Task> {
         let records = self.settings_under(KEY_PREFIX).filter(|(_, record)| record.value.contains(FIELD));
-        let tasks = records.filter_map(|(_, record)| record.json::<Task>());
+        let tasks = records.filter_map(|(_, record)| record.readable(&TASK));
         tasks.filter(move |task| {
             !task.volumes.is_empty() && task.state == State::Running && self.nodes.contains_key(&task.node())
         })

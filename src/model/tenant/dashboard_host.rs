@@ -6,10 +6,11 @@
 use super::hosts::{default_hosts, overlaps, routed_hosts};
 use crate::ClusterState;
 use crate::app::AppSpec;
+use crate::cluster::records::CERTIFICATE;
 use crate::command::Rejection;
 use crate::edge::covers;
 use crate::ids::AppKey;
-use crate::ingress::certificates::{Certificate, TENANT_CERTIFICATES};
+use crate::ingress::certificates::TENANT_CERTIFICATES;
 use crate::ingress::options::IngressOption;
 use crate::project::public_process;
 
@@ -28,7 +29,7 @@ impl ClusterState {
         }
 
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {
-            if setting.json::<Certificate>().is_some_and(|certificate| covers(&certificate.hosts, host)) {
+            if setting.readable(&CERTIFICATE).is_some_and(|certificate| covers(&certificate.hosts, host)) {
                 return Err(taken(format!("the certificate {name}")));
             }
         }

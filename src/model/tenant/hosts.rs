@@ -8,6 +8,7 @@
 use super::handover::{contains, is_exclusive};
 use crate::ClusterState;
 use crate::app::{App, AppSpec, RouteSpec};
+use crate::cluster::records::CERTIFICATE;
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, DeploymentId, TenantName};
 use crate::ingress::certificates::{Certificate, TENANT_CERTIFICATES, tenant_key};
@@ -233,7 +234,7 @@ impl ClusterState {
 
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {
             let Some(tenant) = certificate_tenant(name).filter(&is_selected) else { continue };
-            let hosts = setting.json::<Certificate>().unwrap_or_default().hosts;
+            let hosts = setting.readable(&CERTIFICATE).unwrap_or_default().hosts;
             claims.extend(hosts.into_iter().map(|host| (tenant.clone(), host)));
         }
 

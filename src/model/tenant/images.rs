@@ -4,6 +4,7 @@
 
 use super::reservation::Reservation;
 use crate::ClusterState;
+use crate::cluster::records::UNNAMED_IMAGE;
 use crate::cluster::settings::SettingChange;
 use crate::command::{ImageRecord, Rejection};
 use crate::ids::{Digest, TenantName};
@@ -11,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Followed by `TENANT/DIGEST`: an [`Unnamed`] image. Only tenants with an image quota have these.
-pub(super) const UNNAMED: &str = "tenancy/unnamed-image/";
+pub(crate) const UNNAMED: &str = "tenancy/unnamed-image/";
 
 /// Releases do not record the size of their image.
 #[derive(Serialize, Deserialize)]
-struct Unnamed {
+pub(crate) struct Unnamed {
     former_name: String,
     bytes: u64,
 }
@@ -157,7 +158,9 @@ impl ClusterState {
         tenant: &TenantName,
     ) -> impl Iterator<Item = (Digest, Unnamed)> + use<'a> {
         let records = self.settings_under(&format!("{UNNAMED}{tenant}/"));
-        records.filter_map(|(digest, record)| Some((Digest::new(digest).ok()?, record.json::<Unnamed>()?)))
+        records.filter_map(|(digest, record)| {
+            Some((Digest::new(digest).ok()?, record.readable(&UNNAMED_IMAGE)?))
+        })
     }
 
     fn current_images(&self, tenant: &TenantName) -> BTreeSet<Digest> {

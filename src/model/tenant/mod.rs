@@ -6,7 +6,7 @@ pub mod credential;
 mod dashboard_host;
 pub(crate) mod handover;
 pub mod hosts;
-mod images;
+pub(crate) mod images;
 pub mod network;
 mod owners;
 pub mod quota;
@@ -20,6 +20,7 @@ pub(crate) mod volumes;
 
 use super::ClusterState;
 use super::app::App;
+use super::cluster::records::{Record, TENANT, Unreadable};
 use super::ids::{AppKey, AppName, TenantName};
 use super::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -41,11 +42,34 @@ pub struct Tenant {
     pub creator: Option<self_service::Account>,
 }
 
+/// The part of an unreadable record that may still be read.
+#[derive(Deserialize)]
+struct Creation {
+    created_at_ms: Option<u64>,
+}
+
+static CREATION: Record<Creation> = Record::new(PREFIX);
+
 impl ClusterState {
-    /// The tenant's record, or an empty one.
+    /// `None` for a tenant that does not exist, and for the default tenant until it has a quota.
+    #[doc(hidden)]
+    pub fn tenant_record(&self, name: &TenantName) -> Result<Option<Tenant>, Unreadable> {
+        self.read(&TENANT, &format!("{PREFIX}{name}"))
+    }
+
+    /// The tenant's record, or an empty one. While it is unreadable, the tenant may use nothing more.
     #[doc(hidden)]
     pub fn tenant(&self, name: &TenantName) -> Tenant {
-        self.setting(&format!("{PREFIX}{name}")).and_then(|record| record.json()).unwrap_or_default()
+        match self.tenant_record(name).map_err(|unreadable| self.setting(&unreadable.key)) {
+            Ok(record) => record.unwrap_or_default(),
+            Err(Some(setting)) if self.restricts_unreadable() => {
+                // The time keeps the data of an earlier tenant of this name apart.
+                let latest = (!name.is_default()).then_some(setting.updated_at.unix_ms);
+                let created_at_ms = setting.readable(&CREATION).map_or(latest, |it| it.created_at_ms);
+                Tenant { quota: quota::Quota::NOTHING, created_at_ms, creator: None }
+            }
+            Err(_) => Tenant::default(),
+        }
     }
 
     /// `None` for the default tenant and for one that does not exist.

@@ -100,6 +100,16 @@ const DIMENSIONS: [Dimension; 7] = [
 ];
 
 impl Quota {
+    pub(super) const NOTHING: Self = Self {
+        cpu_milli: Some(0),
+        memory_bytes: Some(0),
+        instances: Some(0),
+        builds: Some(0),
+        image_bytes: Some(0),
+        volumes: Some(0),
+        volume_bytes: Some(0),
+    };
+
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
@@ -299,7 +309,7 @@ fn for_rollback(growth: Reservation) -> Reservation {
 }
 
 /// The app whose reservation the command may raise. The autoscaler checks each decision itself.
-fn growing_app(action: &Action) -> Option<&AppKey> {
+pub(crate) fn growing_app(action: &Action) -> Option<&AppKey> {
     match action {
         Action::Deploy { app, .. }
         | Action::Rollback { app, .. }

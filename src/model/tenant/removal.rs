@@ -4,6 +4,7 @@
 use super::PREFIX;
 use crate::ClusterState;
 use crate::apply::Effects;
+use crate::cluster::records::Record;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::dependencies::requests;
@@ -41,6 +42,8 @@ const AREAS: &[&str] = &[
 ];
 
 const SILENCES: &str = "alert/silence/";
+
+static SILENCE_SCOPE: Record<SilenceScope> = Record::new(SILENCES);
 
 /// The fields of an alert silence that name its tenant.
 #[derive(serde::Deserialize)]
@@ -94,8 +97,8 @@ impl ClusterState {
         removals.extend(self.request_settings_to(name).into_iter().map(SettingChange::remove));
         for (id, record) in self.settings_under(SILENCES) {
             let owner = record
-                .json()
-                .and_then(|scope: SilenceScope| scope.app.map(|app| app.tenant).or(scope.tenant));
+                .readable(&SILENCE_SCOPE)
+                .and_then(|scope| scope.app.map(|app| app.tenant).or(scope.tenant));
             if owner.as_ref() == Some(name) {
                 removals.push(SettingChange::remove(format!("{SILENCES}{id}")));
             }

@@ -3,13 +3,14 @@
 //! Logins are cheap: an owner can invite themselves any number of times. The limit therefore applies to an
 //! [`Account`], which a login inherits from the member who created its token.
 
+use super::PREFIX;
 use super::quota::Quota;
 use super::rights::{Grant, Membership, Role};
-use super::{PREFIX, Tenant};
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::features::LEVEL_3;
 use crate::cluster::members::{Operator, Token};
+use crate::cluster::records::{REMOVED_TENANT, SELF_SERVICE, TENANT};
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
@@ -25,7 +26,7 @@ pub const ALERT_DESTINATIONS: &str = "alert/destinations";
 /// Followed by `TENANT/NAME`: an alert receiver of a tenant.
 pub const ALERT_RECEIVERS: &str = "alert/tenant-receiver/";
 /// Followed by the name of a removed tenant: the account that had created it, or `null`.
-const REMOVED: &str = "tenancy/removed/";
+pub(crate) const REMOVED: &str = "tenancy/removed/";
 
 /// A user who creates and removes tenants in a loop displaces only their own records.
 const REMOVED_PER_ACCOUNT_MAX: usize = 20;
@@ -107,7 +108,7 @@ impl Operator {
 #[doc(hidden)]
 impl ClusterState {
     pub fn self_service(&self) -> Policy {
-        self.setting(POLICY).and_then(|setting| setting.json()).unwrap_or_default()
+        self.readable(&SELF_SERVICE, POLICY).unwrap_or_default()
     }
 
     /// Checks that a member may create another tenant, whatever its name.
@@ -133,7 +134,7 @@ impl ClusterState {
         }
 
         let account = Some(user.account());
-        let records = self.settings_under(PREFIX).filter_map(|(_, record)| record.json::<Tenant>());
+        let records = self.settings_under(PREFIX).filter_map(|(_, record)| record.readable(&TENANT));
         let created = records.filter(|tenant| tenant.creator == account).count();
         if created >= policy.tenants_per_user as usize {
             return Err(Rejection::Conflict(format!(
@@ -180,7 +181,7 @@ impl ClusterState {
         let mut retired: Vec<_> = self.settings_under(REMOVED).collect();
         retired.sort_by_key(|(_, record)| std::cmp::Reverse(record.updated_at));
         let is_own = |other: Option<Account>| creator.is_some() && other == creator;
-        let own = retired.iter().filter(|(_, record)| is_own(record.json::<Account>()));
+        let own = retired.iter().filter(|(_, record)| is_own(record.readable(&REMOVED_TENANT).flatten()));
         let oldest = own.skip(REMOVED_PER_ACCOUNT_MAX - 1).chain(retired.iter().skip(REMOVED_MAX - 1));
 
         let mut changes: Vec<SettingChange> =
@@ -202,7 +203,7 @@ impl ClusterState {
             "is reserved"
         } else if self.has_tenant(name) {
             "is taken"
-        } else if retired.is_some_and(|record| record.json::<Account>() != Some(account)) {
+        } else if retired.is_some_and(|record| record.readable(&REMOVED_TENANT).flatten() != Some(account)) {
             "belonged to a removed tenant, and only an administrator can use it again"
         } else if self.is_subdomain_in_use(name) || self.is_depended_on(name) {
             "is in use by other apps or hosts"

@@ -3,10 +3,11 @@
 
 use super::reservation::Reservation;
 use crate::ClusterState;
+use crate::cluster::records::{JOB_RUN, TASK};
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Rejection;
 use crate::ids::TenantName;
-use crate::task::job::{ACTIVE_PREFIX, JobKey, Run};
+use crate::task::job::{ACTIVE_PREFIX, JobKey};
 use crate::task::{Kind, State, Task};
 
 const TASKS: &str = "task/";
@@ -52,7 +53,7 @@ impl ClusterState {
         let quoted = format!("\"{tenant}\"");
         let candidates = self.settings_under(TASKS).filter(|(_, record)| record.value.contains(&quoted));
         let tasks =
-            candidates.filter_map(|(id, record)| Some((format!("{TASKS}{id}"), record.json::<Task>()?)));
+            candidates.filter_map(|(id, record)| Some((format!("{TASKS}{id}"), record.readable(&TASK)?)));
         tasks.filter(|(_, task)| task.tenant == tenant.as_str()).collect()
     }
 
@@ -70,7 +71,7 @@ impl ClusterState {
 
         for (path, record) in self.settings_under(&format!("{ACTIVE_PREFIX}{tenant}/")) {
             let key = JobKey::parse(&format!("{tenant}/{path}"));
-            let Some((key, run)) = key.zip(record.json::<Run>()) else { continue };
+            let Some((key, run)) = key.zip(record.readable(&JOB_RUN)) else { continue };
             let bytes = self.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
             total = run.running_tasks().fold(total, |total, _| total.plus(Reservation::of_task(bytes)));
         }

@@ -7,6 +7,7 @@ use crate::ClusterState;
 use crate::app::App;
 use crate::app::placement::Extent;
 use crate::app::volume::{SHARED_SLOT, Source, VolumeKey, VolumeRecord};
+use crate::cluster::records::VOLUME_SIZE;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ const VOLUME_BYTES_MIN: u64 = 1_000_000;
 const CHANGE_DIVISOR: u64 = 20;
 
 #[derive(Serialize, Deserialize)]
-struct Measurement {
+pub(crate) struct Measurement {
     /// Tells the data from that of an earlier volume of the same name.
     created_at_ms: u64,
     bytes: u64,
@@ -97,7 +98,7 @@ impl ClusterState {
     }
 
     fn measured_bytes(&self, record: &VolumeRecord) -> u64 {
-        let stored = self.setting(&measurement_key(&record.key)).and_then(|it| it.json::<Measurement>());
+        let stored = self.readable(&VOLUME_SIZE, &measurement_key(&record.key));
         stored.filter(|it| it.created_at_ms == record.created_at.unix_ms).map_or(0, |it| it.bytes)
     }
 

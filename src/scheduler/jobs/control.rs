@@ -6,6 +6,7 @@ use super::draft::{Draft, author};
 use super::due;
 use super::slots::{self, is_done, last_attempt};
 use nodectl_model::app::job::{CLEANUP, CatchUp, JobSpec};
+use nodectl_model::cluster::records::JOB_RUN;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_model::task::State;
 use nodectl_model::task::job::{HISTORY_PREFIX, Pause, Run, STATE_PREFIX, Trigger};
@@ -130,7 +131,7 @@ impl<'a> Draft<'a> {
     fn find_run(&self, number: u64) -> Result<(Run, &'a JobSpec), String> {
         let (state, key) = (self.state, self.key);
         let active = self.active.iter().find(|run| run.request.number == number).cloned();
-        let run = active.or_else(|| state.setting(&key.run_setting(HISTORY_PREFIX, number))?.json::<Run>());
+        let run = active.or_else(|| state.readable(&JOB_RUN, &key.run_setting(HISTORY_PREFIX, number)));
         let Some(run) = run else {
             return Err(match self.record.unstarted().any(|request| request.number == number) {
                 true => format!("run {number} of job {key} has not started"),

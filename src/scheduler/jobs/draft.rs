@@ -5,6 +5,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::job::schedule::Schedule;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use nodectl_model::cluster::records::JOB_RUN;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -158,13 +159,18 @@ impl<'a> Draft<'a> {
         let stored = self.state.setting(&self.key.run_setting(HISTORY_PREFIX, number));
         let request = RunRequest { number, trigger: Trigger::Backfill, due_ms, ..RunRequest::default() };
         Some(
-            stored.and_then(|run| run.json()).unwrap_or(Run { state: State::Failed, ..Run::queued(request) }),
+            stored
+                .and_then(|run| run.readable(&JOB_RUN))
+                .unwrap_or(Run { state: State::Failed, ..Run::queued(request) }),
         )
     }
 
     /// The command that stores the changes, if there are any. It keeps at most `history_max` finished runs.
     pub fn into_action(mut self, history_max: usize) -> Option<Action> {
         let key = self.key;
+        if self.state.check_job_records(key).is_err() && self.state.app(&key.app).is_some() {
+            return None;
+        }
         self.health = health::current(&self);
 
         let is_deleted = self.spec.is_none() && self.active.is_empty();
@@ -314,7 +320,7 @@ impl<'a> Draft<'a> {
         let mut surplus = BTreeSet::new();
         if stored.len() + self.finished.len() > length {
             stored.sort_by_key(|(_, record)| record.version);
-            let parsed = stored.iter().map(|(_, record)| record.json::<Run>().unwrap_or_default());
+            let parsed = stored.iter().map(|(_, record)| record.readable(&JOB_RUN).unwrap_or_default());
             let runs: Vec<Run> = parsed.chain(self.finished.iter().cloned()).collect();
             surplus = history::surplus(&runs, &self.health, length, length_max);
 

@@ -8,6 +8,7 @@ use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_pki::mesh::probe;
@@ -18,6 +19,8 @@ use std::sync::Arc;
 /// Without a quorum, a status request dials at most this many workers itself.
 const WORKERS_PROBED_MAX: usize = 200;
 const FINDING_BYTES_MAX: usize = 1024;
+/// One fault can affect thousands of records.
+const UNREADABLE_SHOWN_MAX: usize = 20;
 
 impl Api {
     /// Returns the condition if the quorum is lost. No leader can mark nodes as down then, so those
@@ -135,6 +138,30 @@ pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
         message: condition.message,
         fix: condition.kind.fix().into(),
     }
+}
+
+/// The unreadable records of all crates. Reading them all is too slow for the alert loop, so only
+/// `cluster status` has this condition.
+pub(crate) fn unreadable_records(state: &ClusterState) -> impl Iterator<Item = v1::ClusterCondition> {
+    let kept = [
+        nodectl_model::cluster::records::KEPT,
+        nodectl_scheduler::rebalance::KEPT,
+        nodectl_images::registry::catalog::KEPT,
+        nodectl_controller::alert::records::KEPT,
+        nodectl_forge::records::KEPT,
+        crate::public::git::keys::KEPT,
+        crate::public::logs::settings::KEPT,
+        crate::public::logs::sinks::KEPT,
+        crate::public::registry::upstreams::KEPT,
+    ];
+    let unreadable = state.unreadable_records(&kept.concat(), "").into_iter().take(UNREADABLE_SHOWN_MAX);
+    unreadable.map(|record| v1::ClusterCondition {
+        kind: "record-unreadable".into(),
+        severity: "critical".into(),
+        message: record.to_string(),
+        fix: Unreadable::FIX.into(),
+        ..Default::default()
+    })
 }
 
 pub(crate) fn services(state: &ClusterState) -> Vec<v1::OutsideService> {

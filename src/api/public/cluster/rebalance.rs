@@ -5,7 +5,7 @@ use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
-use nodectl_scheduler::rebalance::{self, Policy};
+use nodectl_scheduler::rebalance::{self, POLICY, Policy};
 use tonic::{Request, Response, Status};
 
 /// Keeps the reply of a dry run within one message.
@@ -52,7 +52,7 @@ impl v1::rebalancer_server::Rebalancer for Api {
     ) -> Result<Response<v1::RebalancePolicy>, Status> {
         let change = request.into_inner();
         let state = self.view(false).await?.state;
-        let old = Policy::of(&state);
+        let old = state.read(&POLICY, Policy::SETTING).map_err(Fault::from)?.unwrap_or_default();
         let new = Policy {
             automatic: change.automatic.unwrap_or(old.automatic),
             delay_s: change.delay_s.unwrap_or(old.delay_s),

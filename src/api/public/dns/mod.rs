@@ -9,10 +9,11 @@ use crate::{Api, Fault};
 use nodectl_controller::dns::{Client, check_notify};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::records::ACME_ORDER;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::dns::records::DELIVERY;
 use nodectl_model::dns::{NOTIFY, PROVIDER, Provider};
-use nodectl_model::ingress::certificates::{ORDERS, OrderRecord, order_key};
+use nodectl_model::ingress::certificates::{ORDERS, order_key};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::ingress::serving::Departure;
 use nodectl_proto::v1;
@@ -101,7 +102,7 @@ fn check_failed(error: nodectl_controller::dns::Error) -> Fault {
 /// Ends the backoff of the orders that may have failed because of the previous provider.
 fn blocked_orders(state: &ClusterState) -> Vec<SettingWrite> {
     let orders =
-        state.settings_under(ORDERS).filter_map(|(host, it)| Some((host, it.json::<OrderRecord>()?)));
+        state.settings_under(ORDERS).filter_map(|(host, it)| Some((host, it.readable(&ACME_ORDER)?)));
     let blocked = orders.filter(|(host, order)| {
         order.provider_error.is_some() || (host.starts_with('*') && order.last_error.is_some())
     });

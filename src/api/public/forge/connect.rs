@@ -10,7 +10,9 @@ use nodectl_base::outbound::tls;
 use nodectl_forge::access::{Access, Credentials};
 use nodectl_forge::client::{self, Client, Endpoint, Kind};
 use nodectl_forge::paths::WatchedPaths;
-use nodectl_forge::records::{self, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key};
+use nodectl_forge::records::{
+    self, CONNECTION, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key,
+};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -58,7 +60,7 @@ impl Api {
         }
 
         // A script that still has the URL from before a rename keeps its credentials.
-        let stored = state.setting(&setting_key(CONNECTIONS, &app)).and_then(|it| it.json::<Connection>());
+        let stored = state.read(&CONNECTION, &setting_key(CONNECTIONS, &app))?;
         if let Some((previous, stored)) =
             previous.as_mut().zip(stored.filter(|it| it.url == request.url.trim()))
         {

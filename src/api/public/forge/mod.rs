@@ -11,7 +11,9 @@ pub(crate) use platform::{check_controls_previews, check_removable, confinement}
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
-use nodectl_forge::records::{self, Connection, DELIVERY, PreviewOptions, Target, attempt_key, progress_key};
+use nodectl_forge::records::{
+    self, ATTEMPT, Connection, DELIVERY, PreviewOptions, Target, attempt_key, progress_key,
+};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -83,7 +85,7 @@ fn listed_apps(state: &ClusterState, scope: &Scope, wanted: &str) -> Result<Vec<
 
 fn view(state: &ClusterState, app: &AppKey, connection: &Connection) -> v1::RepositoryView {
     let record = state.setting(&attempt_key(app, Target::Branch));
-    let attempt: records::Attempt = record.and_then(|record| record.json()).unwrap_or_default();
+    let attempt: records::Attempt = record.and_then(|record| record.readable(&ATTEMPT)).unwrap_or_default();
     let progress = |name: &str| state.setting(&progress_key(app, name));
 
     // Until the leader has taken up a new connection, the attempt is that of the old one.

@@ -8,7 +8,7 @@ use nodectl_forge::Platform;
 use nodectl_forge::database::fork_key;
 use nodectl_forge::previews::preview_key;
 use nodectl_forge::records::{
-    self, Attempt, Connection, Preview, PreviewOptions, REFRESH, Status as AttemptStatus, Target,
+    self, ATTEMPT, Attempt, Connection, Preview, PreviewOptions, REFRESH, Status as AttemptStatus, Target,
     approval_key, attempt_key, progress_key,
 };
 use nodectl_model::ClusterState;
@@ -185,7 +185,7 @@ fn current_attempt(state: &ClusterState, parent: &AppKey, number: u64) -> Option
         Some(approval) if record.is_none_or(|record| record.version < approval.version) => {
             Some(Attempt { commit: approval.value.clone(), ..Attempt::default() })
         }
-        _ => record?.json(),
+        _ => record?.readable(&ATTEMPT),
     }
 }
 

@@ -25,6 +25,12 @@ const NAME_CHARS_MAX: usize = 100;
 /// Keeps one tenant from using up the cluster's settings.
 const TENANT_KEYS_MAX: usize = 500;
 
+nodectl_model::records! {
+    kept {
+        KEY: Record = SSH_KEYS, where |name| name.starts_with(TENANT_AREA);
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Record {
     name: String,
@@ -75,7 +81,7 @@ impl Key {
         };
 
         let (tenant, fingerprint) = id.split_once('/')?;
-        let Record { name, app, sponsor } = setting.json()?;
+        let Record { name, app, sponsor } = setting.readable(&KEY)?;
         let grant = Grant { tenant: TenantName::new(tenant).ok()?, role: Role::Deployer, app };
         Some(Key { fingerprint: fingerprint.into(), name, grant: Some(grant), sponsor })
     }
@@ -138,7 +144,7 @@ pub(crate) fn sponsor_of_key(
     tenant: &TenantName,
     fingerprint: &str,
 ) -> Option<Credential> {
-    let record: Record = state.setting(&format!("{SSH_KEYS}{TENANT_AREA}{tenant}/{fingerprint}"))?.json()?;
+    let record: Record = state.readable(&KEY, &format!("{SSH_KEYS}{TENANT_AREA}{tenant}/{fingerprint}"))?;
     Some(match record.sponsor? {
         Sponsor::Login(id) => Credential::Login(id),
         Sponsor::Token(id) => Credential::Token(id),

@@ -4,9 +4,10 @@ use super::limits::Usage;
 use crate::IngressStatus;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
+use nodectl_model::cluster::records::ACME_ORDER;
 use nodectl_model::edge::{covers, wildcard_for};
 use nodectl_model::ids::{AppKey, TenantName};
-use nodectl_model::ingress::certificates::{Certificate, CertificateIndex, ORDERS, OrderRecord};
+use nodectl_model::ingress::certificates::{Certificate, CertificateIndex, ORDERS};
 use nodectl_model::ingress::on_demand::DEFAULT_RATE;
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::ingress::{acme_directory, is_orderable};
@@ -211,7 +212,7 @@ impl<'a> IngressReport<'a> {
     /// The on-demand names with an order, of one tenant or of all.
     fn on_demand_orders(&self, tenant: Option<&TenantName>) -> Vec<(String, TlsMode)> {
         let orders = self.state.settings_under(ORDERS);
-        let apps = orders.filter_map(|(host, setting)| Some((host, setting.json::<OrderRecord>()?.app?)));
+        let apps = orders.filter_map(|(host, setting)| Some((host, setting.readable(&ACME_ORDER)?.app?)));
         let selected = apps.filter(|(_, app)| tenant.is_none_or(|tenant| app.tenant == *tenant));
         selected.map(|(host, _)| (host.to_owned(), TlsMode::Auto)).collect()
     }

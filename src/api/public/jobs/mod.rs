@@ -137,6 +137,7 @@ impl Api {
     ) -> Result<v1::JobRunsReply, Fault> {
         for _ in 0..CONFLICT_RETRIES {
             let state = self.view(false).await?.state;
+            state.check_job_records(key)?;
             let mut draft = Draft::load(&state, key, self.store.now());
             let runs = change(&mut draft).map_err(Fault::Conflict)?;
 

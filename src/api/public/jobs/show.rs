@@ -4,6 +4,7 @@ use crate::public::tasks::node_name;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::cluster::records::JOB_RUN;
 use nodectl_model::task::State;
 use nodectl_model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, JobKey, Run, RunTask, Trigger};
 use nodectl_model::time::Timestamp;
@@ -60,7 +61,7 @@ pub(super) fn job(state: &ClusterState, key: &JobKey, spec: &JobSpec, now: Times
     let active_runs = (active.len() + record.unstarted().count()) as u32;
     let last_run = active.pop().or_else(|| {
         let history: Vec<_> = state.settings_under(&format!("{}/", key.setting(HISTORY_PREFIX))).collect();
-        let mut runs = history.iter().rev().filter_map(|(_, record)| record.json::<Run>());
+        let mut runs = history.iter().rev().filter_map(|(_, record)| record.readable(&JOB_RUN));
         runs.find(|run| run.started_at_ms.is_some())
     });
     let problems: Vec<_> =

@@ -4,7 +4,7 @@ mod nodes;
 mod request;
 mod search;
 pub(crate) mod settings;
-mod sinks;
+pub(super) mod sinks;
 
 use crate::Api;
 use crate::stream::Reply;

@@ -23,6 +23,13 @@ const AGE_MS: std::ops::RangeInclusive<u64> = 1000..=3650 * 86_400_000;
 /// A limit must hold several blocks.
 const BYTES_MIN: u64 = 1_000_000;
 
+nodectl_model::records! {
+    kept {
+        APP_RETENTION: Stored = APPS;
+        DEFAULT_RETENTION: Stored = DEFAULTS;
+    }
+}
+
 /// Zero stands for the default.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -93,7 +100,7 @@ impl Api {
 
         let (name, app_created_ms) = (app.key.dotted(), app.created_at.unix_ms);
         let key = format!("{APPS}{name}");
-        let old = stored(&state, &key).filter(|old| old.app_created_ms == app_created_ms);
+        let old = state.read(&APP_RETENTION, &key)?.filter(|old| old.app_created_ms == app_created_ms);
         let new = old.unwrap_or(Stored { app_created_ms, ..Stored::default() });
         let new = new.changed(request.age_ms, request.app_bytes, None)?;
 
@@ -116,16 +123,12 @@ impl Api {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "log retention")?;
 
-        let old = stored(&state, DEFAULTS).unwrap_or_default();
+        let old = state.read(&DEFAULT_RETENTION, DEFAULTS)?.unwrap_or_default();
         let new = old.changed(request.age_ms, request.app_bytes, request.node_bytes)?;
         let write = SettingWrite::json(DEFAULTS, &new).if_version(state.setting_version(DEFAULTS));
         self.write_settings(vec![write]).await?;
         Ok(to_wire(&self.view(false).await?.state, ""))
     }
-}
-
-fn stored(state: &ClusterState, key: &str) -> Option<Stored> {
-    state.setting(key)?.json()
 }
 
 fn to_wire(state: &ClusterState, app: &str) -> v1::LogRetention {
@@ -139,15 +142,19 @@ fn parse_name(dotted: &str) -> Option<AppKey> {
     Some(AppKey { tenant: TenantName::new(tenant).ok()?, app: AppName::new(app).ok()? })
 }
 
+/// An unreadable limit deletes no logs for their age. The node's limit still protects its disk.
 pub(super) fn policy(state: &ClusterState) -> Policy {
-    let (mut policy, cluster) = (Policy::default(), stored(state, DEFAULTS).unwrap_or_default());
+    let mut policy = Policy::default();
+    let longest = Stored { age_ms: *AGE_MS.end(), app_bytes: policy.node_bytes, ..Stored::default() };
+    let cluster = state.read(&DEFAULT_RETENTION, DEFAULTS).map_or(longest, Option::unwrap_or_default);
     policy.default = cluster.over(policy.default);
     policy.node_bytes = or_default(cluster.node_bytes, policy.node_bytes);
 
     for (name, setting) in state.settings_under(APPS) {
-        let Some((key, own)) = parse_name(name).zip(setting.json::<Stored>()) else { continue };
-        if state.app(&key).is_none_or(|app| app.created_at.unix_ms == own.app_created_ms) {
-            let limits = own.over(policy.default);
+        let Some(key) = parse_name(name) else { continue };
+        let own = setting.readable(&APP_RETENTION);
+        if own.zip(state.app(&key)).is_none_or(|(own, app)| app.created_at.unix_ms == own.app_created_ms) {
+            let limits = own.unwrap_or(longest).over(policy.default);
             policy.apps.insert(name.to_owned(), limits);
         }
     }

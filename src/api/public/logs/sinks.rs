@@ -26,6 +26,12 @@ use std::sync::Arc;
 const SINKS_MAX: usize = 32;
 const CA_BYTES_MAX: usize = 32 << 10;
 
+nodectl_model::records! {
+    kept {
+        SINK: Sink = SINKS;
+    }
+}
+
 impl Api {
     pub(super) async fn store_log_sink(&self, request: v1::AddLogSinkRequest) -> Result<v1::LogSink, Fault> {
         let scope = Scope::of(&request.tenant)?;
@@ -170,7 +176,7 @@ fn parse(request: &v1::AddLogSinkRequest) -> Result<(Sink, Endpoint), Fault> {
 }
 
 fn stored(state: &ClusterState) -> Vec<Sink> {
-    state.settings_under(SINKS).filter_map(|(_, setting)| setting.json()).collect()
+    state.settings_under(SINKS).filter_map(|(_, setting)| setting.readable(&SINK)).collect()
 }
 
 /// Whether the sink's tenant was removed. A later tenant of the same name must not feed it.

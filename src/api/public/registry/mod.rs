@@ -3,7 +3,7 @@
 mod logins;
 mod pull;
 mod save;
-mod upstreams;
+pub(super) mod upstreams;
 
 pub(crate) use nodectl_registry::blocking;
 pub(crate) use pull::{PullLocks, PullPolicy, in_own_registry};

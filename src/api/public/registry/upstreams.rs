@@ -21,6 +21,12 @@ const SETTINGS: &str = "registry/upstream/";
 /// Set on a node, this keeps a mistyped local name from becoming a request to Docker Hub.
 const NO_DOCKER_HUB: &str = "NODECTL_NO_DOCKER_HUB";
 
+nodectl_model::records! {
+    kept {
+        UPSTREAM: Settings = SETTINGS;
+    }
+}
+
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Settings {
@@ -31,7 +37,7 @@ struct Settings {
 
 impl Settings {
     fn of(state: &ClusterState, host: &str) -> Self {
-        state.setting(&format!("{SETTINGS}{host}")).and_then(|setting| setting.json()).unwrap_or_default()
+        state.readable(&UPSTREAM, &format!("{SETTINGS}{host}")).unwrap_or_default()
     }
 }
 
@@ -155,7 +161,9 @@ impl Api {
         let tenant = tenant("")?;
         let host = normalise_registry(&request.host).map_err(Fault::Invalid)?;
         let state = self.view(false).await?.state;
-        let mut settings = if request.reset { Settings::default() } else { Settings::of(&state, &host) };
+        let key = format!("{SETTINGS}{host}");
+        let stored = if request.reset { None } else { state.read(&UPSTREAM, &key)? };
+        let mut settings = stored.unwrap_or_default();
         if !request.mirrors.is_empty() {
             settings.mirrors =
                 request.mirrors.iter().map(|text| Mirror::parse(text)).collect::<Result<_, _>>()?;
@@ -172,7 +180,6 @@ impl Api {
         }
 
         settings.plain_http = request.plain_http.unwrap_or(settings.plain_http);
-        let key = format!("{SETTINGS}{host}");
         let version = state.setting_version(&key);
         let write = if settings == Settings::default() {
             SettingWrite::remove(key)

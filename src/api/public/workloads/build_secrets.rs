@@ -6,6 +6,7 @@
 use crate::{Api, auth};
 use nodectl_model::app::secret::build_secrets_key;
 use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::cluster::records::BUILD_SECRETS;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
@@ -15,7 +16,7 @@ use nodectl_proto::v1::{self, deploy_request::Source};
 use std::collections::BTreeSet;
 
 pub(crate) fn granted(state: &ClusterState, app: &AppKey) -> BTreeSet<String> {
-    state.setting(&build_secrets_key(app)).and_then(|setting| setting.json()).unwrap_or_default()
+    state.readable(&BUILD_SECRETS, &build_secrets_key(app)).unwrap_or_default()
 }
 
 /// The secrets in `[build]`; `None` if the request has no valid manifest.

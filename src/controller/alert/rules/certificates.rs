@@ -5,9 +5,10 @@ use crate::alert::message::rfc3339;
 use crate::alert::records::Alert;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::CERTIFICATE_MISSING;
+use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::settings::Setting;
 use nodectl_model::edge::wildcard_for;
-use nodectl_model::ingress::certificates::{CERTIFICATES, Certificate, ORDERS, OrderRecord};
+use nodectl_model::ingress::certificates::{CERTIFICATES, Certificate, ORDERS};
 use nodectl_model::time::Timestamp;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ impl Certificates {
         let mut known = std::mem::take(&mut self.0);
         let entry = |(key, setting): (&str, &Setting)| {
             known.remove_entry(key).filter(|(_, (version, _))| *version == setting.version).or_else(|| {
-                let certificate: Certificate = setting.json()?;
+                let certificate: Certificate = setting.readable(&CERTIFICATE)?;
                 Some((
                     key.to_owned(),
                     (setting.version, Certificate { chain_pem: String::new(), ..certificate }),
@@ -82,7 +83,7 @@ impl Certificates {
         };
         let failing: BTreeMap<&str, String> = state
             .settings_under(ORDERS)
-            .filter_map(|(host, setting)| Some((host, setting.json::<OrderRecord>()?.errors()?)))
+            .filter_map(|(host, setting)| Some((host, setting.readable(&ACME_ORDER)?.errors()?)))
             .filter(|(host, _)| !is_covered(host))
             .collect();
         if failing.is_empty() {

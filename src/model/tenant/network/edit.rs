@@ -3,6 +3,7 @@
 use super::{PREFIX, TenantOptions, allowance_prefix, approval_prefix, group_key, options_key};
 use crate::ClusterState;
 use crate::app::App;
+use crate::cluster::records::NETWORK_OPTIONS;
 use crate::cluster::settings::SettingChange;
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, NameError, TenantName};
@@ -64,6 +65,7 @@ impl ClusterState {
         }
 
         let key = options_key(tenant);
+        self.read(&NETWORK_OPTIONS, &key)?;
         let version = self.setting_version(&key);
         let is_default = *options == TenantOptions::default();
         let change = if is_default { SettingChange::remove(key) } else { SettingChange::json(key, options) };

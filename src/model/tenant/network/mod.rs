@@ -19,6 +19,7 @@ use crate::app::{App, Release};
 use crate::apply::Effects;
 use crate::cluster::gate::{REHEARSAL_GROUP, REHEARSAL_KEY};
 use crate::cluster::node::NodeStatus;
+use crate::cluster::records::NETWORK_OPTIONS;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::instance::Desired;
@@ -30,7 +31,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-const PREFIX: &str = "network/";
+pub(crate) const PREFIX: &str = "network/";
 
 /// Options for every app of a tenant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,9 +143,15 @@ impl ClusterState {
         }
     }
 
+    /// While the record is unreadable, only declared callers and no egress are allowed.
     #[doc(hidden)]
     pub fn network_options(&self, tenant: &TenantName) -> TenantOptions {
-        self.setting(&options_key(tenant)).and_then(|setting| setting.json()).unwrap_or_default()
+        match self.read(&NETWORK_OPTIONS, &options_key(tenant)) {
+            Err(_) if self.restricts_unreadable() => {
+                TenantOptions { declared_callers_only: true, egress: Some(BTreeSet::new()) }
+            }
+            stored => stored.ok().flatten().unwrap_or_default(),
+        }
     }
 
     /// The allowances for the apps of `tenant`, in name order.

@@ -1,0 +1,321 @@
+//! The types of the JSON records in the settings, and the handling of those that cannot be read.
+//!
+//! A record is unreadable if a newer version or a fault wrote it. That is not the same as absent:
+//!
+//! - A *kept* record holds something that a user gave, or that cannot be observed again. While it is
+//!   unreadable, it is not overwritten, its limits count as the strictest, and `cluster status` names it.
+//!   It can still be removed.
+//! - Any other record holds progress or an observation. Its loop starts again, and replaces it.
+//!
+//! Other crates declare their types in the same way; `api` has the list of all kept ones, in `conditions.rs`.
+//! [`ClusterState::check_records`] knows only those of this crate, so other code must call
+//! [`ClusterState::read`] before it changes a record.
+
+use super::features::LEVEL_4;
+use super::settings::{Setting, SettingChange, SettingOp};
+use super::{quarantine, services};
+use crate::app::{drill, priority, uptest};
+use crate::command::{Action, Rejection};
+use crate::dependencies::requests;
+use crate::ids::{NodeId, TenantName};
+use crate::ingress::certificates;
+use crate::task::job;
+use crate::tenant::change::TenantChange;
+use crate::tenant::{self, network, quota, self_service};
+use crate::time::Timestamp;
+use crate::{ClusterState, address, backup, database, dns, edge, sign_in, stack, task};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
+
+/// Declares the records of a crate, and `KEPT`. The keys are a prefix that ends in `/`, or one whole key.
+/// `where` selects among the keys of a prefix, by their rest.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! records {
+    (
+        kept { $($visibility:vis $name:ident: $type:ty = $keys:expr $(, where $filter:expr)?;)* }
+        $(replaceable { $($other_visibility:vis $other:ident: $other_type:ty = $other_keys:expr;)* })?
+    ) => {
+        $($visibility static $name: $crate::cluster::records::Record<$type> =
+            $crate::cluster::records::Record::new($keys)$(.only($filter))?;)*
+        $($($other_visibility static $other: $crate::cluster::records::Record<$other_type> =
+            $crate::cluster::records::Record::new($other_keys);)*)?
+        pub static KEPT: &[&$crate::cluster::records::Keys] = &[$(&$name.keys),*];
+    };
+}
+
+records! {
+    kept {
+        pub ADDRESS: address::FloatingAddress = address::RECORDS;
+        pub ADMINISTRATOR_GROUPS: BTreeSet<String> = sign_in::ADMINISTRATORS;
+        pub DESTINATION_LIST: Vec<String> = self_service::ALERT_DESTINATIONS;
+        pub BACKUP_LINEAGE: backup::Lineage = backup::LINEAGE_KEY;
+        pub BACKUP_STORE: backup::Store = backup::STORE_KEY;
+        pub BUILD_SECRETS: BTreeSet<String> = "build-secrets/";
+        // The CA issues the others again.
+        pub CERTIFICATE: certificates::Certificate = certificates::CERTIFICATES,
+            where |name| !name.starts_with("acme/");
+        pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX;
+        pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS;
+        pub DNS_PROVIDER: dns::Provider = dns::PROVIDER;
+        pub DNS_WEBHOOK: dns::Webhook = dns::NOTIFY;
+        pub GROUP_ROLES: sign_in::GroupRoles = sign_in::ROLES;
+        pub IDENTITY_PROVIDER: sign_in::Provider = sign_in::PROVIDER;
+        // Finished runs have the same type, under another prefix.
+        pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
+        pub JOB_STATE: job::JobState = job::STATE_PREFIX;
+        pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
+            where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
+        pub PRIORITY_LIMIT: u32 = priority::LIMITS;
+        pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
+        pub STACK: stack::Stack = stack::RECORDS;
+        pub TENANT: tenant::Tenant = tenant::PREFIX;
+    }
+    replaceable {
+        pub ACME_ALLOWANCE: u64 = crate::ingress::on_demand::ALLOWANCES;
+        pub ACME_CHALLENGE: edge::Challenge = certificates::CHALLENGES;
+        pub ACME_ORDER: certificates::OrderRecord = certificates::ORDERS;
+        pub ACME_RENEWAL: certificates::RenewalAdvice = certificates::RENEWALS;
+        pub BACKUP_CATALOGUE: Vec<backup::Backup> = backup::CATALOGUES;
+        pub BACKUP_REPOSITORY: backup::Repository = backup::REPOSITORIES;
+        pub DATABASE_ARCHIVE: database::archive::Archive = database::archive::PREFIX;
+        pub DATABASE_FULL_MEMBERS: Vec<u32> = database::members::FULL_PREFIX;
+        pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX;
+        pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX;
+        pub DEPLOY_FAILURES: Vec<NodeId> = "deploy-failures/";
+        pub DNS_CHALLENGE: dns::records::ChallengeRecord = dns::records::CHALLENGES;
+        pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY;
+        pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES;
+        pub DRILL: drill::DrillRecord = drill::KEY_PREFIX;
+        pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX;
+        pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX;
+        pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
+        pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;
+        pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED;
+        pub(super) SERVICE_HEALTH: services::Record = services::RECORDS;
+        pub TASK: task::Task = task::KEY_PREFIX;
+        pub(crate) UNNAMED_IMAGE: tenant::images::Unnamed = tenant::images::UNNAMED;
+        pub UPTEST: uptest::UptestRun = uptest::KEY_PREFIX;
+        pub(crate) VOLUME_SIZE: tenant::volumes::Measurement = tenant::volumes::MEASUREMENTS;
+    }
+}
+
+/// One type of record. Its parser is compiled once, in the crate that declares it.
+pub struct Record<T> {
+    pub keys: Keys,
+    parse: fn(&str) -> serde_json::Result<T>,
+}
+
+/// The keys of one type of record.
+pub struct Keys {
+    prefix: &'static str,
+    filter: fn(&str) -> bool,
+    check: fn(&str) -> serde_json::Result<()>,
+}
+
+/// A record exists, but its value does not have its type. The value is not quoted, since it may be private.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the stored record {key} cannot be read (at column {column})")]
+pub struct Unreadable {
+    pub key: String,
+    column: usize,
+}
+
+impl Unreadable {
+    pub const FIX: &str = "upgrade this server if a newer version wrote it; otherwise remove the object \
+        that the record describes and add it again, or restore the cluster from a backup";
+
+    fn new(key: &str, error: &serde_json::Error) -> Self {
+        Self { key: key.to_owned(), column: error.column() }
+    }
+}
+
+impl From<Unreadable> for Rejection {
+    fn from(unreadable: Unreadable) -> Self {
+        Rejection::Conflict(format!("{unreadable}: {}", Unreadable::FIX))
+    }
+}
+
+impl<T: DeserializeOwned> Record<T> {
+    pub const fn new(prefix: &'static str) -> Self {
+        Self { keys: Keys { prefix, filter: |_| true, check: check::<T> }, parse: parse::<T> }
+    }
+
+    pub const fn only(mut self, filter: fn(&str) -> bool) -> Self {
+        self.keys.filter = filter;
+        self
+    }
+}
+
+fn parse<T: DeserializeOwned>(value: &str) -> serde_json::Result<T> {
+    serde_json::from_str(value)
+}
+
+fn check<T: DeserializeOwned>(value: &str) -> serde_json::Result<()> {
+    parse::<T>(value).map(drop)
+}
+
+impl Keys {
+    fn contains(&self, key: &str) -> bool {
+        let rest = key.strip_prefix(self.prefix).filter(|rest| rest.is_empty() || self.prefix.ends_with('/'));
+        rest.is_some_and(self.filter)
+    }
+
+    fn problem(&self, key: &str, setting: &Setting) -> Option<Unreadable> {
+        let error = self.contains(key).then(|| (self.check)(&setting.value))?.err()?;
+        Some(Unreadable::new(key, &error))
+    }
+}
+
+impl Setting {
+    /// The value, unless it is unreadable. Only for callers to which skipping a record is safe.
+    #[doc(hidden)]
+    pub fn readable<T>(&self, record: &Record<T>) -> Option<T> {
+        (record.parse)(&self.value).ok()
+    }
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The record at `key`; `None` if it is absent.
+    ///
+    /// # Errors
+    /// It exists, but cannot be read.
+    pub fn read<T>(&self, record: &Record<T>, key: &str) -> Result<Option<T>, Unreadable> {
+        let parsed = self.setting(key).map(|setting| (record.parse)(&setting.value));
+        parsed.transpose().map_err(|error| Unreadable::new(key, &error))
+    }
+
+    /// The record at `key`, unless it is absent or unreadable. Only for callers to which both mean the same.
+    pub fn readable<T>(&self, record: &Record<T>, key: &str) -> Option<T> {
+        self.read(record, key).ok().flatten()
+    }
+
+    /// The unreadable records of the types `kept` whose keys start with `prefix`.
+    pub fn unreadable_records(&self, kept: &[&Keys], prefix: &str) -> Vec<Unreadable> {
+        let from_prefix = self.settings.range(prefix.to_owned()..);
+        let settings = from_prefix.take_while(|(key, _)| key.starts_with(prefix));
+        settings
+            .filter_map(|(key, setting)| kept.iter().find_map(|keys| keys.problem(key, setting)))
+            .collect()
+    }
+
+    fn check_overwrites(&self, changes: &[SettingChange]) -> Result<(), Unreadable> {
+        for SettingChange { key, op, .. } in changes {
+            if let SettingOp::Set { value, .. } = op
+                && let Some(old) = self.setting(key).filter(|old| old.value != *value)
+                && let Some(unreadable) = KEPT.iter().find_map(|keys| keys.problem(key, old))
+            {
+                return Err(unreadable);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks an action before it is proposed. `apply` cannot do this: servers of different versions may
+    /// disagree on what is readable.
+    ///
+    /// # Errors
+    /// The action would replace an unreadable record, or needs the quota in one.
+    pub fn check_records(&self, action: &Action) -> Result<(), Unreadable> {
+        match action {
+            Action::ChangeSettings(changes) | Action::Record { changes, .. } => {
+                self.check_overwrites(changes)
+            }
+            Action::ChangeDatabase { steps, .. } => {
+                steps.iter().try_for_each(|step| self.check_records(step))
+            }
+            Action::ChangeTenant(TenantChange::SetQuota { tenant, .. }) => {
+                self.tenant_record(tenant).map(drop)
+            }
+            _ => quota::growing_app(action).map_or(Ok(()), |app| self.tenant_record(&app.tenant).map(drop)),
+        }
+    }
+
+    /// Whether `apply` takes an unreadable limit for the strictest. Older log entries took it for no limit.
+    pub(crate) fn restricts_unreadable(&self) -> bool {
+        self.feature_level >= LEVEL_4
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tenant::quota::Quota;
+    use crate::tenant::reservation::Reservation;
+
+    const BROKEN_TENANT: &str = r#"{"created_at_ms":7,"quota":"hunter2"}"#;
+
+    fn state_with(records: &[(&str, &str)]) -> ClusterState {
+        let mut state = ClusterState::default();
+        state.feature_level = LEVEL_4;
+        let changes: Vec<SettingChange> =
+            records.iter().map(|(key, value)| SettingChange::set(*key, *value)).collect();
+        state.change_settings(&changes).unwrap();
+        state
+    }
+
+    fn name(text: &str) -> TenantName {
+        TenantName::new(text).unwrap()
+    }
+
+    #[test]
+    fn an_unreadable_record_differs_from_an_absent_one_and_is_not_quoted() {
+        let state = state_with(&[("tenant/red", BROKEN_TENANT), ("tenant/blue", r#"{"created_at_ms":5}"#)]);
+        assert_eq!(state.tenant_record(&name("green")), Ok(None));
+        assert_eq!(state.tenant_record(&name("blue")).unwrap().unwrap().created_at_ms, Some(5));
+
+        let error = state.tenant_record(&name("red")).unwrap_err().to_string();
+        assert!(
+            error.starts_with("the stored record tenant/red cannot be read") && !error.contains("hunter2")
+        );
+    }
+
+    #[test]
+    fn only_unreadable_kept_records_are_listed() {
+        let keys = [
+            "acme/order/a.test",
+            "ingress/cert/acme/a.test",
+            "ingress/cert/manual/a",
+            "ingress/sign-in",
+            "ingress/sign-in-other",
+            "job/active/red/shop/sync/1",
+            "job/history/red/shop/sync/1",
+            "network/red/group/options",
+            "network/red/options",
+        ];
+        let state = state_with(&keys.map(|key| (key, "?")));
+        let listed: Vec<String> = state.unreadable_records(KEPT, "").into_iter().map(|it| it.key).collect();
+        assert_eq!(
+            listed,
+            ["ingress/cert/manual/a", "ingress/sign-in", "job/active/red/shop/sync/1", "network/red/options"]
+        );
+    }
+
+    #[test]
+    fn an_unreadable_kept_record_can_be_removed_but_not_replaced() {
+        let state =
+            state_with(&[("tenant/red", BROKEN_TENANT), ("backup/store", "?"), ("dns/delivery", "?")]);
+        let is_allowed = |change| state.check_records(&Action::ChangeSettings(vec![change])).is_ok();
+        assert!(!is_allowed(SettingChange::set("backup/store", "{}")));
+        assert!(is_allowed(SettingChange::remove("backup/store")));
+        assert!(is_allowed(SettingChange::set("dns/delivery", "{}")));
+
+        let set_quota = TenantChange::SetQuota { tenant: name("red"), quota: Quota::default() };
+        assert_eq!(state.check_records(&Action::ChangeTenant(set_quota)).unwrap_err().key, "tenant/red");
+    }
+
+    #[test]
+    fn unreadable_limits_are_the_strictest_except_in_older_logs() {
+        let mut state = state_with(&[("tenant/red", BROKEN_TENANT), ("network/red/options", "?")]);
+        let (red, task) = (name("red"), Reservation::of_task(1 << 20));
+        assert!(state.check_task_quota(&red, Reservation::default(), task).is_err());
+        assert_eq!(state.tenant(&red).created_at_ms, Some(7));
+        let options = state.network_options(&red);
+        assert_eq!((options.declared_callers_only, options.egress), (true, Some(BTreeSet::new())));
+
+        state.feature_level = 3;
+        assert_eq!(state.tenant(&red), tenant::Tenant::default());
+        assert_eq!(state.network_options(&red), network::TenantOptions::default());
+    }
+}
