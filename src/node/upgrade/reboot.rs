@@ -48,7 +48,9 @@ impl Reboots for Service {
             std::fs::write(self.data_dir.join(UNCORDON_FILE), "")?;
         }
         self.transfer_leadership().await;
-        let mut child = Command::new("/bin/sh").args(["-c", &command]).env_remove("NOTIFY_SOCKET").spawn()?;
+        let spawned = Command::new("/bin/sh").args(["-c", &command]).env_remove("NOTIFY_SOCKET").spawn();
+        let mut child =
+            spawned.inspect_err(|_| _ = std::fs::remove_file(self.data_dir.join(UNCORDON_FILE)))?;
         match tokio::time::timeout(COMMAND_TIMEOUT, child.wait()).await {
             // A signal may come from the shutdown itself.
             Ok(Ok(exit)) if exit.code().is_some_and(|code| code != 0) => {

@@ -23,6 +23,8 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const HOST_FILES: [&str; 5] =
     ["/etc/os-release", "/proc/version", "/proc/meminfo", "/proc/loadavg", "/proc/pressure/memory"];
+const NO_VALUES: &str =
+    "the apps' variables could not be read, so node.log is cleaned only by patterns and events are left out";
 
 enum Content {
     Text(String),
@@ -46,6 +48,10 @@ pub(super) fn write(
             in_time(metrics(client)),
         )
     });
+
+    // The log stays, since it is all that a stopped node has.
+    let has_values = values.is_ok();
+    let events = if has_values { events } else { Err(anyhow::anyhow!("{NO_VALUES}")) };
 
     let settings = std::fs::read_to_string(data_dir.join("node.toml"));
     let sources = [
@@ -135,9 +141,7 @@ async fn metrics(client: &Client) -> anyhow::Result<Content> {
 /// The variables of the apps' current releases, only in order to remove them.
 async fn variable_values(client: &Client) -> anyhow::Result<Vec<String>> {
     let (mut apps, mut values) = (client.apps().await?, Vec::new());
-    // The list needs a quorum.
-    let tenants = tokio::time::timeout(TIMEOUT / 2, tenants(client)).await.ok().and_then(Result::ok);
-    for tenant in tenants.unwrap_or_else(|| vec![String::new()]) {
+    for tenant in tenants(client).await? {
         let listed = apps.list(v1::ListAppsRequest { tenant, stale: true }).await?.into_inner().apps;
         for spec in listed.into_iter().filter_map(|app| app.release?.spec) {
             values.extend(spec.env.into_values());
