@@ -1,8 +1,8 @@
 //! Renders `postgresql.conf`, `pg_hba.conf` and connection strings.
 //!
-//! The data directory's own `postgresql.conf` comes first, so that a derived image keeps its settings. The
-//! release's follow, and then the managed ones. Postgres reads the users' settings last, so `parameters.rs` keeps the
-//! managed ones out of their file.
+//! The defaults for TLS come first, then the data directory's own `postgresql.conf`, so that a derived image keeps
+//! its settings. The release's follow, and then the managed ones. Postgres reads the users' settings last, so
+//! `parameters.rs` keeps the managed ones out of their file.
 
 use crate::layout::{Environment, Layout};
 use crate::status::{Upstream, Wanted};
@@ -47,9 +47,14 @@ pub(crate) struct Files {
 }
 
 pub(crate) fn render(layout: &Layout, environment: &Environment, wanted: &Wanted) -> Files {
-    let own = layout.data.join("postgresql.conf");
-    let mut lines = vec![format!("include_if_exists {}", quote(&own.to_string_lossy()))];
-    lines.push(environment.settings.clone());
+    let path = |path: std::path::PathBuf| quote(&path.to_string_lossy());
+    let mut lines = vec![
+        "ssl = on".to_owned(),
+        format!("ssl_cert_file = {}", path(layout.certificate_file())),
+        format!("ssl_key_file = {}", path(layout.key_file())),
+        format!("include_if_exists {}", path(layout.data.join("postgresql.conf"))),
+        environment.settings.clone(),
+    ];
     lines.extend(wanted.is_read_only.then(|| "default_transaction_read_only = on".to_owned()));
     let managed = managed(layout, environment, wanted);
     lines.extend(managed.iter().map(|(name, value)| format!("{name} = {}", quote(value))));

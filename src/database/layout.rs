@@ -6,7 +6,7 @@
 //!         pgdata/       Postgres's data
 //!         pgdata.new/   an unfinished initdb or clone
 //!         pgdata.old/   the data that the latest clone replaced
-//!  run/                 on a tmpfs: postgresql.conf, pg_hba.conf and pgpass
+//!  run/                 on a tmpfs: postgresql.conf, pg_hba.conf, pgpass and the TLS certificate
 //! ```
 
 use crate::{Error, file_error};
@@ -61,6 +61,14 @@ impl Layout {
 
     pub fn hba_file(&self) -> PathBuf {
         self.run.join("pg_hba.conf")
+    }
+
+    pub fn certificate_file(&self) -> PathBuf {
+        self.run.join("server.crt")
+    }
+
+    pub fn key_file(&self) -> PathBuf {
+        self.run.join("server.key")
     }
 
     pub fn password_file(&self) -> PathBuf {

@@ -18,6 +18,7 @@ mod history;
 mod jobs;
 mod layout;
 mod link;
+mod meter;
 mod parameters;
 mod program;
 mod recovery;
@@ -27,6 +28,7 @@ mod session;
 mod status;
 mod stored;
 mod supervisor;
+mod tls;
 
 use layout::Layout;
 use std::ffi::OsString;

@@ -45,6 +45,11 @@ impl Sampler {
         self.session.as_deref().ok_or(Error::Timeout("Postgres"))
     }
 
+    /// The session for a task that runs beside the loop.
+    pub fn shared_session(&self) -> Option<Arc<Session>> {
+        self.session.clone()
+    }
+
     /// Call after a change that the next sample must reflect.
     pub fn discard_sample(&mut self) {
         if let Some(task) = self.sampling.take() {

@@ -10,7 +10,8 @@ use nodectl_model::database::manifest::{
 };
 use nodectl_model::database::parameters::{Values, differing};
 use nodectl_model::database::protocol::{Fork, Lsn};
-use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER, login};
+use nodectl_model::database::usage::Usage;
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER, login, users};
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
@@ -48,6 +49,15 @@ const RECOVERY: &str = "SELECT \
     FROM (SELECT) AS one LEFT JOIN pg_stat_wal_receiver ON status = 'streaming'";
 
 const SENDERS: &str = "SELECT application_name, state = 'streaming', sync_priority > 0, flush_lsn, reply_time FROM pg_stat_replication";
+
+/// The columns of a `Usage` that Postgres knows. This session takes one more of the connections.
+const USAGE: &str = "count(*) AS connections, current_setting('max_connections')::int AS connection_limit, \
+    1 + current_setting('superuser_reserved_connections')::int \
+        + coalesce(current_setting('reserved_connections', true)::int, 0) AS reserved_connections, \
+    greatest(0, extract(epoch FROM now() - least(min(xact_start), (SELECT min(prepared) FROM pg_prepared_xacts))))::bigint \
+        AS longest_transaction_seconds, \
+    (SELECT max(greatest(0, age(datfrozenxid), mxid_age(datminmxid))) FROM pg_database) AS transaction_id_age \
+    FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
 
 pub(crate) struct Session {
     client: Client,
@@ -89,6 +99,12 @@ impl Session {
         };
 
         Ok(Sample { has_clients: row.flag(1), wal })
+    }
+
+    /// Leaves out the size and the disk.
+    pub async fn usage(&self) -> Result<Usage, Error> {
+        let query = format!("SELECT to_jsonb(it) FROM (SELECT {} AS users, {USAGE}) AS it", users::list());
+        serde_json::from_str(self.row(&query).await?.text(0)).map_err(|error| Error::Query(error.to_string()))
     }
 
     pub async fn execute(&self, sql: &str) -> Result<(), Error> {
@@ -138,7 +154,9 @@ impl Session {
                 let password = password.replace('\'', "''");
                 self.execute(&format!("ALTER ROLE {role} LOGIN PASSWORD '{password}'")).await?;
             } else if !self.row(&login::was_applied(&password)).await?.flag(0) {
-                self.execute(&login::apply(role, &password)).await?;
+                // The superuser's password is new only to the data of another database, whose users stay with it.
+                let revoke = if role == SUPERUSER { users::revoke_passwords() } else { String::new() };
+                self.execute(&(revoke + &login::apply(role, &password))).await?;
             }
         }
         let exemptions = self.row(EXEMPTIONS).await?.text(0).to_owned();

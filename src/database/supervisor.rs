@@ -5,13 +5,14 @@ use crate::control::{self, Control};
 use crate::disk::Disk;
 use crate::layout::{Environment, Layout, read_secret, remove, replace_file, sync_dir};
 use crate::link::Request;
+use crate::meter::Meter;
 use crate::parameters::{self, Context, Synced};
 use crate::sampler::Sampler;
 use crate::server::Postmaster;
 use crate::session::{self, within};
 use crate::status::{Job, JobKind, Sample, Shutdown, Status, Step, Survey, Timeline};
 use crate::stored::{Data, Stored};
-use crate::{Error, file_error, history, jobs, log};
+use crate::{Error, file_error, history, jobs, log, tls};
 use nodectl_base::clock;
 use nodectl_model::database::manifest::REPLICATION_PASSWORD_FILE;
 use nodectl_model::database::protocol::{Directive, Role};
@@ -39,6 +40,7 @@ pub(crate) struct Supervisor {
     hurry_until: Instant,
     postmaster: Option<Postmaster>,
     sampler: Sampler,
+    meter: Meter,
     disk: Disk,
     job: Option<JoinHandle<Result<Option<Survey>, Error>>>,
     /// The files that Postgres was last given.
@@ -57,6 +59,7 @@ impl Supervisor {
             &layout.password_file(),
             &config::password_file(&read_secret(REPLICATION_PASSWORD_FILE)?),
         )?;
+        tls::create_certificate(&layout, &environment)?;
 
         let stored = Stored::read(&layout.volume)?.unwrap_or_else(|| Stored::new(new_disk()));
         let stored = stored.reconcile(control::system_id(&layout)?, new_disk()).unwrap_or(stored);
@@ -76,6 +79,7 @@ impl Supervisor {
             hurry_until: Instant::now() + HURRY_FOR,
             postmaster: None,
             sampler: Sampler::default(),
+            meter: Meter::default(),
             disk: Disk::default(),
             job: None,
             files: None,
@@ -149,6 +153,7 @@ impl Supervisor {
         let sample = self.sample().await;
         self.status.now = self.started.elapsed();
         self.status.observe(sample);
+        self.status.usage = self.meter.update(&self.layout, self.sampler.shared_session()).await;
         if let (Some(server), Ok(session)) = (&mut self.status.server, self.sampler.session()) {
             server.needs_restart =
                 session.needs_restart(&server.started_with, &self.status.parameters.values);

@@ -46,6 +46,7 @@ mod on_demand;
 mod operations;
 mod partitions;
 mod people;
+mod postgres_access;
 mod postgres_commands;
 mod postgres_image;
 mod postgres_members;

@@ -7,12 +7,12 @@ use std::path::Path;
 const SHOP: &str = "app = 'shop'\nimage = 'postgres:test'\n[process.idle]\ncommand = ['sleep', '1000']\n\
                     memory = '32MB'\nstop.grace = '1s'\n";
 
-fn create(node: &Node, image: &Path) {
+pub fn create(node: &Node, image: &Path) {
     node.ok(&["image", "load", image.to_str().unwrap()]);
     node.ok(&["db", "create", "postgres", "main", "--image", TAG, "--memory", "200MB"]);
 }
 
-fn deploy_shop(node: &Node) {
+pub fn deploy_shop(node: &Node) {
     let dir = tempfile::tempdir().unwrap();
     let manifest = dir.path().join("shop.toml");
     std::fs::write(&manifest, SHOP).unwrap();
@@ -20,14 +20,14 @@ fn deploy_shop(node: &Node) {
     node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
 }
 
-fn superuser(node: &Node, database: &str, statements: &[&str]) -> String {
+pub fn superuser(node: &Node, database: &str, statements: &[&str]) -> String {
     let mut words = vec!["db", "connect", database, "--superuser", "-Atq", "-v", "ON_ERROR_STOP=1"];
     words.extend(statements.iter().flat_map(|statement| ["-c", statement]));
     node.ok(&words).trim().to_owned()
 }
 
 /// Runs psql in the app `shop`, where `url` may be `$DATABASE_URL`.
-fn from_shop(node: &Node, url: &str, sql: &str) -> Result<String, String> {
+pub fn from_shop(node: &Node, url: &str, sql: &str) -> Result<String, String> {
     let output = node.run(&["exec", "shop", "--", "sh", "-c", &format!("psql \"{url}\" -Atqc '{sql}'")]);
     if output.status.success() {
         Ok(text(&output.stdout).trim().to_owned())
@@ -36,13 +36,13 @@ fn from_shop(node: &Node, url: &str, sql: &str) -> Result<String, String> {
     }
 }
 
-fn refusal(node: &Node, words: &[&str]) -> String {
+pub fn refusal(node: &Node, words: &[&str]) -> String {
     let output = node.run(words);
     assert!(!output.status.success(), "{words:?} succeeded");
     text(&output.stderr)
 }
 
-fn wait_for_output(node: &Node, words: &[&str], wanted: &str) {
+pub fn wait_for_output(node: &Node, words: &[&str], wanted: &str) {
     wait_for(wanted, 120, || {
         let output = node.run(words);
         let output = text(&output.stdout) + &text(&output.stderr);
@@ -142,6 +142,7 @@ fn full_disk_is_reported_and_leaves_room_to_drop_a_table() {
         let ballast = disk.fill();
         wait_for_output(&node, &["db", "status", "main"], "degraded");
         wait_for_output(&node, &["why", "main"], "database main is out of disk space");
+        wait_for_output(&node, &["db", "status", "main"], "member 1 is running out of disk space");
         wait_for("read-only sessions", 60, || {
             let shown = from_shop(&node, "$DATABASE_URL", "SHOW transaction_read_only")?;
             if shown == "on" { Ok(()) } else { Err(shown) }

@@ -71,6 +71,9 @@ fn parse_report(line: &[u8], slot: u32) -> Result<Report, String> {
             make_printable(reason);
         }
     }
+    for user in report.usage.iter_mut().flat_map(|usage| &mut usage.users) {
+        make_printable(&mut user.name);
+    }
     Ok(report)
 }
 

@@ -32,6 +32,7 @@ use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
 use nodectl_model::database::members::{FULL_PREFIX, REGROWTH_PREFIX};
 use nodectl_model::database::origin::Purpose;
+use nodectl_model::database::usage::SHORTAGES_PREFIX;
 use nodectl_model::database::{login, parameters, rehearsal};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
@@ -135,7 +136,9 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
     let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
-    for prefix in [archive::PREFIX, REGROWTH_PREFIX, FULL_PREFIX, login::PREFIX, parameters::PREFIX] {
+    for prefix in
+        [archive::PREFIX, REGROWTH_PREFIX, FULL_PREFIX, SHORTAGES_PREFIX, login::PREFIX, parameters::PREFIX]
+    {
         let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
         keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
     }

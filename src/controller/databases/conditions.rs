@@ -1,4 +1,4 @@
-//! Records what the members report beside their roles: the progress of settings, and full disks. Pure.
+//! Records what the members report beside their roles: the progress of settings, full disks and shortages. Pure.
 
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_4;
@@ -7,6 +7,7 @@ use nodectl_model::command::Action;
 use nodectl_model::database::failover::Inputs;
 use nodectl_model::database::members::FULL_PREFIX;
 use nodectl_model::database::parameters::Step;
+use nodectl_model::database::usage::{self, SHORTAGES_PREFIX};
 use nodectl_model::database::{Change, Database};
 use nodectl_model::event::{EventKind, Notice};
 
@@ -14,7 +15,17 @@ pub(super) fn plan(state: &ClusterState, database: &Database, inputs: &Inputs) -
     if state.feature_level < LEVEL_4 {
         return None;
     }
-    plan_full_disks(state, database, inputs).or_else(|| plan_parameters(state, database, inputs))
+    plan_full_disks(state, database, inputs)
+        .or_else(|| plan_parameters(state, database, inputs))
+        .or_else(|| plan_shortages(state, database, inputs))
+}
+
+/// Without events: connections may be short many times a day, and the alert reports a shortage that lasts.
+fn plan_shortages(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
+    let known = state.database_shortages(database);
+    let current = usage::shortages(database.members, &inputs.reports, &known);
+    let key = format!("{SHORTAGES_PREFIX}{}", database.id);
+    (current != known).then(|| record(database, SettingChange::json(key, &current), []))
 }
 
 fn plan_full_disks(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {

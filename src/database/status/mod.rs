@@ -20,6 +20,7 @@ use gate::Gate;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::database::parameters::Values;
 use nodectl_model::database::protocol::{Commits, Fork, Lsn, Member, Role, Version};
+use nodectl_model::database::usage::Usage;
 use replay::Replay;
 use sample::timeline;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub(crate) struct Status {
     /// The latest timeline that the data is known to have reached.
     pub timeline: Option<u32>,
     pub space: Space,
+    pub usage: Option<Usage>,
     pub parameters: Keeper,
     pub is_terminating: bool,
     /// The latest failure, until the member is in its role.
@@ -154,6 +156,7 @@ impl Status {
             job: None,
             timeline: None,
             space: Space::Enough,
+            usage: None,
             parameters: Keeper::default(),
             is_terminating: false,
             problem: String::new(),

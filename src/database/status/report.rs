@@ -26,6 +26,7 @@ impl Status {
             is_leaving: false,
             is_disk_full: self.is_disk_full(),
             parameters: Some(self.parameters_progress()),
+            usage: self.usage.clone(),
         }
     }
 

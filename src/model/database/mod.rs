@@ -20,6 +20,8 @@ pub mod protocol;
 pub mod rehearsal;
 pub mod roles;
 mod settings;
+pub mod usage;
+pub mod users;
 
 pub use attach::DatabaseUse;
 pub use change::Change;

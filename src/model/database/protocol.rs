@@ -6,6 +6,7 @@
 
 use super::parameters::{Progress, Revision};
 use super::roles::{Phase, Roles};
+use super::usage::Usage;
 use crate::instance::Instance;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,9 @@ pub struct Report {
     /// `None` from a supervisor of version 0.3.
     #[serde(default)]
     pub parameters: Option<Progress>,
+    /// `None` while Postgres does not answer, and from a supervisor of version 0.3.
+    #[serde(default)]
+    pub usage: Option<Usage>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

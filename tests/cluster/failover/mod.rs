@@ -159,6 +159,14 @@ fn cancel_request_reaches_either_standby(cluster: &Cluster<'_>) {
     );
     let said = cluster.run(&["exec", &member, "--", "sh", "-c", &script]);
     assert_eq!(said.matches("canceling statement due to user request").count(), 4, "{said}");
+
+    // Newer drivers encrypt the request, so it finds its session only on the same standby.
+    let (url, started) = (url.trim().replace("=disable", "=require"), "SELECT pg_postmaster_start_time()");
+    let script = format!(
+        "psql '{url}' -Atc '{started}' -c \"\\! for n in 1 2 3 4 5 6 7; do psql '{url}' -Atc '{started}'; done\""
+    );
+    let said = cluster.run(&["exec", &member, "--", "sh", "-c", &script]);
+    assert_eq!(said.lines().filter(|line| said.lines().next() == Some(line)).count(), 8, "{said}");
 }
 
 fn database_outlasts_the_quorum(cluster: &Cluster<'_>) {

@@ -12,6 +12,8 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::parameters::{Effect, Stage};
 use nodectl_model::database::protocol::Report;
+use nodectl_model::database::usage::{Shortage, Usage};
+use nodectl_model::database::users::User;
 use nodectl_model::database::{Credential, Database, Engine, VOLUME};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -44,6 +46,8 @@ impl Api {
             let reports = self.member_reports(state, database).await;
             add_reports(&mut members, &database.roles, &reports);
             let (summary, reason) = summarize(state, database, &members);
+            let primary = database.roles.primary.and_then(|primary| reports.get(&primary.slot));
+            let usage = primary.and_then(|report| report.usage.as_ref());
             v1::DatabaseStatus {
                 name: key.to_string(),
                 engine: engine.to_string(),
@@ -69,6 +73,9 @@ impl Api {
                 url_secret: database.secret(Credential::Url).to_string(),
                 settings: settings(state, database, &reports),
                 named_by: named_by(state, key),
+                usage: usage.map(usage_to_wire),
+                warnings: state.database_shortages(database).into_iter().map(Shortage::describe).collect(),
+                users: usage.iter().flat_map(|usage| &usage.users).map(user_to_wire).collect(),
             }
         })
     }
@@ -187,6 +194,22 @@ fn settings(
         failure: parameters.failure.unwrap_or_default(),
         problem: problem.unwrap_or_default(),
     })
+}
+
+fn usage_to_wire(usage: &Usage) -> v1::DatabaseUsage {
+    v1::DatabaseUsage {
+        connections: usage.connections,
+        connection_limit: usage.connection_limit,
+        size_bytes: usage.size_bytes,
+        disk_free_bytes: usage.disk_free_bytes,
+        disk_bytes: usage.disk_bytes,
+        longest_transaction_seconds: usage.longest_transaction_seconds,
+        transaction_id_age: usage.transaction_id_age,
+    }
+}
+
+fn user_to_wire(user: &User) -> v1::DatabaseUser {
+    v1::DatabaseUser { name: user.name.clone(), read_only: user.read_only, can_log_in: user.can_log_in }
 }
 
 fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {

@@ -13,6 +13,7 @@ mod settings;
 mod sql_filter;
 mod status;
 mod upgrade;
+mod users;
 pub(crate) mod wait;
 
 use crate::client::{Channel, Client, request};
@@ -37,7 +38,7 @@ pub enum Verb {
     /// List databases
     #[command(after_help = "Example:\n  nodectl db ls -o json")]
     Ls(ReadArguments),
-    /// Show a database's members, their lag, and its backups
+    /// Show a database's connections, size, members and backups
     #[command(after_help = "Example:\n  nodectl db status main")]
     Status(status::StatusArguments),
     /// Give an app the database's URL, and roll the app out
@@ -64,6 +65,9 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl db password main\n  nodectl db password main --now     after a leak"
     )]
     Password(password::PasswordArguments),
+    /// Manage further logins of a Postgres database, such as read-only ones
+    #[command(subcommand, after_help = "Example:\n  nodectl db user add main reports --read-only")]
+    User(users::Verb),
     /// Write a dump of a database to a file or to standard output
     #[command(
         after_help = "Examples:\n  nodectl db dump main > main.sql\n  nodectl db dump main main.dump\n  \
@@ -133,6 +137,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Connect(args) => session::connect(args, client).await,
         Verb::Url(args) => session::url(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Password(args) => password::run(args, &client).await,
+        Verb::User(verb) => users::run(verb, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Dump(args) => session::dump(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Import(args) => import::run(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Backups(args) => archive::backups(args, &client).await.map(|()| ExitCode::SUCCESS),

@@ -6,7 +6,7 @@
 //! Every run has a role of its own, so an interrupted one leaves all apps with a login that works.
 
 use super::session::Primary;
-use super::{failure, follow_apps, parse_name, service};
+use super::{failure, follow_apps, parse_name, service, users};
 use crate::client::{Client, request};
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments};
@@ -26,12 +26,19 @@ pub struct PasswordArguments {
     /// Revoke the old password at once; apps cannot open connections until they are rolled out
     #[arg(long)]
     now: bool,
+    /// Replace the password of this `db user` instead, at once, and print its URL
+    #[arg(long, value_parser = users::parse_user)]
+    user: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
 
 pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let (out, name) = (Out::new(args.output).surviving_reader(), &args.name);
+    if let Some(user) = &args.user {
+        return users::replace_password(&out, client, name, user).await.map(|()| ExitCode::SUCCESS);
+    }
+
     let new = new_login(APP_USER.to_owned());
     set_login(client, name, &new, true).await?;
 
@@ -87,14 +94,17 @@ async fn roll_out(
     Err(Failure::new(format!("not all apps of {name} were rolled out, and {status}")).hint(hint).into())
 }
 
-/// Its sessions act as the app's role and have its settings, so that role owns what they create.
 fn create_role(DatabaseLogin { user, password }: &DatabaseLogin) -> String {
+    format!("BEGIN; {} {} COMMIT;", create_app_alias(user), login::apply(user, password))
+}
+
+/// Creates a role whose sessions act as the app's role and have its settings, so that role owns what they create.
+pub(super) fn create_app_alias(role: &str) -> String {
     format!(
-        "BEGIN; CREATE ROLE {user} IN ROLE {APP_USER};
-         INSERT INTO pg_db_role_setting SELECT setdatabase, '{user}'::regrole, setconfig
+        "CREATE ROLE {role} IN ROLE {APP_USER};
+         INSERT INTO pg_db_role_setting SELECT setdatabase, '{role}'::regrole, setconfig
              FROM pg_db_role_setting WHERE setrole = '{APP_USER}'::regrole;
-         ALTER ROLE {user} SET role = {APP_USER}; {} COMMIT;",
-        login::apply(user, password)
+         ALTER ROLE {role} SET role = {APP_USER};"
     )
 }
 

@@ -98,11 +98,14 @@ enum DumpFormat {
 }
 
 /// The member that takes writes.
+#[derive(Clone)]
 pub(super) struct Primary {
     pub engine: Engine,
     /// Such as `main/postgres.2`.
     target: String,
-    host: String,
+    pub host: String,
+    pub replica_host: String,
+    standby_targets: Vec<String>,
     is_disk_full: bool,
 }
 
@@ -267,10 +270,13 @@ impl Primary {
             {
                 let engine =
                     if status.engine == Engine::Valkey.as_str() { Engine::Valkey } else { Engine::Postgres };
+                let standbys = status.members.iter().filter(|it| it.role == "standby" && it.ready);
                 return Ok(Self {
                     engine,
                     target: member.name.clone(),
                     host: status.host.clone(),
+                    replica_host: status.replica_host.clone(),
+                    standby_targets: standbys.map(|standby| standby.name.clone()).collect(),
                     is_disk_full: member.disk_full,
                 });
             }
@@ -283,6 +289,11 @@ impl Primary {
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
+    }
+
+    /// The standbys that serve, for scripts that do not write.
+    pub fn standbys(&self) -> Vec<Self> {
+        self.standby_targets.iter().map(|target| Self { target: target.clone(), ..self.clone() }).collect()
     }
 
     /// Runs `command` in the container and returns its exit status. Its input ends when `feed` has dropped the

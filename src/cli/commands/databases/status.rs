@@ -4,7 +4,7 @@ use super::{fetch, fetch_one, parse_name};
 use crate::client::Client;
 use crate::output::{Cell, Out, ReadArguments, Table, Tone, plain, units};
 use clap::Args;
-use nodectl_proto::v1::{DatabaseBackupSummary, DatabaseMember, DatabaseStatus};
+use nodectl_proto::v1::{DatabaseBackupSummary, DatabaseMember, DatabaseStatus, DatabaseUsage};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -36,6 +36,8 @@ pub(crate) struct DatabaseView {
     attachments: BTreeMap<String, String>,
     backups: BackupsView,
     settings: BTreeMap<String, String>,
+    usage: Option<UsageView>,
+    warnings: Vec<String>,
     url_secret: String,
     created_at: String,
 }
@@ -51,6 +53,17 @@ struct MemberView {
     ready: bool,
     lag_bytes: Option<u64>,
     disk_full: bool,
+}
+
+#[derive(Serialize)]
+struct UsageView {
+    connections: u32,
+    connection_limit: u32,
+    size_bytes: u64,
+    disk_free_bytes: u64,
+    disk_bytes: u64,
+    longest_transaction_seconds: u64,
+    transaction_id_age: u64,
 }
 
 #[derive(Serialize)]
@@ -152,11 +165,24 @@ fn facts(status: &DatabaseStatus) -> Vec<(&'static str, String)> {
                 units::cpus(status.cpu_milli)
             ),
         ),
+        ("data", status.usage.as_ref().map(describe_data).unwrap_or_default()),
+        ("clients", status.usage.as_ref().map(describe_clients).unwrap_or_default()),
+        ("warning", status.warnings.join("; ")),
         ("settings", describe_settings(status)),
         ("apps", if apps.is_empty() { "none".to_owned() } else { apps.join(", ") }),
         ("backups", describe_backups(&backups)),
         ("problem", backups.problem),
     ]
+}
+
+fn describe_data(usage: &DatabaseUsage) -> String {
+    let [size, free, disk] = [usage.size_bytes, usage.disk_free_bytes, usage.disk_bytes].map(units::bytes);
+    format!("{size}; {free} free on a disk of {disk}")
+}
+
+fn describe_clients(usage: &DatabaseUsage) -> String {
+    let longest = units::duration(usage.longest_transaction_seconds.saturating_mul(1000));
+    format!("{} of {} connections; longest transaction {longest}", usage.connections, usage.connection_limit)
 }
 
 fn describe_settings(status: &DatabaseStatus) -> String {
@@ -237,6 +263,8 @@ impl From<DatabaseStatus> for DatabaseView {
                 problem: filled(backups.problem),
             },
             settings: status.settings.unwrap_or_default().values,
+            usage: status.usage.map(UsageView::from),
+            warnings: status.warnings,
             url_secret: status.url_secret,
             created_at: units::rfc3339(status.created_at_ms),
         }
@@ -255,6 +283,20 @@ impl From<DatabaseMember> for MemberView {
             ready: member.ready,
             lag_bytes: member.lag_bytes,
             disk_full: member.disk_full,
+        }
+    }
+}
+
+impl From<DatabaseUsage> for UsageView {
+    fn from(usage: DatabaseUsage) -> Self {
+        Self {
+            connections: usage.connections,
+            connection_limit: usage.connection_limit,
+            size_bytes: usage.size_bytes,
+            disk_free_bytes: usage.disk_free_bytes,
+            disk_bytes: usage.disk_bytes,
+            longest_transaction_seconds: usage.longest_transaction_seconds,
+            transaction_id_age: usage.transaction_id_age,
         }
     }
 }

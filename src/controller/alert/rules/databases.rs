@@ -1,9 +1,15 @@
-//! Rules for Postgres databases that admit no clients, or have too few members to survive a loss.
+//! Rules for Postgres databases that admit no clients, have too few members to survive a loss, or run out of a resource.
 
 use super::cluster::Outages;
-use super::{DATABASE_DEGRADED, DATABASE_DOWN, Inputs, Observation};
+use super::{
+    DATABASE_CONNECTIONS, DATABASE_DEGRADED, DATABASE_DISK, DATABASE_DOWN, DATABASE_WRAPAROUND, Inputs,
+    Observation,
+};
 use crate::alert::records::Alert;
+use nodectl_model::ClusterState;
+use nodectl_model::database::Database;
 use nodectl_model::database::roles::Phase;
+use nodectl_model::database::usage::Resource;
 use std::time::Duration;
 
 /// A failover ends well within this time.
@@ -12,6 +18,8 @@ const DOWN_DELAY: Duration = Duration::from_secs(30);
 const DEGRADED_DELAY: Duration = Duration::from_secs(60);
 /// And the switchover from a primary with a full disk.
 const FULL_DELAY: Duration = Duration::from_secs(10);
+/// And a burst of connections, as when old and new instances overlap.
+const SHORTAGE_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
     let state = inputs.state;
@@ -21,6 +29,8 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         if !is_created || state.app(key).is_none_or(|app| app.stopped || app.removing) {
             continue;
         }
+
+        shortages(state, database, found);
 
         let alert = |rule, summary: String| Alert::new(rule, Some(key), key.app.as_str(), &summary);
         let members = roles.standbys.len() + 1;
@@ -47,5 +57,27 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
             let alert = Alert { covered_by, ..alert(DATABASE_DEGRADED, summary).with_details(details) };
             found.push(Observation { alert, delay: DEGRADED_DELAY });
         }
+    }
+}
+
+fn shortages(state: &ClusterState, database: &Database, found: &mut Vec<Observation>) {
+    let (key, shortages) = (&database.key, state.database_shortages(database));
+    for resource in Resource::ALL {
+        let of_resource = shortages.iter().filter(|shortage| shortage.resource == resource);
+        let slots: Vec<String> = of_resource.map(|shortage| format!("member {}", shortage.slot)).collect();
+        if slots.is_empty() {
+            continue;
+        }
+
+        let (rule, effect) = match resource {
+            Resource::Connections => (DATABASE_CONNECTIONS, "at the limit, new clients are refused"),
+            Resource::Disk => (DATABASE_DISK, "on a full disk, writes fail"),
+            Resource::TransactionIds => (DATABASE_WRAPAROUND, "half are used; without any, writes fail"),
+        };
+        let summary = format!("database {key} is running out of {}", resource.noun());
+        let alert = Alert::new(rule, Some(key), key.app.as_str(), &summary)
+            .critical(resource == Resource::TransactionIds)
+            .with_details(&format!("{}: {effect}", slots.join(", ")));
+        found.push(Observation { alert, delay: SHORTAGE_DELAY });
     }
 }

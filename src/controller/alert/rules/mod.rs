@@ -26,6 +26,9 @@ use std::time::Duration;
 pub(super) const RECEIVER_FAILING: &str = Kind::ReceiverFailing.as_str();
 const DATABASE_DOWN: &str = "database-down";
 const DATABASE_DEGRADED: &str = "database-degraded";
+const DATABASE_CONNECTIONS: &str = "database-connections";
+const DATABASE_DISK: &str = "database-disk";
+const DATABASE_WRAPAROUND: &str = "database-wraparound";
 const ZONE_DOWN: &str = "zone-down";
 const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
 
@@ -95,7 +98,15 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 
 /// The name of every rule.
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
-    let others = [DATABASE_DOWN, DATABASE_DEGRADED, ZONE_DOWN, CERTIFICATE_EXPIRY];
+    let others = [
+        DATABASE_DOWN,
+        DATABASE_DEGRADED,
+        DATABASE_CONNECTIONS,
+        DATABASE_DISK,
+        DATABASE_WRAPAROUND,
+        ZONE_DOWN,
+        CERTIFICATE_EXPIRY,
+    ];
     let conditions = Kind::all().map(Kind::as_str).filter(|name| !APP_RULES.contains(name));
     APP_RULES.into_iter().chain(others).chain(conditions)
 }
@@ -105,6 +116,14 @@ pub fn fix(alert: &Alert) -> String {
     let (subject, app) = (&alert.subject, alert.app.as_ref().map_or("", |key| key.app.as_str()));
     let fix = match alert.rule.as_str() {
         TOO_FEW_REPLICAS | DATABASE_DOWN | DATABASE_DEGRADED => format!("run `nodectl why {subject}`"),
+        DATABASE_CONNECTIONS => {
+            format!("make its apps' pools smaller, or run `nodectl db set {subject} max_connections=N`")
+        }
+        DATABASE_DISK => format!("free space on the nodes in `nodectl db status {subject}`, or delete data"),
+        DATABASE_WRAPAROUND => format!(
+            "end the longest transaction in `nodectl db status {subject}`, drop unused replication slots, and run \
+             VACUUM in each of its databases"
+        ),
         CRASH_LOOP | ERROR_RATIO => {
             format!("read `nodectl logs {subject}`; `nodectl rollback -a {app}` undoes a deploy")
         }
