@@ -1,15 +1,20 @@
-//! Passes a Postgres client's cancel request on to every standby.
+//! Gets a Postgres client's cancel request to the standby that runs its query.
 //!
-//! The request comes on a new connection, which may lead to another standby than the query's. It names its session
-//! by a secret key, so the other members ignore it. The messages are in the chapter "Frontend/Backend Protocol" of
+//! The request comes on a new connection, which could lead to another standby. A plain one is sent to all: it names
+//! its session by a secret key, so the others ignore it. An encrypted one cannot be recognized, so all encrypted
+//! connections of a client go to one standby. The messages are in the chapter "Frontend/Backend Protocol" of
 //! Postgres's manual.
 
 use super::hop;
-use super::stream::{UpstreamConnection, connect, ends_well};
+use super::stream::{connect, ends_well};
 use super::table::Service;
 use super::upstream::backend::{Backend, Way};
 use super::worker::Worker;
+use nodectl_model::ids::InstanceId;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,45 +23,67 @@ use tokio::time::timeout;
 const CANCEL_REQUEST: u32 = 80_877_102;
 const SSL_REQUEST: u32 = 80_877_103;
 const GSS_REQUEST: u32 = 80_877_104;
+/// The first byte of a TLS handshake, with which a client may also begin.
+const TLS_HANDSHAKE: u8 = 0x16;
 /// The length, the code, a process id, and a key of up to 256 bytes.
 const CANCEL_BYTES_MAX: usize = 268;
 /// For the client's first message, and for a standby's response.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Looks at the start of a connection, and leaves a cancel request unread for `upstream`. Returns `None` if the
-/// connection broke.
-pub(super) async fn broadcast(
-    worker: &Rc<Worker>,
-    service: &Service,
-    client: &mut TcpStream,
-    upstream: &mut UpstreamConnection,
-) -> Option<()> {
-    let mut buffer = [0; CANCEL_BYTES_MAX];
-    loop {
-        let Ok(peeked) = timeout(WAIT_MAX, client.peek(&mut buffer)).await else { return Some(()) };
-        let message = &buffer[..peeked.ok()?];
+/// The standby of each client and database, while the client has encrypted connections to it. All workers share it,
+/// because any of them may accept the cancel request.
+static PINS: Mutex<BTreeMap<(IpAddr, u16), Weak<InstanceId>>> = Mutex::new(BTreeMap::new());
 
-        match code_of(message) {
-            Some(CANCEL_REQUEST) => {
-                let others =
-                    service.backends.iter().filter(|it| Some(it.key.0) != upstream.leased_instance());
-                let sent: Vec<_> =
-                    others.map(|other| timeout(WAIT_MAX, send(worker, other, message))).collect();
-                futures_util::future::join_all(sent).await;
-                return Some(());
-            }
-            // A cancel request follows on the same connection if the member declines to encrypt.
-            Some(SSL_REQUEST | GSS_REQUEST) if message.len() == 8 => {
-                client.read_u64().await.ok()?;
-                let response = exchange(upstream, message).await?;
-                client.write_all(&response).await.ok()?;
-                if response != b"N" {
-                    return Some(());
-                }
-            }
-            _ => return Some(()),
+/// The start of a connection to the standbys.
+pub(super) enum Opening {
+    /// A cancel request, which has been delivered.
+    Cancelled,
+    Encrypted,
+    Plain,
+}
+
+/// Reads nothing but a cancel request from the client.
+pub(super) async fn inspect(worker: &Rc<Worker>, service: &Service, client: &mut TcpStream) -> Opening {
+    let mut buffer = [0; CANCEL_BYTES_MAX];
+    let Ok(Ok(length)) = timeout(WAIT_MAX, client.peek(&mut buffer)).await else { return Opening::Plain };
+    let message = &mut buffer[..length];
+
+    match code_of(message) {
+        Some(CANCEL_REQUEST) => {
+            let _ = client.read_exact(message).await;
+            let message = &*message;
+            let sent: Vec<_> = service
+                .backends
+                .iter()
+                .map(|standby| timeout(WAIT_MAX, send(worker, standby, message)))
+                .collect();
+            futures_util::future::join_all(sent).await;
+            ends_well(client);
+            Opening::Cancelled
         }
+        Some(SSL_REQUEST | GSS_REQUEST) => Opening::Encrypted,
+        _ if message.first() == Some(&TLS_HANDSHAKE) => Opening::Encrypted,
+        _ => Opening::Plain,
     }
+}
+
+/// Returns the standby for a client's encrypted connection, which must hold the value while it is open.
+pub(super) fn pin(
+    worker: &Worker,
+    service: &Service,
+    client: IpAddr,
+    app_number: u16,
+) -> Option<Arc<InstanceId>> {
+    let (mut pins, backends) = (PINS.lock().unwrap_or_else(PoisonError::into_inner), &service.backends);
+    let known = pins.get(&(client, app_number)).and_then(Weak::upgrade);
+    if let Some(known) = known.filter(|known| backends.iter().any(|backend| backend.key.0 == **known)) {
+        return Some(known);
+    }
+
+    let new = Arc::new(backends.pick(backends.draw(None), &[], || worker.random())?.key.0);
+    pins.retain(|_, pin| pin.strong_count() > 0);
+    pins.insert((client, app_number), Arc::downgrade(&new));
+    Some(new)
 }
 
 /// `None` unless the bytes are exactly one start-up message.
@@ -68,26 +95,11 @@ fn code_of(message: &[u8]) -> Option<u32> {
 
 /// Returns once the member has closed the connection, which it does after acting on the request.
 async fn send(worker: &Rc<Worker>, backend: &Rc<Backend>, message: &[u8]) -> Option<()> {
-    let mut connection = match &backend.way {
-        Way::Here(_) => UpstreamConnection::Here(connect(worker, backend).await.ok()?, None),
-        Way::There(peer) => UpstreamConnection::There(hop::open(worker, backend, peer).await?, None),
-    };
-    exchange(&mut connection, message).await?;
-
-    if let UpstreamConnection::Here(stream, _) = &connection {
-        ends_well(stream);
+    if let Way::There(peer) = &backend.way {
+        return hop::open(worker, backend, peer).await?.notify(message).await;
     }
-    Some(())
-}
 
-/// Sends a message, and returns the first bytes of the response; none if the member closes the connection.
-async fn exchange(connection: &mut UpstreamConnection, message: &[u8]) -> Option<Vec<u8>> {
-    match connection {
-        UpstreamConnection::Here(stream, _) => {
-            let mut response = Vec::with_capacity(CANCEL_BYTES_MAX);
-            stream.write_all(message).await.ok()?;
-            stream.read_buf(&mut response).await.ok().map(|_| response)
-        }
-        UpstreamConnection::There(opened, _) => opened.exchange(message).await,
-    }
+    let mut stream = connect(worker, backend).await.ok()?;
+    stream.write_all(message).await.ok()?;
+    stream.read_u8().await.ok().map(drop)
 }

@@ -48,9 +48,13 @@ impl Target {
     }
 
     /// Tries the instances until one accepts the connection.
-    pub async fn connect(&self, worker: &Rc<Worker>) -> Option<UpstreamConnection> {
+    pub async fn connect(
+        &self,
+        worker: &Rc<Worker>,
+        pinned: Option<InstanceId>,
+    ) -> Option<UpstreamConnection> {
         match (self.ready_service(), self.other_port) {
-            (Some(service), None) => stream::connect_backend(worker, service).await,
+            (Some(service), None) => stream::connect_backend(worker, service, pinned).await,
             (Some(service), Some(port)) => connect_other_port(worker, service, port).await,
             (None, _) => self.connect_unready(worker).await,
         }

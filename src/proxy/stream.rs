@@ -10,13 +10,14 @@
 //! A half-close is forwarded as such, and anything else as a reset. Sockets are set to reset on close until
 //! both directions end cleanly, so the kernel resets them if this process dies.
 
+use super::cancel::{self, Opening};
+use super::hop;
 use super::http::guard::Watched;
 use super::project::Target;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
 use super::worker::{ConnectionRegistration, Worker};
-use super::{cancel, hop};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
 use socket2::{SockRef, TcpKeepalive};
@@ -62,6 +63,11 @@ impl Destination {
     fn target(self, worker: &Worker) -> Option<Target> {
         Target::find(worker.table()?.inside(self.app_number)?, self.index, self.port)
     }
+
+    /// The service, if this is the address of a database's standbys.
+    fn standbys(self, worker: &Worker) -> Option<Rc<Service>> {
+        self.index.and_then(|_| self.target(worker)?.service).filter(|service| service.chosen.is_some())
+    }
 }
 
 /// Serves one client's connection to an app's address until it ends.
@@ -85,27 +91,31 @@ pub async fn serve_at(
     watched.becomes_raw();
     resets_when_dropped(&client);
     let worker = Rc::clone(&registration.worker);
+
+    let mut pinned = None;
+    if let Some(standbys) = to.standbys(&worker) {
+        match (Box::pin(cancel::inspect(&worker, &standbys, &mut client)).await, client.peer_addr()) {
+            (Opening::Cancelled, _) => return,
+            (Opening::Encrypted, Ok(from)) => {
+                pinned = cancel::pin(&worker, &standbys, from.ip(), to.app_number)
+            }
+            _ => {}
+        }
+    }
+
     let reached = tokio::select! {
-        reached = reach(&worker, to) => reached,
+        reached = reach(&worker, to, pinned.as_deref().copied()) => reached,
         // The client has gone.
         _ = client.ready(Interest::ERROR) => None,
     };
-    let Some((mut reached, service)) = reached else { return };
+    let Some((reached, service)) = reached else { return };
 
     let instance = reached.leased_instance();
     let has_roles = service.as_ref().is_some_and(|service| service.chosen.is_some());
-    let standbys = service.clone().filter(|service| service.chosen.as_ref().is_some_and(|ids| ids.len() > 1));
     // The service belongs to one table, which a long connection must not keep in memory.
     let counters = service.map(|service| Rc::clone(&service.counters)).unwrap_or_default();
 
-    let own_worker = Rc::clone(&worker);
     let carry = async move {
-        if let Some(standbys) = standbys
-            && Box::pin(cancel::broadcast(&own_worker, &standbys, &mut client, &mut reached)).await.is_none()
-        {
-            return;
-        }
-
         match reached {
             UpstreamConnection::Here(mut backend, lease) => {
                 let _lease = lease;
@@ -172,8 +182,12 @@ pub fn configure(stream: TcpStream) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Connects to an instance. Returns `None` if there is none, or none became ready in time.
-async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnection, Option<Rc<Service>>)> {
+/// Connects to an instance, first to the `pinned` one. Returns `None` if there is none, or none became ready in time.
+async fn reach(
+    worker: &Rc<Worker>,
+    to: Destination,
+    pinned: Option<InstanceId>,
+) -> Option<(UpstreamConnection, Option<Rc<Service>>)> {
     let began = Instant::now();
     let mut held = None;
     let mut pause = RETRY.first;
@@ -185,7 +199,7 @@ async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnecti
         changed.as_mut().enable();
         let target = to.target(worker)?;
         let service = target.service.as_ref();
-        if let Some(reached) = target.connect(worker).await {
+        if let Some(reached) = target.connect(worker, pinned).await {
             // The roles may have changed during the attempt.
             if to.target(worker)?.allows(reached.leased_instance()) {
                 return Some((reached, service.cloned()));
@@ -214,11 +228,16 @@ async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnecti
 }
 
 /// Tries backends until one accepts the connection.
-pub(super) async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
+pub(super) async fn connect_backend(
+    worker: &Rc<Worker>,
+    service: &Service,
+    pinned: Option<InstanceId>,
+) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
     for _ in 0..MAX_TRIED {
-        let backend = service.backends.pick(drawn, &tried, || worker.random())?;
+        let backend = pinned.and_then(|instance| service.backends.pinned(instance, &tried));
+        let backend = backend.or_else(|| service.backends.pick(drawn, &tried, || worker.random()))?;
         let lease = backend.lease_stream();
         count(&backend.requests, 1);
 

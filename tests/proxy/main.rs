@@ -25,4 +25,5 @@ mod shares;
 mod skipped;
 mod streams;
 mod support;
+mod tcp_hops;
 mod upstream;

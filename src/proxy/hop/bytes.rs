@@ -1,6 +1,6 @@
-//! Tunnels TCP connections over a hop as request and response bodies. Unlike `raw.rs`, it signals
-//! end of stream with a trailer, so a reset or lost connection is never mistaken for a clean close.
-//! (hyper reports CANCEL as the end of a body.)
+//! Opens TCP connections to remote instances. If the owner gives one no connection of its own (`dedicated.rs`), it
+//! travels as the bodies of a request and its response. Unlike `raw.rs`, they end with a trailer, so a reset or
+//! lost connection is never mistaken for a clean close. (hyper reports CANCEL as the end of a body.)
 //!
 //! CONNECT (RFC 9113 §8.5) is not used: hyper returns an upgraded stream for it, and dropping that is a clean
 //! close. Each direction's window applies backpressure to its own writer. A reset is forwarded only when the
@@ -9,19 +9,21 @@
 use super::super::stats::{ServiceCounters, count};
 use super::super::stream::{connect, ends_well};
 use super::super::worker::Worker;
+use super::HANDSHAKE_TIMEOUT;
+use super::dedicated::{self, Answer};
 use super::head::{self, Word};
 use super::peer::{Peer, Stream};
 use super::raw::{Feed, Raw};
-use super::send::{broken, read, unreachable};
+use super::send::{broken, refusal, unreachable};
 use crate::direct;
 use crate::http::body::{Active, Outgoing, Reply};
-use crate::upstream::backend::Backend;
+use crate::upstream::backend::{Backend, Key, StreamLease};
 use ::bytes::BytesMut;
-use http::{Request, Response, StatusCode, Version};
+use http::{Response, StatusCode, Version};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use nodectl_model::ids::InstanceId;
+use nodectl_model::ids::{InstanceId, ViewVersion};
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
@@ -32,26 +34,48 @@ const BUFFER_BYTES: usize = 16 * 1024;
 
 /// A stream to a remote instance whose app has accepted the connection.
 #[derive(Debug)]
-pub struct Opened {
-    feed: Feed,
-    body: Incoming,
-    _stream: Stream,
+pub enum Opened {
+    Dedicated(dedicated::Stream),
+    Multiplexed { feed: Feed, body: Incoming, _stream: Stream },
 }
 
+/// The far end of a TCP connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub backend: Key,
+    /// Any port of the instance, ready or not, instead of its service.
+    pub port: Option<u16>,
+}
+
+/// The owner's reason for a refusal, and the version of its table.
+type Refusal = (Word, Option<ViewVersion>);
+
 impl Opened {
-    /// Sends bytes to the app, and returns the next that it sends; none at the end of the stream.
-    pub async fn exchange(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
-        self.feed.send(Ok(Frame::data(::bytes::Bytes::copy_from_slice(bytes)))).await.ok()?;
-        let frame = self.body.frame().await?.ok()?;
-        Some(frame.into_data().map(|data| data.to_vec()).unwrap_or_default())
+    /// Sends a short message to the app, and waits for its response or close.
+    pub async fn notify(self, message: &[u8]) -> Option<()> {
+        match self {
+            Self::Dedicated(stream) => stream.notify(message).await.ok(),
+            Self::Multiplexed { feed, mut body, _stream } => {
+                feed.send(Ok(Frame::data(::bytes::Bytes::copy_from_slice(message)))).await.ok()?;
+                body.frame().await.map(drop)
+            }
+        }
     }
 }
 
 /// Asks a peer for a connection to one of its instances. On `None` the app has seen no client data, so
 /// another backend may be tried.
 pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -> Option<Opened> {
-    let request = head::stream_request(backend.key).ok()?;
-    request_stream(worker, peer, request, |response| read(backend, worker, response).ok()).await
+    match Box::pin(request_stream(worker, peer, Request { backend: backend.key, port: None })).await? {
+        Ok(opened) => {
+            backend.answered();
+            Some(opened)
+        }
+        Err((word, table)) => {
+            let _ = refusal(backend, worker, word, table);
+            None
+        }
+    }
 }
 
 /// Asks a peer for a connection to any port of one of its instances, ready or not.
@@ -61,15 +85,41 @@ pub async fn open_direct(
     instance: InstanceId,
     port: u16,
 ) -> Option<Opened> {
-    request_stream(worker, peer, head::direct_request(instance, port).ok()?, Some).await
+    Box::pin(request_stream(worker, peer, Request { backend: (instance, 0), port: Some(port) })).await?.ok()
 }
 
+/// `None` if the owner did not answer.
 async fn request_stream(
     worker: &Rc<Worker>,
     peer: &Rc<Peer>,
-    request: Request<()>,
-    inspect: impl FnOnce(Response<Incoming>) -> Option<Response<Incoming>>,
-) -> Option<Opened> {
+    request: Request,
+) -> Option<Result<Opened, Refusal>> {
+    if peer.is_good() {
+        let answer = tokio::select! {
+            answer = dedicated::open(worker, peer, request) => answer,
+            () = peer.until_suspected() => return None,
+            // Connecting, the handshake, and the owner's connecting to its app.
+            () = tokio::time::sleep(worker.limits().connect_timeout * 3 + HANDSHAKE_TIMEOUT) => return None,
+        };
+        match answer {
+            Answer::Admitted(stream) => return Some(Ok(Opened::Dedicated(stream))),
+            Answer::Refused(word, table) => return Some(Err((word, table))),
+            Answer::Unavailable => {}
+        }
+    }
+
+    let head = match request.port {
+        Some(port) => head::direct_request(request.backend.0, port),
+        None => head::stream_request(request.backend),
+    };
+    request_multiplexed(worker, peer, head.ok()?).await
+}
+
+async fn request_multiplexed(
+    worker: &Rc<Worker>,
+    peer: &Rc<Peer>,
+    request: http::Request<()>,
+) -> Option<Result<Opened, Refusal>> {
     let timeout = worker.limits().connect_timeout;
     let tls = worker.hops.tls();
     let stream = tokio::select! {
@@ -94,24 +144,32 @@ async fn request_stream(
         () = tokio::time::sleep(timeout * 3) => return None,
     };
     let response = match answered {
-        Ok(response) => inspect(response)?,
+        Ok(response) => response,
         Err(error) => {
             let _ = broken(peer, &stream, error);
             return None;
         }
     };
-    // A response without the marker header is a refusal, or comes from a proxy that does not support streams.
-    head::is_stream(response.headers()).then(|| Opened { feed, body: response.into_body(), _stream: stream })
+    if let Some(refusal) = head::marked_problem(response.headers()) {
+        return Some(Err(refusal));
+    }
+
+    // A response without the marker header comes from a proxy that does not support streams.
+    head::is_stream(response.headers())
+        .then(|| Ok(Opened::Multiplexed { feed, body: response.into_body(), _stream: stream }))
 }
 
 /// Copies bytes between a client connection and the stream until both directions end. On error, resets the
 /// client connection and notifies the other end of the stream.
 pub async fn join(client: TcpStream, opened: Opened, counters: Rc<ServiceCounters>) {
-    let Opened { feed, body, _stream } = opened;
-    carry(client, feed, body, (&counters.bytes_in, &counters.bytes_out)).await;
+    let bytes = (&counters.bytes_in, &counters.bytes_out);
+    match opened {
+        Opened::Dedicated(stream) => stream.join(client, bytes).await,
+        Opened::Multiplexed { feed, body, _stream } => carry(client, feed, body, bytes).await,
+    }
 }
 
-/// The owner's side: checks the gate, then connects to the app.
+/// The owner's side of a multiplexed stream.
 pub(super) async fn take(
     worker: &Rc<Worker>,
     parts: &http::request::Parts,
@@ -119,33 +177,38 @@ pub(super) async fn take(
     held: impl Sized + 'static,
     active: Active,
 ) -> Result<Response<Reply>, (Word, Active)> {
-    let Ok(key) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
-    if let Some(port) = head::direct_port(&parts.headers) {
-        return match direct::connect(worker, key.0, port).await {
-            Some(app) => Ok(spawn_carry(worker, app, body, (held, active))),
-            None => Err((Word::Unreachable, active)),
-        };
+    let Ok(backend) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
+    match admit(worker, Request { backend, port: head::direct_port(&parts.headers) }).await {
+        Ok((app, lease)) => Ok(spawn_carry(worker, app, body, (held, lease, active))),
+        Err(word) => Err((word, active)),
+    }
+}
+
+/// Checks the gate, then connects to the app.
+pub(super) async fn admit(
+    worker: &Rc<Worker>,
+    request: Request,
+) -> Result<(TcpStream, Option<StreamLease>), Word> {
+    if let Some(port) = request.port {
+        let app = direct::connect(worker, request.backend.0, port).await;
+        return Ok((app.ok_or(Word::Unreachable)?, None));
     }
 
-    let Some(backend) = worker.here(key) else { return Err((Word::Gone, active)) };
+    let backend = worker.here(request.backend).ok_or(Word::Gone)?;
     let lease = backend.lease_stream();
-
-    let app = match connect(worker, &backend).await {
-        Ok(app) => app,
-        Err(error) => {
-            worker.refused(&backend, || format!("could not connect: {error}"));
-            return Err((Word::Unreachable, active));
-        }
-    };
+    let app = connect(worker, &backend).await.map_err(|error| {
+        worker.refused(&backend, || format!("could not connect: {error}"));
+        Word::Unreachable
+    })?;
 
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
-        return Err((Word::Gone, active));
+        return Err(Word::Gone);
     }
 
     backend.answered();
     count(&backend.requests, 1);
-    Ok(spawn_carry(worker, app, body, (held, lease, active)))
+    Ok((app, Some(lease)))
 }
 
 /// Starts to copy bytes between the app and the stream, and returns the response that confirms it.

@@ -3,6 +3,7 @@
 use super::identity::{Met, Tls};
 use super::peer::Peer;
 use super::ping::monitored_peers;
+use crate::Limits;
 use crate::http::signals::Signals;
 use crate::worker::Worker;
 use nodectl_base::clock;
@@ -125,6 +126,11 @@ impl Hops {
     /// Asks all connections to close after their current requests.
     pub fn finish(&self) {
         self.connections.borrow().values().for_each(|connection| connection.signals.finish());
+    }
+
+    /// Whether further TCP streams must share HTTP/2 connections, so that descriptors and slots remain for requests.
+    pub(super) fn is_crowded(&self, limits: &Limits) -> bool {
+        self.connections.borrow().len() > (MAX_CONNECTIONS / 2).min(limits.max_connections / 4)
     }
 
     pub fn is_empty(&self) -> bool {

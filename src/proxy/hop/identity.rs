@@ -14,6 +14,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// A placeholder: peers are not identified by address, but TLS needs a server name.
 const NAME: &str = "hop.nodectl.invalid";
+/// The protocol of `dedicated.rs`.
+pub(super) const DEDICATED_ALPN: &[u8] = b"nodectl-tcp/1";
 
 /// The current credentials, ready for handshakes. Renewal creates a new value.
 #[derive(Debug)]
@@ -39,8 +41,9 @@ impl Tls {
                 "the credentials are a {role}'s, not a proxy's"
             )));
         }
-        let acceptor = Arc::new(nodectl_pki::server_config(&credentials, true, false)?);
-        Ok(Self { credentials, acceptor })
+        let mut acceptor = nodectl_pki::server_config(&credentials, true, false)?;
+        acceptor.alpn_protocols.insert(0, DEDICATED_ALPN.to_vec());
+        Ok(Self { credentials, acceptor: Arc::new(acceptor) })
     }
 
     pub fn is_expired(&self) -> bool {
@@ -56,8 +59,27 @@ impl Tls {
         node: NodeId,
         stream: TcpStream,
     ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
+        self.connect_offering(None, node, stream).await
+    }
+
+    /// As [`Self::connect`], but the peer may choose [`DEDICATED_ALPN`].
+    pub(super) async fn connect_dedicated(
+        &self,
+        node: NodeId,
+        stream: TcpStream,
+    ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
+        self.connect_offering(Some(DEDICATED_ALPN), node, stream).await
+    }
+
+    async fn connect_offering(
+        &self,
+        protocol: Option<&[u8]>,
+        node: NodeId,
+        stream: TcpStream,
+    ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
         let expect = Expect { roles: vec![Role::Proxy], id: Some(node.0) };
-        let config = nodectl_pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
+        let mut config = nodectl_pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
+        config.alpn_protocols.extend(protocol.map(<[u8]>::to_vec));
         let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let (_, session) = stream.get_ref();
@@ -91,7 +113,7 @@ impl Tls {
 
     fn met(&self, alpn: Option<&[u8]>, chain: Option<&[CertificateDer<'_>]>) -> io::Result<Met> {
         let refused = |reason: &str| io::Error::new(io::ErrorKind::PermissionDenied, reason.to_owned());
-        if alpn != Some(b"h2") {
+        if alpn != Some(b"h2") && alpn != Some(DEDICATED_ALPN) {
             return Err(refused("it does not speak HTTP/2"));
         }
 

@@ -15,12 +15,14 @@
 //! Request bodies need no extra round trip: the owner reads nothing from a stream before admitting it, so at
 //! most one flow-control window is in flight, and the sender buffers that much.
 //!
-//! An upgraded connection (WebSocket) travels as a request with an unbounded body (`raw.rs`), as does a
-//! connection to a TCP service (`bytes.rs`). `hops.rs` tracks known and connected peers, `ping.rs` detects
-//! peer failures for the whole process, and `identity.rs` authenticates peers.
+//! An upgraded connection (WebSocket) travels as a request with an unbounded body (`raw.rs`). A connection to a
+//! TCP service gets a connection of its own (`dedicated.rs`), or else a stream (`bytes.rs`). `hops.rs` tracks known
+//! and connected peers, `ping.rs` detects peer failures for the whole process, and `identity.rs` authenticates peers.
 
 mod bytes;
+mod dedicated;
 mod first_bytes;
+mod frames;
 mod head;
 mod hops;
 mod identity;

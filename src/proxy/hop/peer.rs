@@ -2,6 +2,7 @@
 //! least loaded connection.
 
 use super::super::tick;
+use super::dedicated::Pool;
 use super::first_bytes::Heard;
 use super::identity::Tls;
 use super::{HANDSHAKE_TIMEOUT, client_builder};
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 /// (streams, connections): another connection is opened when the least loaded one has this many streams, up
 /// to this many connections. The first threshold is low, so that both ends spread load over their workers and
@@ -54,6 +56,8 @@ pub struct Peer {
     set_aside_until_ms: Cell<u64>,
     /// Notified when the peer becomes suspected, goes down or is removed.
     suspicion: Notify,
+    removed: CancellationToken,
+    pub(super) dedicated: Pool,
     connections: RefCell<Vec<Rc<Connection>>>,
     /// Held while connecting, so that other requests wait for the result.
     connecting: tokio::sync::Mutex<()>,
@@ -103,6 +107,8 @@ impl Peer {
             suspected: Cell::new(false),
             set_aside_until_ms: Cell::new(0),
             suspicion: Notify::new(),
+            removed: CancellationToken::new(),
+            dedicated: Pool::default(),
             connections: RefCell::default(),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -121,10 +127,22 @@ impl Peer {
     /// Aborts all connections to a peer that has left the cluster.
     pub fn leave(&self) {
         self.up.set(false);
+        self.removed.cancel();
+        self.dedicated.clear();
         for connection in self.connections.take() {
             connection.sever();
         }
         self.suspicion.notify_waiters();
+    }
+
+    /// Waits until the peer has left the cluster.
+    pub(super) async fn until_removed(&self) {
+        self.removed.cancelled().await;
+    }
+
+    /// The address that worked last, or else the first.
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.addresses.borrow().first().copied()
     }
 
     pub fn set_suspected(&self, suspected: bool) {
@@ -142,6 +160,7 @@ impl Peer {
     /// Makes later requests use new connections; open streams continue. After a reboot of the peer, an idle
     /// connection looks healthy until a request is sent on it, and not every request can be sent again.
     pub fn retire_connections(&self) {
+        self.dedicated.clear();
         self.connections.borrow().iter().for_each(|connection| connection.retired.set(true));
     }
 
@@ -176,6 +195,7 @@ impl Peer {
     /// Retires connections whose certificates have expired or whose credentials were renewed; their streams
     /// continue. Drops connections that are finished.
     pub fn sweep(&self, tls: Option<&Arc<Tls>>) {
+        self.dedicated.sweep();
         if self.connections.borrow().is_empty() {
             return;
         }

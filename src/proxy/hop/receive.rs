@@ -4,9 +4,9 @@
 use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::hops::{self, PeerRegistration};
-use super::identity::Met;
+use super::identity::{DEDICATED_ALPN, Met};
 use super::raw::{Raw, carry};
-use super::{HANDSHAKE_TIMEOUT, bytes, server_builder};
+use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, server_builder};
 use crate::http::body::{Active, Download, Reply, Source, Upload};
 use crate::http::connection;
 use crate::http::guard::Watched;
@@ -95,6 +95,10 @@ struct Sender {
 
 /// Serves a peer's connection until it ends, or is asked for a graceful shutdown.
 async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, signals: Rc<Signals>) {
+    if stream.get_ref().1.alpn_protocol() == Some(DEDICATED_ALPN) {
+        return dedicated::serve(registration, stream, signals).await;
+    }
+
     let worker = Rc::clone(&registration.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), _registration: registration });
     let service =

@@ -158,8 +158,12 @@ pub(super) fn read(
         backend.answered();
         return Ok(response);
     };
+    Err(refusal(backend, worker, word, table))
+}
 
-    Err(match word {
+/// Records that the owner, whose table has this version, did not serve `backend`.
+pub(super) fn refusal(backend: &Backend, worker: &Worker, word: Word, table: Option<ViewVersion>) -> Failure {
+    match word {
         Word::Gone => {
             // The node-local part of a version is not comparable between nodes.
             let ours = worker.table().map(|table| ViewVersion { own: 0, ..table.version });
@@ -180,7 +184,7 @@ pub(super) fn read(
         Word::Broken => Failure::Broken(By::App),
         Word::Late => Failure::Final(Problem::TimedOut),
         Word::Malformed => Failure::Final(Problem::Malformed("it cannot be represented in HTTP/1.1")),
-    })
+    }
 }
 
 pub(super) fn broken(
