@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
 pub const STORE_KEY: &str = "backup/store";
-/// The password is generated once and never changes, because every repository's key derives from it.
+/// The password of the store in use. Every repository's key derives from it, so it changes only with the store.
 pub const PASSWORD_KEY: &str = "backup/password";
 
 const ADDRESS_BYTES_MAX: usize = 700;

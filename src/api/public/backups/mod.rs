@@ -1,6 +1,7 @@
 //! The Backups service. Handlers authorize a request and queue operations; the leader's loop in
 //! `controller::backups` carries them out through this module's [`Runner`].
 
+mod password;
 mod progress;
 mod requests;
 mod select;

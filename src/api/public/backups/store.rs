@@ -3,16 +3,13 @@
 use super::show;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
-use nodectl_base::clock;
 use nodectl_controller::backups::Access;
 use nodectl_model::ClusterState;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
-use nodectl_model::app::secret::SecretValue;
-use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::backup::{Credentials, STORE_KEY, Store};
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
-use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
@@ -30,6 +27,9 @@ impl Api {
     ) -> Result<v1::BackupStoreView, Fault> {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "a backup store")?;
+        if request.new_key {
+            state.require_level(LEVEL_4, "a new key for the backup store")?;
+        }
         let old = state.backup_store();
         if !request.take_over {
             state.check_outside_effect("make backups")?;
@@ -49,13 +49,18 @@ impl Api {
             store.owner = Store::owner_text(state.cluster_id, token);
         }
         let mut access = Access { store, credentials, password };
+        let mut writes = match request.new_key {
+            true => self.replace_password(&state, &mut access).await?,
+            false => self.find_password(&state, &mut access).await?,
+        };
         self.claim_store(&state, &access, request.take_over).await?;
         let mut notes = self.check_nodes(&state, &access).await?;
 
         access.store.set_at_ms = self.store.now().unix_ms;
         let write = access.store.write(&access.credentials).if_version(state.setting_version(STORE_KEY));
         let lineage = state.lineage().with_store_taken(access.store.set_at_ms);
-        self.write_settings(vec![write, lineage.write(), set_rehearsal(false)]).await?;
+        writes.extend([write, lineage.write(), set_rehearsal(false)]);
+        self.write_settings(writes).await?;
         notes.extend(state.is_rehearsal().then(|| PROMOTED.to_owned()));
 
         // Last, so that the cluster never has a key that a failed command kept from its user.
@@ -67,6 +72,7 @@ impl Api {
         Ok(v1::BackupStoreView {
             notes,
             has_new_recovery_key: recovery_key.is_some(),
+            has_new_key: request.new_key,
             ..show::store(&access.store)
         })
     }
@@ -137,19 +143,6 @@ impl Api {
                 "the cluster has no recovery key: create one with `nodectl backup --new-key`".into(),
             )
         })
-    }
-
-    /// Generates and stores the password on first use.
-    async fn backup_password(&self, state: &ClusterState) -> Result<SecretValue, Fault> {
-        if state.setting(PASSWORD_KEY).is_some() {
-            let password = self.vault()?.open_setting(state, PASSWORD_KEY);
-            return password.map_err(|error| Fault::Internal(error.to_string()));
-        }
-
-        let password = SecretValue::new(hex::encode(clock::random_bytes::<24>()).into_bytes());
-        let write = SettingWrite::set(PASSWORD_KEY, "").with_secret(password.clone()).if_version(0);
-        self.write_settings(vec![write]).await?;
-        Ok(password)
     }
 
     async fn claim_store(&self, state: &ClusterState, access: &Access, take_over: bool) -> Result<(), Fault> {

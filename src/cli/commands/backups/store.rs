@@ -103,6 +103,9 @@ pub struct SetArguments {
     /// Take the store from another copy of this cluster, whose backups then fail; makes a rehearsal production
     #[arg(long)]
     take_over: bool,
+    /// Encrypt future backups under a new key and password; the store must be a new, empty one
+    #[arg(long)]
+    new_key: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -119,6 +122,7 @@ pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
         schedule: args.schedule,
         retention: args.retention,
         take_over: args.take_over,
+        new_key: args.new_key,
         recovery_key: key.recipient().0.to_vec(),
         ..args.connection.request(args.store.as_deref().unwrap_or_default())?
     };
@@ -126,12 +130,19 @@ pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
     let store = reply.map_err(from_status)?.into_inner();
 
     confirm::warn(&store.notes);
+    if args.new_key && !store.has_new_key {
+        return Err(Failure::new("the store was set, but with the old key: upgrade every node to 0.4").into());
+    }
     let new_key = store.has_new_recovery_key.then(|| key.to_text());
     if out.is_json() {
         return out.json(&json!({ "store": to_json(&store), "recovery_key": new_key }));
     }
 
     out.line(format!("backups are {}", describe(&store)))?;
+    if store.has_new_key {
+        out.line("the store has a new key; the old one still opens every backup in the former store")?;
+        out.note("`nodectl backups password` prints the new password");
+    }
     if let Some(key) = new_key {
         out.line(format!("recovery key: {key}"))?;
         out.note(
