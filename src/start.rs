@@ -47,11 +47,12 @@ pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
         How::Restore { file, key } => {
             let commands = key_commands.as_ref();
             let restored = match restore_source {
-                Some(cli::RestoreSource { store, credentials, at_ms, accepts_data_loss }) => {
+                Some(cli::RestoreSource { store, credentials, at_ms, accepts_data_loss, previous_keys }) => {
                     let from = node::StoreRestore {
                         store,
                         credentials,
                         key,
+                        previous_keys,
                         at_ms,
                         is_rehearsal,
                         accepts_data_loss,

@@ -55,6 +55,8 @@ pub use peer::blobs_remote::RemoteBlobs;
 pub use peer::identity::SESSION_KEY;
 pub use peer::machine::{Machine, Remote};
 pub use public::cluster::backup::write_backup;
+#[doc(hidden)]
+pub use public::cluster::backup::write_backup_with;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
 #[doc(hidden)]
@@ -138,6 +140,7 @@ struct Api {
     naming: Arc<RwLock<()>>,
     pull_locks: public::registry::PullLocks,
     vault: Option<Vault>,
+    /// Has the keys of the start. `Api::gatekeeper` and `Api::server_keys` return the current ones.
     gatekeeper: Option<Gatekeeper>,
     heartbeats: Heartbeats,
     projections: peer::projection::Projections,
@@ -291,6 +294,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
+        .add_service(bounded!(v1::keys_server::KeysServer<Api>))
+        .add_service(bounded!(v1::login_keys_server::LoginKeysServer<Api>))
         .add_service(
             bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
         )

@@ -385,6 +385,9 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Metrics(args) => commands::nodes::cluster::metrics(args, client).await?,
         Verb::Rebalance(args) => commands::nodes::rebalance::run(args, client).await?,
         Verb::Simulate(args) => commands::nodes::cluster::simulate(args, client).await?,
+        Verb::Cluster(ClusterVerb::RotateKeys(args)) => {
+            commands::nodes::rotate_keys::run(args, client).await?
+        }
         Verb::Cluster(ClusterVerb::Status(args)) => commands::nodes::cluster::status(args, client).await?,
         Verb::Image(ImageVerb::Load(args)) => commands::images::image::load(args, client).await?,
         Verb::Image(ImageVerb::Pull(args)) => commands::images::image_transfer::pull(args, client).await?,

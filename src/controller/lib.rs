@@ -38,6 +38,8 @@ pub mod fault;
 #[doc(hidden)]
 pub mod jobs;
 #[doc(hidden)]
+pub mod keys;
+#[doc(hidden)]
 pub mod leader;
 pub mod membership;
 #[doc(hidden)]

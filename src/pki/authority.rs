@@ -33,15 +33,30 @@ impl Authority {
     /// The system's random source fails.
     pub fn generate(cluster: u128, now: Timestamp) -> Result<Self, Error> {
         let key = KeyPair::generate()?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = name(format!("nodectl cluster {cluster:032x}"));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        // A year earlier, in case the clock of the first node runs ahead.
-        params.not_before = at(Timestamp::from_unix_ms(now.unix_ms.saturating_sub(366 * 86_400_000)));
-        params.not_after = at(now.saturating_add(Duration::from_secs(AUTHORITY_DAYS * 86_400)));
+        let params = authority_params(format!("nodectl cluster {cluster:032x}"), now);
         let certificate = params.self_signed(&key)?.der().clone();
         Self::of(certificate, key)
+    }
+
+    /// Generates another CA, and an endorsement through which clients that trust this one accept it. No
+    /// certificate leads back: those of this CA mean nothing to a node that trusts only the new one.
+    pub(super) fn successor(
+        &self,
+        cluster: u128,
+        now: Timestamp,
+    ) -> Result<(Self, CertificateDer<'static>), Error> {
+        let key = KeyPair::generate()?;
+        // A name of its own, because clients look issuers up by name.
+        let serial = nodectl_base::clock::random_u64();
+        let mut params =
+            authority_params(format!("nodectl cluster {cluster:032x} {:08x}", serial >> 32), now);
+        let certificate = params.self_signed(&key)?.der().clone();
+
+        // Later endorsements come below this one.
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.use_authority_key_identifier_extension = true;
+        let endorsement = params.signed_by(&key, &self.issuer)?.der().clone();
+        Ok((Self::of(certificate, key)?, endorsement))
     }
 
     /// # Errors
@@ -88,8 +103,7 @@ impl Authority {
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<CertificateDer<'static>, Error> {
-        let mut request = CertificateSigningRequestParams::from_der(&request.into())
-            .map_err(|error| Error::refused(format!("the certificate request cannot be used ({error})")))?;
+        let mut request = parse_request(request)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = name(format!("{} {:032x}", identity.role, identity.id));
 
@@ -154,9 +168,32 @@ impl Request {
     /// # Errors
     /// The system's random source fails.
     pub fn generate() -> Result<Self, Error> {
-        let key = KeyPair::generate()?;
+        Self::of(KeyPair::generate()?)
+    }
+
+    /// A request for the key that `credentials` already have.
+    ///
+    /// # Errors
+    /// The key is malformed.
+    #[doc(hidden)]
+    pub fn for_key_of(credentials: &Credentials) -> Result<Self, Error> {
+        Self::of(KeyPair::try_from(credentials.key())?)
+    }
+
+    fn of(key: KeyPair) -> Result<Self, Error> {
         let der = CertificateParams::default().serialize_request(&key)?.der().to_vec();
         Ok(Self { key, der })
+    }
+
+    /// SHA-256 of the public key in `request`, whose signature proves that the sender has the private key.
+    ///
+    /// # Errors
+    /// The request is malformed, or not signed with the key in it.
+    #[doc(hidden)]
+    pub fn key_hash(request: &[u8]) -> Result<[u8; 32], Error> {
+        use rcgen::PublicKeyData;
+        use sha2::Digest;
+        Ok(sha2::Sha256::digest(parse_request(request)?.public_key.der_bytes()).into())
     }
 
     /// PKCS #10.
@@ -186,6 +223,22 @@ impl Request {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
         Credentials::new(vec![certificate, authority.clone()], key, vec![authority])
     }
+}
+
+fn parse_request(request: &[u8]) -> Result<CertificateSigningRequestParams, Error> {
+    CertificateSigningRequestParams::from_der(&request.into())
+        .map_err(|error| Error::refused(format!("the certificate request cannot be used ({error})")))
+}
+
+fn authority_params(common_name: String, now: Timestamp) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = name(common_name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+    // A year earlier, in case the clock of the first node runs ahead.
+    params.not_before = at(Timestamp::from_unix_ms(now.unix_ms.saturating_sub(366 * 86_400_000)));
+    params.not_after = at(now.saturating_add(Duration::from_secs(AUTHORITY_DAYS * 86_400)));
+    params
 }
 
 pub(super) fn name(common: String) -> DistinguishedName {

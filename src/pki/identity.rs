@@ -156,6 +156,35 @@ impl Credentials {
         self.0.not_after
     }
 
+    /// The certificate of the CA that issued these credentials.
+    #[doc(hidden)]
+    pub fn issuer(&self) -> &CertificateDer<'static> {
+        self.0.chain.last().expect("`new` refuses an empty chain")
+    }
+
+    /// The pin of [`Self::issuer`], as in a token.
+    ///
+    /// # Errors
+    /// The certificate is malformed.
+    #[doc(hidden)]
+    pub fn issuer_pin(&self) -> Result<[u8; 32], Error> {
+        super::token::pin_of(self.issuer())
+    }
+
+    /// The same certificate and key, trusting `roots`.
+    #[doc(hidden)]
+    pub fn with_roots(&self, roots: Vec<CertificateDer<'static>>) -> Self {
+        let Inner { identity, not_before, not_after, .. } = *self.0;
+        let (chain, key) = (self.0.chain.clone(), self.0.key.clone_key());
+        Self(Arc::new(Inner { identity, chain, key, roots, not_before, not_after }))
+    }
+
+    /// Whether both have the same issuer and trust the same CAs.
+    #[doc(hidden)]
+    pub fn has_authorities_of(&self, other: &Self) -> bool {
+        self.issuer() == other.issuer() && self.roots() == other.roots()
+    }
+
     /// When to renew: after two thirds of the lifetime, so that a temporary CA outage locks no node out.
     pub fn renew_at(&self, issued: Timestamp) -> Timestamp {
         let issued = issued.max(self.0.not_before);

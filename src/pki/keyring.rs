@@ -3,7 +3,7 @@
 //! (`wrapping.rs`).
 
 use super::wrapping::{self, KeyringKey, PrivateFiles, Unlocked, Wrapping};
-use super::{Authority, Credentials, Error};
+use super::{Authority, Credentials, Error, KeySet, ServerKeys};
 use nodectl_base::clock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -44,7 +44,9 @@ const AUTHORITY_KEY: &str = "authority-key.pem";
 const CLUSTER_KEY: &str = "cluster-key";
 const SEALING_KEY: &str = "sealing-key";
 const RECIPIENT: &str = "recovery.pub";
-const PRIVATE: [&str; 4] = [NODE, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY];
+/// Exists during a rotation, and then outranks the CA key and the cluster key, which cannot be replaced at once.
+const ROTATION: &str = "rotation-keys";
+const PRIVATE: [&str; 5] = [NODE, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY, ROTATION];
 
 /// Takes the place of two plain files. Version 0.2 would generate a missing cluster key, but refuses this one.
 const NOTICE: &[u8] =
@@ -168,6 +170,44 @@ impl Keyring {
         self.write(AUTHORITY, armour("CERTIFICATE", authority.certificate()).as_bytes())?;
         self.write(AUTHORITY_KEY, armour("PRIVATE KEY", authority.key_der()).as_bytes())?;
         self.write(CLUSTER_KEY, &cluster.0)
+    }
+
+    /// Loads all of a server's keys.
+    ///
+    /// # Errors
+    /// The keyring is not a server's, or is damaged.
+    #[doc(hidden)]
+    pub fn key_sets(&self) -> Result<ServerKeys, Error> {
+        if !self.has(ROTATION)? {
+            return Ok(KeySet { authority: self.authority()?, cluster_key: self.cluster_key()? }.into());
+        }
+
+        let damaged = |problem: String| Error::Damaged { path: self.dir.join(ROTATION), problem };
+        let text = Zeroizing::new(self.read(ROTATION)?);
+        let stored: Vec<[Vec<u8>; 3]> =
+            serde_json::from_slice(&text).map_err(|_| damaged("its keys are malformed".into()))?;
+        let mut sets = stored.iter().map(|[certificate, authority_key, cluster_key]| {
+            KeySet::from_parts(certificate, authority_key, cluster_key)
+                .map_err(|error| damaged(error.to_string()))
+        });
+        let current = sets.next().ok_or_else(|| damaged("it holds no key".into()))??;
+        Ok(ServerKeys { current, others: sets.collect::<Result<_, _>>()? })
+    }
+
+    /// Replaces all of a server's keys. After a crash at any point, it has either the former or these.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    #[doc(hidden)]
+    pub fn put_key_sets(&self, keys: &ServerKeys) -> Result<(), Error> {
+        let stored: Vec<[&[u8]; 3]> = keys
+            .all()
+            .map(|set| [&set.authority.certificate()[..], set.authority.key_der(), &set.cluster_key.0[..]])
+            .collect();
+        self.write(ROTATION, &Zeroizing::new(serde_json::to_vec(&stored).expect("bytes serialize to JSON")))?;
+
+        self.put_server_keys(&keys.current.authority, &keys.current.cluster_key)?;
+        if keys.others.is_empty() { self.remove(ROTATION) } else { Ok(()) }
     }
 
     /// The public recovery key generated with the cluster, kept here until the cluster state has it.
@@ -302,9 +342,28 @@ impl Keyring {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        let Some(mut unlocked) = self.wrapped(name)? else { return self.write_file(name, bytes) };
+        let Some(unlocked) = self.wrapped(name)? else { return self.write_file(name, bytes) };
+        self.change_wrapped(unlocked, |files| {
+            drop(files.insert(name.to_owned(), Zeroizing::new(bytes.to_vec())))
+        })
+    }
+
+    fn remove(&self, name: &str) -> Result<(), Error> {
+        if let Some(unlocked) = self.wrapped(name)? {
+            return self.change_wrapped(unlocked, |files| drop(files.remove(name)));
+        }
+        let path = self.dir.join(name);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.dir)?.sync_all());
+        removed.map_err(|source| Error::Io { doing: "delete", path, source })
+    }
+
+    fn change_wrapped(
+        &self,
+        mut unlocked: MutexGuard<'_, Unlocked>,
+        change: impl FnOnce(&mut PrivateFiles),
+    ) -> Result<(), Error> {
         let mut changed = Unlocked::clone(&unlocked);
-        changed.files.insert(name.to_owned(), Zeroizing::new(bytes.to_vec()));
+        change(&mut changed.files);
 
         self.write_file(wrapping::FILE, &changed.encode())?;
         *unlocked = changed;

@@ -15,6 +15,7 @@ mod local_ca;
 pub mod mesh;
 #[doc(hidden)]
 pub mod public;
+mod server_keys;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -27,6 +28,10 @@ pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
 pub use keyring::{ClusterKey, Keyring};
 #[doc(hidden)]
 pub use local_ca::LocalCa;
+#[doc(hidden)]
+pub use server_keys::{KeySet, ServerKeys, SharedKeys};
+#[doc(hidden)]
+pub use tls::RENEWABLE;
 pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
 };

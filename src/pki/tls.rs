@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// How long after expiry a certificate can still be used for renewal. A node that was off over a holiday
 /// rejoins by itself, unless it was removed.
-const RENEWABLE: Duration = Duration::from_secs(90 * 86_400);
+pub const RENEWABLE: Duration = Duration::from_secs(90 * 86_400);
 
 /// The current credentials, which can be replaced while connections stay open.
 #[derive(Clone, Debug)]
@@ -170,6 +170,14 @@ impl Verifier {
 
         Ok(identity)
     }
+}
+
+/// Whether one of `roots` signed `certificate`, whether or not that has expired.
+pub(super) fn is_issued_by(roots: &[CertificateDer<'_>], certificate: &CertificateDer<'_>) -> bool {
+    validity_of(certificate).is_ok_and(|(_, until)| {
+        let at = UnixTime::since_unix_epoch(Duration::from_millis(until.unix_ms));
+        verify_chain(&provider(), roots, certificate, &[], at, webpki::KeyUsage::client_auth()).is_ok()
+    })
 }
 
 fn verify_chain(
@@ -356,10 +364,13 @@ impl ServerCertVerifier for Pinned {
             &self.provider,
             std::slice::from_ref(authority),
             own,
-            &[],
+            between,
             now,
             webpki::KeyUsage::server_auth(),
         )?;
+        // After a rotation the pin is that of a former CA, which has endorsed the current one.
+        let is_issuer = |candidate: &&CertificateDer<'_>| is_issued_by(std::slice::from_ref(*candidate), own);
+        let authority = between.first().filter(is_issuer).unwrap_or(authority);
 
         let identity = identity_of(own).map_err(refused)?;
         if identity.role != Role::Server {

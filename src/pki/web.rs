@@ -4,7 +4,7 @@
 //! name or address that they dialled, so they get a certificate for that, issued by the cluster's
 //! CA during the handshake. It carries no identity and opens nothing in the cluster.
 
-use super::{Authority, Error, SERVERS, SHORT_LIVED};
+use super::{Error, SERVERS, SHORT_LIVED, SharedKeys};
 use nodectl_base::clock;
 use nodectl_model::time::Timestamp;
 use rustls::ServerConfig;
@@ -23,7 +23,9 @@ const MAX_CACHED: usize = 64;
 
 #[derive(Clone)]
 pub struct WebIssuer {
-    pub authority: Arc<Authority>,
+    pub keys: SharedKeys,
+    /// The former CAs and their endorsements, in DER, for clients whose login or token predates a rotation.
+    pub lineage: Arc<dyn Fn() -> Vec<Vec<u8>> + Send + Sync>,
     /// The addresses of all nodes. A client that dials an address sends no name, and it may have
     /// reached this server through a worker.
     pub addresses: Arc<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
@@ -53,10 +55,9 @@ impl WebIssuer {
 
     fn issue(&self, names: Vec<String>) -> Result<CertifiedKey, Error> {
         let key = rcgen::KeyPair::generate()?;
-        let chain = vec![
-            self.authority.issue_for_hosts(&key, names, clock::now())?,
-            self.authority.certificate().clone(),
-        ];
+        let authority = self.keys.get().current.authority.clone();
+        let chain =
+            vec![authority.issue_for_hosts(&key, names, clock::now())?, authority.certificate().clone()];
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         Ok(CertifiedKey::new(chain, rustls::crypto::ring::sign::any_supported_type(&key)?))
     }
@@ -101,6 +102,11 @@ impl fmt::Debug for Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if hello.server_name() == Some(SERVERS) {
+            let mut key = CertifiedKey::clone(&*self.members.resolve(hello)?);
+            key.cert.extend((self.issuer.lineage)().into_iter().map(Into::into));
+            return Some(Arc::new(key));
+        }
         if hello.server_name().is_some_and(|name| name.ends_with(".invalid")) {
             return self.members.resolve(hello);
         }

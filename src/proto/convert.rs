@@ -20,6 +20,7 @@ mod edit;
 mod event;
 mod instance;
 mod job;
+mod keys;
 #[doc(hidden)]
 pub mod maintenance;
 #[doc(hidden)]

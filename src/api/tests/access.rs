@@ -33,6 +33,9 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
             [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
         }
         "VolumeLifecycle" | "SelfService" => operators,
+        "Keys" => operators,
+        "LoginKeys" => [CallerKind::Stranger].into(),
+        "NodeKeys" => [CallerKind::Server].into(),
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" | "Repositories" | "Previews" => operators,

@@ -8,11 +8,13 @@ pub(super) mod resolve;
 pub(super) mod shared_socket;
 pub(super) mod upload;
 
-use super::failure::Failure;
+use super::failure::{Failure, from_status};
 use address::Address;
 pub use channel::Channel;
 use hyper_util::rt::TokioIo;
 use login::{Contexts, Login};
+use nodectl_pki::{Credentials, mesh};
+use nodectl_proto::v1::access_client::AccessClient;
 use nodectl_proto::v1::apps_client::AppsClient;
 use nodectl_proto::v1::cluster_client::ClusterClient;
 use nodectl_proto::v1::config_client::ConfigClient;
@@ -21,6 +23,7 @@ use nodectl_proto::v1::events_client::EventsClient;
 use nodectl_proto::v1::images_client::ImagesClient;
 use nodectl_proto::v1::ingress_client::IngressClient;
 use nodectl_proto::v1::instances_client::InstancesClient;
+use nodectl_proto::v1::login_keys_client::LoginKeysClient;
 use nodectl_proto::v1::nodes_client::NodesClient;
 use nodectl_proto::v1::registry_client::RegistryClient;
 use nodectl_proto::v1::secrets_client::SecretsClient;
@@ -163,6 +166,14 @@ impl Client {
         address::resolve(self.given.as_deref(), self.context.as_deref())
     }
 
+    /// Renews the login now. Does nothing for a local socket.
+    pub(super) async fn renew_login(&self) -> anyhow::Result<()> {
+        if let Address::Mesh { addresses, login } = self.address()? {
+            renew(&by_mesh(addresses, &login).await?, &login, Proof::Certificate).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn channel(&self) -> anyhow::Result<Channel> {
         let address = self.address()?;
         let tenant = self.tenant_at(&address).map(http::HeaderValue::try_from).transpose()?;
@@ -201,15 +212,22 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
     })
 }
 
-/// Connects to the first server that responds, and renews the login well before it expires.
+/// Connects to the first server that responds. Renews the login well before it expires, and after a key rotation.
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
+    let unreachable = |error: nodectl_pki::Error| {
+        Failure::new(format!("could not reach any server: {error}")).hint(format!(
+            "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
+            addresses.join(", ")
+        ))
+    };
     let channel =
-        nodectl_pki::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
-            Failure::new(format!("could not reach any server: {error}")).hint(format!(
-                "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
-                addresses.join(", ")
-            ))
-        })?;
+        mesh::channel_for_login(addresses.clone(), &login.credentials).await.map_err(unreachable)?;
+    let Some(channel) = channel else {
+        let channel =
+            mesh::anonymous_channel(addresses.clone(), &login.credentials).await.map_err(unreachable)?;
+        let renewed = renew(&channel, login, Proof::Key).await?;
+        return Ok(mesh::channel_to_any(addresses.clone(), &renewed).await.map_err(unreachable)?);
+    };
 
     let now = super::output::units::now_ms();
     let (from, until) = (login.credentials.not_before().unix_ms, login.credentials.not_after().unix_ms);
@@ -218,26 +236,38 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
     }
 
     // If the renewal fails, the next connection retries it.
-    match renew(&channel, login).await {
+    match renew(&channel, login, Proof::Certificate).await {
         // A certificate that has expired, or was dated by a clock that ran ahead, is good only for its renewal.
         Ok(renewed) if !(from..=until).contains(&now) => {
-            Ok(nodectl_pki::mesh::channel_to_any(addresses, &renewed).await.unwrap_or(channel))
+            Ok(mesh::channel_to_any(addresses, &renewed).await.unwrap_or(channel))
         }
         _ => Ok(channel),
     }
 }
 
-async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<nodectl_pki::Credentials> {
-    let fresh = nodectl_pki::Request::generate()?;
-    let message = nodectl_proto::v1::RenewRequest {
-        certificate_request: bytes::Bytes::copy_from_slice(fresh.der()),
+/// The way in which a login identifies itself for a renewal.
+enum Proof {
+    Certificate,
+    /// Its certificate is of a former CA.
+    Key,
+}
+
+/// Keeps the login's key, which the cluster has registered.
+async fn renew(channel: &transport::Channel, login: &Login, proof: Proof) -> anyhow::Result<Credentials> {
+    let own = nodectl_pki::Request::for_key_of(&login.credentials)?;
+    let message = request(nodectl_proto::v1::RenewRequest {
+        certificate_request: bytes::Bytes::copy_from_slice(own.der()),
         proxy: false,
+    });
+    let reply = match proof {
+        Proof::Certificate => AccessClient::new(channel.clone()).renew(message).await,
+        Proof::Key => LoginKeysClient::new(channel.clone()).renew(message).await,
     };
-    let mut client = nodectl_proto::v1::access_client::AccessClient::new(channel.clone());
-    let reply = client.renew(request(message)).await?.into_inner();
-    let root = login.credentials.roots()[0].clone();
-    let renewed = fresh.into_credentials(reply.certificate.to_vec().into(), root)?;
-    login.renewed(&renewed)?;
+    let reply = reply.map_err(from_status)?.into_inner();
+
+    let renewed = own.into_credentials(reply.certificate.to_vec().into(), reply.authority.to_vec().into())?;
+    // A login on a read-only file system is renewed for each command.
+    let _ = login.renewed(&renewed);
     Ok(renewed)
 }
 

@@ -14,6 +14,7 @@ use crate::counts::Ledger;
 use crate::databases::{self, Members};
 use crate::drills::{self, Driller};
 use crate::jobs::{self, Executors};
+use crate::keys::{self, Keyrings};
 use crate::nodes::{self, Peers};
 use crate::replicas::{self, ImageStores};
 use crate::services::{self, LogSinks};
@@ -114,6 +115,18 @@ pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, image
     let store = raft.clone();
     let start = move |_| rebalance::run(store.clone());
     spawn_while_leader(tasks, "rebalancing", Policy::Essential, leader, start);
+}
+
+/// Starts the loop that replaces the cluster's keys.
+pub fn spawn_key_loop(
+    tasks: &mut Tasks,
+    raft: &Handle,
+    own: nodectl_pki::SharedKeys,
+    keyrings: Arc<dyn Keyrings>,
+) {
+    let (leader, store) = (LeaderWatch::of_raft(raft), raft.clone());
+    let start = move |_| keys::run(Arc::new(store.clone()), own.clone(), keyrings.clone());
+    spawn_while_leader(tasks, "key rotation", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that places floating addresses.

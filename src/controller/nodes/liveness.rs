@@ -136,7 +136,7 @@ impl Liveness {
             "a majority of the servers cannot reach this leader's port: handing over leadership"
         );
         self.handed_over_at = Some(Instant::now());
-        store.hand_over(to).await;
+        store.request_takeover(to).await;
     }
 
     /// `None` if the node's status is correct.

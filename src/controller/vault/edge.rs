@@ -42,7 +42,7 @@ impl Vault {
             is_draining: is_draining(state, node),
             has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
             https_port: None,
-            dashboard: DashboardEdge::of(state, node, Key(*self.derive_key(KEY_PURPOSE))),
+            dashboard: DashboardEdge::of(state, node, Key(*self.at(state).derive_key(KEY_PURPOSE))),
         })
     }
 

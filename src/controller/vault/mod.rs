@@ -8,11 +8,14 @@
 
 mod edge;
 mod node;
+mod reseal;
 mod settings;
 #[cfg(test)]
 mod tests;
 
 pub use node::{BoxTo, NodeKey, Opened};
+#[doc(hidden)]
+pub use reseal::Reseal;
 
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
@@ -20,7 +23,8 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretValue};
 use nodectl_model::time::Timestamp;
-use nodectl_pki::ClusterKey;
+use nodectl_pki::{ClusterKey, ServerKeys, SharedKeys};
+use std::sync::Arc;
 use zeroize::Zeroizing;
 
 /// Why a secret could not be decrypted. The messages are shown to users.
@@ -38,17 +42,56 @@ pub enum Error {
 
 /// Encrypts and decrypts with a server's copy of the cluster key.
 #[derive(Clone, Debug)]
-pub struct Vault(ClusterKey);
+pub struct Vault(Keys);
+
+#[derive(Clone, Debug)]
+enum Keys {
+    Fixed(ClusterKey),
+    Rotating(SharedKeys),
+}
 
 impl Vault {
     pub fn new(key: ClusterKey) -> Self {
-        Self(key)
+        Self(Keys::Fixed(key))
     }
 
-    /// A key that all servers can compute, and that reveals nothing about the cluster key.
+    /// A vault that follows the rotations of `keys`. It decrypts with all of them.
+    #[doc(hidden)]
+    pub fn of_server(keys: SharedKeys) -> Self {
+        Self(Keys::Rotating(keys))
+    }
+
+    /// `None` unless it was made by [`Self::of_server`].
+    #[doc(hidden)]
+    pub fn server_keys(&self) -> Option<Arc<ServerKeys>> {
+        match &self.0 {
+            Keys::Fixed(_) => None,
+            Keys::Rotating(keys) => Some(keys.get()),
+        }
+    }
+
+    /// A vault with only the cluster key that wraps the data key of `state`. All servers agree on that key, even
+    /// in the middle of a rotation.
+    #[doc(hidden)]
+    pub fn at(&self, state: &ClusterState) -> Self {
+        let mut vaults: Vec<Self> = self.cluster_keys().into_iter().map(Self::new).collect();
+        let wraps = |vault: &Self| state.data_key().is_some_and(|key| vault.unwraps(state.cluster_id, key));
+        let index = vaults.iter().position(wraps).unwrap_or(0);
+        vaults.swap_remove(index)
+    }
+
+    /// A key that all servers can compute, and that reveals nothing about the cluster key. A rotation changes it.
     #[doc(hidden)]
     pub fn derive_key(&self, purpose: &'static str) -> Zeroizing<[u8; 32]> {
-        Zeroizing::new(blake3::derive_key(purpose, &self.0.0))
+        Zeroizing::new(blake3::derive_key(purpose, &self.cluster_keys()[0].0))
+    }
+
+    /// Never empty. The current key comes first.
+    fn cluster_keys(&self) -> Vec<ClusterKey> {
+        match &self.0 {
+            Keys::Fixed(key) => vec![key.clone()],
+            Keys::Rotating(keys) => keys.get().all().map(|set| set.cluster_key.clone()).collect(),
+        }
     }
 
     /// Generates a data key for encrypting values.
@@ -56,12 +99,14 @@ impl Vault {
         // 0 means no key.
         let id = clock::random_u64().max(1);
         let secret = Zeroizing::new(clock::random_bytes::<32>());
-        let wrapped = encrypt(&self.0.0, &of_data_key(cluster, id), &secret[..]);
+        let wrapped = encrypt(&self.cluster_keys()[0].0, &of_data_key(cluster, id), &secret[..]);
         DataKey { id, wrapped, made_at: now }
     }
 
     fn unwrap(&self, cluster: u128, key: &DataKey) -> Result<Zeroizing<[u8; 32]>, Error> {
-        let opened = decrypt(&self.0.0, &of_data_key(cluster, key.id), &key.wrapped);
+        let bound = of_data_key(cluster, key.id);
+        let opened =
+            self.cluster_keys().iter().find_map(|cluster_key| decrypt(&cluster_key.0, &bound, &key.wrapped));
         let opened = opened.and_then(|secret| <[u8; 32]>::try_from(secret.expose()).ok());
         opened.map(Zeroizing::new).ok_or_else(|| Error::Changed("the secrets key".into()))
     }

@@ -26,30 +26,33 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The extended-data type of standard error (RFC 4254 §5.2).
 const STDERR: u32 = 1;
 
-/// Derived from the cluster key, so all servers share it and a restored cluster keeps it.
+/// Derived from the cluster key, so all servers share it, a restored cluster keeps it, and a rotation
+/// replaces it.
 pub fn host_key(vault: &Vault) -> PrivateKey {
     Ed25519Keypair::from_seed(&vault.derive_key("nodectl git ssh host key")).into()
 }
 
 #[derive(Clone)]
 pub struct Server {
-    config: Arc<Config>,
+    vault: Vault,
     receiver: Arc<Receiver>,
 }
 
 impl Server {
     pub fn new(vault: &Vault, receiver: Arc<Receiver>) -> Self {
-        let config = Config {
+        Self { vault: vault.clone(), receiver }
+    }
+
+    fn config(&self) -> Config {
+        Config {
             methods: [MethodKind::PublicKey].as_slice().into(),
-            keys: vec![host_key(vault)],
+            keys: vec![host_key(&self.vault)],
             // Keys cannot be guessed, and an agent may offer many before the right one.
             auth_rejection_time: Duration::from_millis(20),
             max_auth_attempts: 30,
             keepalive_interval: Some(Duration::from_secs(20)),
             ..Config::default()
-        };
-
-        Self { config: Arc::new(config), receiver }
+        }
     }
 
     /// Serves one connection. Until the client has logged in, completing `evicted` closes it.
@@ -62,7 +65,7 @@ impl Server {
         // The library's session task outlives its handle, and ends only with the socket.
         let socket = socket2::SockRef::from(&stream).try_clone()?;
 
-        let (config, logged_in) = (Arc::clone(&self.config), CancellationToken::new());
+        let (config, logged_in) = (Arc::new(self.config()), CancellationToken::new());
         let (key, accepted_key) = watch::channel(None);
         let connection = Connection {
             server: self.clone(),

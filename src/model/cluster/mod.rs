@@ -14,6 +14,8 @@ mod flapping;
 #[doc(hidden)]
 pub mod gate;
 mod identity;
+#[doc(hidden)]
+pub mod key_rotation;
 mod key_wrapping;
 pub mod members;
 pub mod node;
@@ -82,6 +84,8 @@ pub enum Maintenance {
     /// Records whether a node wraps its keys with a key service.
     #[doc(hidden)]
     SetKeysWrapped { node: NodeId, is_wrapped: bool },
+    #[doc(hidden)]
+    ChangeKeys(key_rotation::KeyChange),
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
     MoveInstance { instance: InstanceId, to: NodeId },
     /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
@@ -113,6 +117,7 @@ impl ClusterState {
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
             Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
+            Maintenance::ChangeKeys(change) => self.change_keys(fx, change),
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
             Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),

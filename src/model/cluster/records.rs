@@ -88,6 +88,7 @@ records! {
         pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES;
         pub DRILL: drill::DrillRecord = drill::KEY_PREFIX;
         pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX;
+        pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
         pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX;
         pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
         pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;

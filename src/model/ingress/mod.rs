@@ -59,6 +59,8 @@ pub fn is_draining(state: &ClusterState, node: NodeId) -> bool {
 /// Whether the edge configuration of `node` may differ between two states. Costs only their difference.
 pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
     old.incarnation != new.incarnation
+        // The key for sign-in changes with the cluster key that wraps the data key.
+        || old.data_key != new.data_key
         || is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
         || crate::sign_in::edge::differs(old, new, node)

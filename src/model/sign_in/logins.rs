@@ -132,6 +132,7 @@ impl ClusterState {
             external: Some(external.clone()),
             ended_sessions: kept.as_ref().map(|kept| kept.ended_sessions.clone()).unwrap_or_default(),
             sponsor: None,
+            key: None,
         };
 
         if kept.map_or(login.rights(self.now).is_some(), |kept| kept.memberships != login.memberships) {

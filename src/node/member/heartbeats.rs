@@ -32,7 +32,7 @@ impl Cluster {
             let others: Vec<NodeId> =
                 self.dialer.known().into_keys().filter(|node| *node != self.node).collect();
             turn += 1;
-            let target = leader.or(hint).or_else(|| others.get(turn % others.len().max(1)).copied());
+            let target = hint.or(leader).or_else(|| others.get(turn % others.len().max(1)).copied());
             let Some(server) = target else { continue };
 
             let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
@@ -40,7 +40,7 @@ impl Cluster {
             match tokio::time::timeout(self.pace.heartbeat, beat).await {
                 Ok(Ok(reply)) => {
                     let reply = reply.into_inner();
-                    named = reply.leader_node_id.parse().ok();
+                    named = reply.leader_node_id.parse().ok().filter(|node| Some(*node) != leader);
                     if let Some(now_ms) = reply.now_ms {
                         store.set_time(Timestamp::from_unix_ms(now_ms));
                     }

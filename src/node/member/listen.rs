@@ -42,10 +42,16 @@ impl Cluster {
                 .filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()))
                 .collect()
         };
-        let web = self
-            .authority
-            .clone()
-            .map(|authority| nodectl_pki::WebIssuer { authority, addresses: Arc::new(addresses) });
+        let store = raft.clone();
+        let lineage = move || -> Vec<Vec<u8>> {
+            let rotation = store.shared_view().state.key_rotation().unwrap_or_default();
+            rotation.lineage.into_iter().map(|certificate| certificate.0).collect()
+        };
+        let web = self.keys.clone().map(|keys| nodectl_pki::WebIssuer {
+            keys,
+            lineage: Arc::new(lineage),
+            addresses: Arc::new(addresses),
+        });
 
         let store = raft.clone();
         let catch_up = move || {

@@ -3,10 +3,11 @@
 
 mod heartbeats;
 pub(crate) mod identity;
+pub(crate) mod keys;
 mod listen;
 mod peers;
 mod registration;
-pub(crate) mod renewal;
+mod renewal;
 mod store;
 
 use crate::setup::settings::Settings;
@@ -19,7 +20,7 @@ use nodectl_controller::nodes::Peers;
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{self, ConnectionRegistry, Dialer};
-use nodectl_pki::{Authority, Keyring, Rotating};
+use nodectl_pki::{Credentials, Keyring, Rotating, SharedKeys};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -65,8 +66,13 @@ pub struct Cluster {
     pub counts: Arc<watch::Sender<nodectl_model::routes::counted::Sums>>,
     pub credentials: Rotating,
     pub keyring: Keyring,
-    /// The certificate authority; `None` on a worker.
-    pub authority: Option<Arc<Authority>>,
+    /// `None` on a worker.
+    pub keys: Option<SharedKeys>,
+    /// The credentials that the proxy was given last.
+    proxy_identity: Arc<watch::Sender<Option<Credentials>>>,
+    /// The incarnation and step of the latest key rotation. It is locked for every change of `credentials`, also
+    /// while a server is called, so that a renewal cannot undo a phase.
+    rotation_step: Arc<tokio::sync::Mutex<(u64, u64)>>,
     lifelines: ConnectionRegistry,
     /// Whether this node has learned that it was removed.
     out: Arc<watch::Sender<bool>>,
@@ -101,14 +107,20 @@ impl Cluster {
             );
         }
 
-        let authority = settings.raft_id.map(|_| keyring.authority()).transpose()?;
-        // Raft dials its peers before the renewal task starts, so the certificate must outlast start-up.
-        if let Some(authority) = &authority
-            && credentials.not_after().since(clock::now()) <= settings.certificate_life() / 3
-        {
-            let identity = credentials.identity();
-            credentials = authority.credentials(identity, clock::now(), settings.certificate_life())?;
-            keyring.put_credentials(&credentials)?;
+        let keys = settings.raft_id.map(|_| keyring.key_sets()).transpose()?;
+        if let Some(keys) = &keys {
+            let (authority, life) = (&keys.current.authority, settings.certificate_life());
+            // Raft dials its peers before the renewal task starts, so the certificate must outlast start-up. The
+            // keys are ahead of it after a crash in a rotation.
+            if credentials.not_after().since(clock::now()) <= life / 3
+                || credentials.issuer() != authority.certificate()
+                || credentials.roots() != keys.roots()
+            {
+                credentials = authority
+                    .credentials(credentials.identity(), clock::now(), life)?
+                    .with_roots(keys.roots());
+                keyring.put_credentials(&credentials)?;
+            }
         }
 
         let pace = Timeouts::of(settings.timing());
@@ -126,7 +138,9 @@ impl Cluster {
             counts: Arc::default(),
             credentials,
             keyring,
-            authority,
+            keys: keys.map(SharedKeys::new),
+            proxy_identity: Arc::default(),
+            rotation_step: Arc::default(),
             lifelines: ConnectionRegistry::default(),
             out: Arc::new(watch::Sender::new(false)),
             dir: dir.to_owned(),
@@ -217,13 +231,13 @@ impl Cluster {
         tasks.spawn_until_shutdown(
             "certificate",
             Policy::Essential,
-            async move { cluster.renew_own().await },
+            async move { cluster.keep_renewed().await },
         );
 
         let (cluster, store) = (self.clone(), raft.clone());
         tasks.spawn_until_shutdown("backups", Policy::Essential, async move {
             let (directory, node) = (cluster.dir.join(backups::FOLDER), cluster.settings().name);
-            backups::keep(directory, store, cluster.gatekeeper()?, node).await
+            backups::keep(directory, store, cluster.keys.clone().context("a server has keys")?, node).await
         });
 
         let (cluster, store) = (self.clone(), raft.clone());
@@ -237,9 +251,10 @@ impl Cluster {
     /// # Errors
     /// This node is not a server, or its keyring is damaged.
     pub fn gatekeeper(&self) -> anyhow::Result<Gatekeeper> {
+        let keys = self.keys.as_ref().context("a server has the authority's key")?.get();
         Ok(Gatekeeper {
-            authority: self.authority.clone().context("a server has the authority's key")?,
-            cluster_key: self.keyring.cluster_key()?,
+            authority: keys.current.authority.clone(),
+            cluster_key: keys.current.cluster_key.clone(),
             node_life: self.settings().certificate_life(),
             operator_life: OPERATOR_LIFE,
         })

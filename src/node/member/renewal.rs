@@ -11,51 +11,77 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Cluster {
-    /// A server issues its own certificate, which needs no quorum.
-    pub(crate) async fn renew_own(&self) -> anyhow::Result<()> {
-        let authority = self.authority.clone().context("this node is not a server")?;
+    pub(crate) async fn keep_renewed(&self) -> anyhow::Result<()> {
         loop {
             let current = self.credentials.current();
-            let lifetime = self.settings().certificate_life();
             wait_for_renewal(&current).await;
-            let renewed = authority.credentials(current.identity(), clock::now(), lifetime)?;
-            // Use it before storing it, so that a slow disk cannot let the old one expire.
-            self.credentials.replace(renewed.clone());
-            if current.not_before() > clock::now() {
-                self.dialer.reconnect();
+
+            let changing = self.rotation_step.lock().await;
+            match self.issue(current.identity().role).await {
+                Ok(renewed) => {
+                    // Use it before storing it, so that a slow disk cannot let the old one expire.
+                    self.credentials.replace(renewed.clone());
+                    // A server checks a certificate once per connection, and the old one may be invalid.
+                    if self.keys.is_none() || current.not_before() > clock::now() {
+                        self.dialer.reconnect();
+                    }
+                    self.keyring.put_credentials(&renewed)?;
+                    tracing::info!("renewed this node's certificate");
+                }
+                Err(error) => {
+                    drop(changing);
+                    tracing::warn!("this node's certificate could not be renewed yet: {error:#}");
+                    tokio::time::sleep(RETRY_EVERY * 4).await;
+                }
             }
-            self.keyring.put_credentials(&renewed)?;
-            tracing::debug!("this node's certificate was renewed");
         }
     }
 
-    /// A certificate for this node's proxy.
+    /// New credentials for this node or its proxy, which trust the CAs that the node trusts. A server issues
+    /// them itself, which needs no quorum.
     ///
     /// # Errors
-    /// No server was reachable.
-    pub async fn proxy_credentials(&self) -> anyhow::Result<Credentials> {
-        let identity = nodectl_pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
-        let lifetime = self.settings().certificate_life();
-        if let Some(authority) = &self.authority {
-            return Ok(authority.credentials(identity, clock::now(), lifetime)?);
-        }
-
-        let request = Request::generate()?;
-        let reply = self.renew_at_a_server(request.der(), true).await?;
-        let roots = self.credentials.current().roots().to_vec();
-        let root = roots.first().cloned().context("this node has no CA certificate")?;
-        Ok(request.into_credentials(reply.certificate.to_vec().into(), root)?)
+    /// This is a worker, and no server was reachable.
+    pub(super) async fn issue(&self, role: Role) -> anyhow::Result<Credentials> {
+        let own = self.credentials.current();
+        let issued = match &self.keys {
+            Some(keys) => {
+                let (identity, keys) = (nodectl_pki::Identity { role, ..own.identity() }, keys.get());
+                keys.current.authority.credentials(
+                    identity,
+                    clock::now(),
+                    self.settings().certificate_life(),
+                )?
+            }
+            None => {
+                let request = Request::generate()?;
+                let reply = self.renew_at_a_server(request.der(), role == Role::Proxy).await?;
+                let issuer = own.roots().iter().find(|root| root[..] == reply.authority[..]);
+                let issuer = issuer.context("the server uses a CA that this node does not trust")?;
+                request.into_credentials(reply.certificate.to_vec().into(), issuer.clone())?
+            }
+        };
+        Ok(issued.with_roots(own.roots().to_vec()))
     }
 
-    /// Keeps the proxy's certificate renewed; connections between proxies need it.
+    /// Keeps the proxy's certificate renewed, and its CAs the same as the node's; connections between proxies
+    /// need it.
     pub fn spawn_proxy_identity(&self, tasks: &mut Tasks, supervisor: Arc<Supervisor>) {
         let cluster = self.clone();
         let work = async move {
+            let mut changes = cluster.credentials.subscribe();
             loop {
-                match cluster.proxy_credentials().await {
+                let own = cluster.credentials.current();
+                match cluster.issue(Role::Proxy).await {
                     Ok(credentials) => {
                         supervisor.set_identity(credentials.clone());
-                        wait_for_renewal(&credentials).await;
+                        cluster.proxy_identity.send_replace(Some(credentials.clone()));
+                        let rotated =
+                            async { changes.wait_for(|now| !now.has_authorities_of(&own)).await.is_ok() };
+                        tokio::select! {
+                            () = wait_for_renewal(&credentials) => {}
+                            _ = rotated => {}
+                        }
                     }
                     Err(error) => {
                         tracing::warn!("the proxy has no certificate yet: {error:#}");
@@ -67,7 +93,7 @@ impl Cluster {
         tasks.spawn_until_shutdown("proxy certificate", Policy::Essential, work);
     }
 
-    pub async fn renew_at_a_server(&self, request: &[u8], proxy: bool) -> anyhow::Result<v1::RenewReply> {
+    async fn renew_at_a_server(&self, request: &[u8], proxy: bool) -> anyhow::Result<v1::RenewReply> {
         let mut last = anyhow::anyhow!("no server is known");
         for (server, _) in self.settings().hints() {
             let mut client = v1::access_client::AccessClient::new(self.dialer.channel(server));
@@ -86,7 +112,7 @@ impl Cluster {
 
 /// Waits until two thirds of the certificate's lifetime have passed, or until it turns out to be dated in the
 /// future, because a clock ran ahead when it was issued.
-pub async fn wait_for_renewal(current: &Credentials) {
+async fn wait_for_renewal(current: &Credentials) {
     let made = clock::now();
     let at = current.renew_at(made.min(current.not_after()));
     loop {

@@ -3,6 +3,7 @@
 use super::{Context, Node, Options, Part, Up, run_dir, systemd};
 use crate::instances::Instances;
 use crate::member::Cluster;
+use crate::member::keys::NodeKeys;
 use crate::network::frontend::Frontend;
 use crate::serve::local_host::LocalHost;
 use crate::setup::data_dir::DataDir;
@@ -212,8 +213,7 @@ fn open_vault(
 ) -> anyhow::Result<Option<Vault>> {
     Ok(match cluster {
         None => Some(Vault::new(open_keyring(data_dir, unlocked)?.own_cluster_key()?)),
-        Some(cluster) if cluster.is_server() => Some(Vault::new(cluster.keyring.cluster_key()?)),
-        Some(_) => None,
+        Some(cluster) => cluster.keys.clone().map(Vault::of_server),
     })
 }
 
@@ -245,6 +245,9 @@ fn spawn_membership(tasks: &mut Tasks, context: &Context) {
     match &context.state_source {
         StateSource::Server(raft) => cluster.spawn_server(tasks, raft),
         StateSource::Worker(link) => link.spawn(tasks),
+    }
+    if let Some((raft, keys)) = context.state_source.store().zip(cluster.keys.clone()) {
+        leader::spawn_key_loop(tasks, raft, keys, Arc::new(NodeKeys::of(context, cluster)));
     }
     cluster.spawn_proxy_identity(tasks, context.supervisor.clone());
 }

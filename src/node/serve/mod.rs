@@ -6,6 +6,7 @@ pub(crate) mod local_host;
 pub(crate) mod shared_socket;
 
 use crate::member::Cluster;
+use crate::member::keys::NodeKeys;
 use crate::run::{Context, SOCKET_NAME};
 use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
@@ -69,7 +70,7 @@ pub(crate) fn spawn(
         StateSource::Server(raft) => spawn_server_api(tasks, context, raft, host, shared, mesh, is_service),
         StateSource::Worker(_) => {
             let ((cluster, listener), images) = mesh.zip(shared).context("a worker has a cluster")?;
-            spawn_worker_api(tasks, host, images, cluster, listener);
+            spawn_worker_api(tasks, host, images, cluster, listener, NodeKeys::of(context, cluster));
             Ok(())
         }
     }
@@ -82,12 +83,14 @@ fn spawn_worker_api(
     images: Images,
     cluster: &Cluster,
     listener: TcpListener,
+    keys: NodeKeys,
 ) {
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = nodectl_api::Blobs::server(images.store.clone(), Arc::new(images));
     let upgrades = crate::upgrade::Service::new(host.node, &host.data_dir, None, None);
     let routes = upgrades.add_to(nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs));
+    let routes = routes.add_service(keys.server());
 
     tasks.spawn("api", Policy::Essential, async move {
         nodectl_api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
@@ -146,6 +149,9 @@ fn spawn_server_api(
     let mut routes = upgrades.add_to(routes);
     if let Some(blobs) = blobs {
         routes = routes.add_service(nodectl_raft::Service::new(raft.clone())).add_service(blobs);
+    }
+    if let Some(cluster) = &context.cluster {
+        routes = routes.add_service(NodeKeys::of(context, cluster).server());
     }
 
     tasks.spawn("api", Policy::Essential, async move {

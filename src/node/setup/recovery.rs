@@ -16,7 +16,7 @@ use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
-use nodectl_pki::{Authority, ClusterKey, Identity, Role};
+use nodectl_pki::{Identity, Role, ServerKeys, SharedKeys};
 use nodectl_proto::backup::{RecoveryKey, Sealed, sections};
 use nodectl_raft::{After, Seed, View};
 use std::fs::{self, File};
@@ -58,7 +58,7 @@ pub fn restore(
     let advertise = advertised(choice, None)?;
     let chosen = choice.name.clone().unwrap_or_else(machine::host_name);
     settings(choice, chosen, advertise, None, false).check_new()?;
-    let (authority, cluster_key) = server_keys(&opened.keys)?;
+    let keys = server_keys(&opened.keys)?;
     if !opened.header.with_images {
         eprintln!("warning: the backup has no images: load them again");
     }
@@ -69,8 +69,8 @@ pub fn restore(
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
             warn_of_stranded_volumes(&view.state, dir.node);
-            identity::renew_for_file(&mut view.state, &Vault::new(cluster_key.clone()), is_rehearsal)?;
-            found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
+            identity::renew_for_file(&mut view.state, &Vault::of_server(keys.clone()), is_rehearsal)?;
+            found_again(choice, &dir, view, &keys.get(), advertise, wrapping)
         });
     if made.is_err() {
         for part in ["raft", "images", "volumes", "volume-ledger"] {
@@ -81,11 +81,9 @@ pub fn restore(
     made
 }
 
-pub(super) fn server_keys(keys: &nodectl_proto::v1::BackupKeys) -> anyhow::Result<(Authority, ClusterKey)> {
-    let authority = Authority::from_parts(keys.authority_certificate.to_vec().into(), &keys.authority_key)?;
-    let cluster_key: [u8; 32] =
-        keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
-    Ok((authority, ClusterKey(cluster_key)))
+pub(super) fn server_keys(keys: &nodectl_proto::v1::BackupKeys) -> anyhow::Result<SharedKeys> {
+    let keys = nodectl_controller::keys::from_wire(keys).context("the backup's keys are invalid")?;
+    Ok(SharedKeys::new(keys))
 }
 
 fn warn_of_stranded_volumes(state: &ClusterState, restored_on: NodeId) {
@@ -104,16 +102,16 @@ pub(super) fn found_again(
     choice: &Choice,
     dir: &DataDir,
     view: View,
-    authority: &Authority,
-    cluster_key: ClusterKey,
+    server_keys: &ServerKeys,
     advertise: std::net::SocketAddr,
     wrapping: Option<&NewWrapping>,
 ) -> anyhow::Result<()> {
     let (now, cluster, timing) = (clock::now(), view.state.cluster_id, view.state.timing);
     let keyring = keys::create(&dir.path, wrapping)?;
-    keyring.put_server_keys(authority, &cluster_key)?;
+    keyring.put_key_sets(server_keys)?;
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
-    keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
+    let credentials = server_keys.current.authority.credentials(identity, now, choice.certificate_life)?;
+    keyring.put_credentials(&credentials.with_roots(server_keys.roots()))?;
 
     let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now };
     let raft_id = nodectl_raft::seed(&dir.path.join("raft"), seed)?;

@@ -4,7 +4,6 @@
 use super::certificates::CertificateFile;
 use crate::member::Cluster;
 use crate::member::identity::{SessionFiles, WithSession};
-use crate::member::renewal::wait_for_renewal;
 use anyhow::Context;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
@@ -18,7 +17,6 @@ use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use nodectl_model::ingress::certificate_set::CertificateSet;
 use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
-use nodectl_pki::Request;
 use nodectl_proto::convert::maintenance::{endpoints_to_wire, findings_to_wire};
 use nodectl_proto::convert::routes as wire;
 use nodectl_proto::v1;
@@ -271,7 +269,9 @@ impl Link {
         let link = self.clone();
         tasks.spawn_until_shutdown("heartbeats", Policy::Essential, async move { link.beat().await });
         let link = self.clone();
-        tasks.spawn_until_shutdown("certificate", Policy::Essential, async move { link.renew().await });
+        tasks.spawn_until_shutdown("certificate", Policy::Essential, async move {
+            link.cluster.keep_renewed().await
+        });
 
         let link = self.clone();
         tasks.spawn_until_shutdown(
@@ -488,30 +488,6 @@ impl Link {
                     "{} the leader",
                     if has_reached_leader { "connected to" } else { "lost contact with" }
                 );
-            }
-        }
-    }
-
-    async fn renew(&self) -> anyhow::Result<()> {
-        loop {
-            let current = self.cluster.credentials.current();
-            wait_for_renewal(&current).await;
-
-            let request = Request::generate()?;
-            match self.cluster.renew_at_a_server(request.der(), false).await {
-                Ok(reply) => {
-                    let root = current.roots().first().cloned().context("this node has no CA certificate")?;
-                    let renewed = request.into_credentials(reply.certificate.to_vec().into(), root)?;
-                    self.cluster.credentials.replace(renewed.clone());
-                    // A server checks a certificate once per connection, and the old one may have expired.
-                    self.cluster.dialer.reconnect();
-                    self.cluster.keyring.put_credentials(&renewed)?;
-                    tracing::info!("renewed this node's certificate");
-                }
-                Err(error) => {
-                    tracing::warn!("this node's certificate could not be renewed yet: {error:#}");
-                    tokio::time::sleep(RETRY_EVERY * 8).await;
-                }
             }
         }
     }

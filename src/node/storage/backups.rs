@@ -1,9 +1,10 @@
 //! Automatic backups: each server writes an encrypted backup to its data directory twice a day and
 //! keeps the last few.
 
-use nodectl_api::{Gatekeeper, write_backup};
+use nodectl_api::write_backup_with;
 use nodectl_base::clock;
 use nodectl_model::time::Timestamp;
+use nodectl_pki::SharedKeys;
 use nodectl_proto::backup::{SUFFIX, Sealed};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter};
@@ -26,7 +27,7 @@ struct BackupPlan {
     delete: Vec<u64>,
 }
 
-/// A backup is due if the newest is too old or, per `is_current`, sealed to another key. Backups beyond
+/// A backup is due if the newest is too old or, per `is_current`, from before a change of keys. Backups beyond
 /// `KEPT` are deleted, starting with those dated in the future by a clock that was ahead.
 fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> BackupPlan {
     made.sort_unstable();
@@ -42,23 +43,26 @@ fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> 
 pub async fn keep(
     dir: PathBuf,
     raft: nodectl_raft::Handle,
-    keys: Gatekeeper,
+    keys: SharedKeys,
     node: String,
 ) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let (dir, view, keys, node) = (dir.clone(), raft.view(), keys.clone(), node.clone());
+        let (dir, view, keys, node) = (dir.clone(), raft.view(), keys.get(), node.clone());
         let kept = tokio::task::spawn_blocking(move || {
             let Some(to) = view.state.recovery_key else { return Ok(()) };
+            let rotated_at_ms = view.state.key_rotation().map_or(0, |rotation| rotation.finished_at_ms);
+            // A rotation dated in the future would otherwise make every backup outdated.
+            let rotated_at_ms = if rotated_at_ms <= clock::now().unix_ms { rotated_at_ms } else { 0 };
             let sealed_to = |path: &Path| {
                 let sealed = Sealed::read(File::open(path).ok()?).ok()?;
-                Some(sealed.header.recovery_key[..] == to)
+                Some(sealed.header.recovery_key[..] == to && sealed.header.made_at_ms >= rotated_at_ms)
             };
             keep_once(
                 &dir,
                 clock::now(),
                 |path| sealed_to(path).unwrap_or(false),
-                |out| write_backup(out, &view, &keys, to, &node, clock::now()).map(drop),
+                |out| write_backup_with(out, &view, &keys, to, &node, clock::now()).map(drop),
             )
         });
 

@@ -7,6 +7,7 @@ use super::tunnel;
 use crate::{Credentials, Rotating, WebIssuer, peer_of, server_config};
 use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
@@ -134,7 +135,7 @@ async fn accept_all(
 
         let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
         let (servers, place, unauthenticated) = (servers.clone(), shaking.enter(), unauthenticated.clone());
-        let catch_up = extras.catch_up.clone();
+        let (catch_up, trusted) = (extras.catch_up.clone(), credentials.clone());
         tokio::spawn(async move {
             if let Some(servers) = servers {
                 match in_time(&place, tunnel::wants_a_server(&stream)).await {
@@ -187,12 +188,32 @@ async fn accept_all(
                 tokio::spawn(cancel_after(RENEWAL_WINDOW, lifeline.cut.clone()));
             }
 
+            let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            if let Some((certificate, lifeline)) = certificate.zip(lifeline.as_ref()) {
+                tokio::spawn(cut_when_distrusted(certificate.clone(), trusted, lifeline.cut.clone()));
+            }
+
             let hold = match lifeline {
                 Some(lifeline) => Hold::Member(lifeline),
                 None => Hold::Stranger(unauthenticated.enter()),
             };
             let _ = ready.send(Ok(Accepted::new(stream, caller, hold))).await;
         });
+    }
+}
+
+/// Closes a connection once the CA of its peer is no longer trusted. Ends with the connection.
+async fn cut_when_distrusted(
+    certificate: CertificateDer<'static>,
+    mut credentials: watch::Receiver<Credentials>,
+    cut: CancellationToken,
+) {
+    // The handshake used the credentials that the receiver has seen, so only later ones need a check.
+    while let Some(Ok(())) = cut.run_until_cancelled(credentials.changed()).await {
+        let current = credentials.borrow_and_update().clone();
+        if !crate::tls::is_issued_by(current.roots(), &certificate) {
+            cut.cancel();
+        }
     }
 }
 

@@ -51,6 +51,7 @@ impl ConnectionRegistry {
 
 impl Drop for Lifeline {
     fn drop(&mut self) {
+        self.cut.cancel();
         if let Ok(mut inner) = self.all.0.lock() {
             inner.live.remove(&self.number);
         }

@@ -173,15 +173,56 @@ pub async fn channel_to_any(
     addresses: Vec<String>,
     credentials: &crate::Credentials,
 ) -> Result<Channel, Error> {
+    let (first, config) = reach_any(&addresses, credentials).await?;
+    channel_over(first, addresses, config).await
+}
+
+/// As [`channel_to_any`], for a client that may have missed a rotation. `None` if the server has a newer CA,
+/// which the client's CA has endorsed.
+///
+/// # Errors
+/// None answers as a server of this cluster.
+pub async fn channel_for_login(
+    addresses: Vec<String>,
+    credentials: &crate::Credentials,
+) -> Result<Option<Channel>, Error> {
+    let (first, config) = reach_any(&addresses, credentials).await?;
+    let issuer = first.get_ref().1.peer_certificates().and_then(|chain| chain.get(1));
+    if issuer.is_some_and(|issuer| !credentials.roots().contains(issuer)) {
+        return Ok(None);
+    }
+    channel_over(first, addresses, config).await.map(Some)
+}
+
+/// A connection without a certificate to any server whose CA is that of `credentials`, or was endorsed by it.
+///
+/// # Errors
+/// None answers as a server of this cluster.
+pub async fn anonymous_channel(
+    addresses: Vec<String>,
+    credentials: &crate::Credentials,
+) -> Result<Channel, Error> {
+    let config = Arc::new(joining_config(credentials.issuer_pin()?)?.0);
+    let first = race(&addresses, config.clone(), ANY_SERVER, Timing::WAN.connect).await;
+    channel_over(first.map_err(|error| Error::Refused(error.to_string()))?, addresses, config).await
+}
+
+async fn reach_any(
+    addresses: &[String],
+    credentials: &crate::Credentials,
+) -> Result<(TlsStream<TcpStream>, Arc<ClientConfig>), Error> {
     let expect = Expect { roles: vec![Role::Server], id: None };
     let config = Arc::new(client_config(credentials, expect)?);
+    let first = race(addresses, config.clone(), ANY_SERVER, Timing::WAN.connect).await;
+    Ok((first.map_err(|error| Error::Refused(error.to_string()))?, config))
+}
 
-    let limit = Timing::WAN.connect;
-    let first = race(&addresses, config.clone(), ANY_SERVER, limit)
-        .await
-        .map_err(|error| Error::Refused(error.to_string()))?;
-    let mut first = Some(first);
-
+async fn channel_over(
+    first: TlsStream<TcpStream>,
+    addresses: Vec<String>,
+    config: Arc<ClientConfig>,
+) -> Result<Channel, Error> {
+    let (mut first, limit) = (Some(first), Timing::WAN.connect);
     Endpoint::from_static("http://nodectl.invalid")
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(10))

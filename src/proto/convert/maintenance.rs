@@ -40,6 +40,7 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 is_wrapped: *is_wrapped,
             }),
+            Maintenance::ChangeKeys(change) => Wire::ChangeKeys(change.into()),
             Maintenance::MoveInstance { instance, to } => {
                 Wire::MoveInstance(v1::MoveInstance { instance: instance.0, to_node_id: to.to_string() })
             }
@@ -88,6 +89,7 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 node: node_id(&a.node_id, "set_keys_wrapped.node_id")?,
                 is_wrapped: a.is_wrapped,
             },
+            Wire::ChangeKeys(change) => Self::ChangeKeys(change.try_into()?),
             Wire::MoveInstance(a) => Self::MoveInstance {
                 instance: InstanceId(a.instance),
                 to: node_id(&a.to_node_id, "move_instance.to_node_id")?,

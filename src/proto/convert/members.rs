@@ -83,6 +83,7 @@ impl From<&Operator> for v1::Operator {
             external: operator.external.as_ref().map(Into::into),
             ended_sessions: operator.ended_sessions.clone(),
             sponsor: operator.sponsor.map(|account| account.0),
+            key: operator.key.map(Into::into),
         }
     }
 }
@@ -99,6 +100,7 @@ impl TryFrom<v1::Operator> for Operator {
             external: operator.external.map(Into::into),
             ended_sessions: operator.ended_sessions,
             sponsor: operator.sponsor.map(Account),
+            key: operator.key.map(TryInto::try_into).transpose()?,
         })
     }
 }

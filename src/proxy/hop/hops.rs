@@ -95,6 +95,10 @@ impl Hops {
 
     /// Sets the identity for future handshakes.
     pub fn take_identity(&self, tls: Arc<Tls>) {
+        // Peers connect again, which those with a certificate of the retired CA cannot.
+        if self.tls().is_some_and(|earlier| tls.distrusts_any_of(&earlier)) {
+            self.finish();
+        }
         self.tls.replace(Some(tls));
         self.identified.notify_waiters();
     }

@@ -46,6 +46,11 @@ impl Tls {
         Ok(Self { credentials, acceptor: Arc::new(acceptor) })
     }
 
+    /// Whether `earlier` trusts a CA that these credentials do not.
+    pub(crate) fn distrusts_any_of(&self, earlier: &Tls) -> bool {
+        earlier.credentials.roots().iter().any(|root| !self.credentials.roots().contains(root))
+    }
+
     pub fn is_expired(&self) -> bool {
         self.credentials.not_after() <= clock::now()
     }

@@ -12,12 +12,13 @@ use super::machine::{Machine, Snapshots};
 use super::propose::{Calls, propose_error};
 use super::reads::Rounds;
 use super::silent_leader::{self, LeaderContact};
-use super::types::{Member, TypeConfig};
+use super::types::{Member, TypeConfig, vote_to_wire};
 use super::writer::Queue;
 use super::{leader_monitor, network};
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
+use nodectl_proto::v1;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::Fatal;
 use openraft::{Instant as _, RaftMetrics, ServerState};
@@ -399,6 +400,28 @@ impl Handle {
     /// Transfers leadership to another voter, if this server is the leader.
     pub async fn hand_over(&self, to: u64) {
         let _ = self.inner.raft.trigger().transfer_leader(to).await;
+    }
+
+    /// Starts a snapshot of the applied state. [`Metrics::snapshot_index`] shows when it is stored.
+    #[doc(hidden)]
+    pub async fn start_snapshot(&self) {
+        let _ = self.inner.raft.trigger().snapshot().await;
+    }
+
+    /// Asks the voter `to` to stand for election at once. Unlike [`Handle::hand_over`], this leader goes on
+    /// sending appends, so it learns the outcome although it can receive no request, and recovers if `to` fails.
+    #[doc(hidden)]
+    pub async fn request_takeover(&self, to: u64) {
+        let member = self.members().remove(&to);
+        let Some(channel) = self.dialer().zip(member).and_then(|(dialer, to)| network::channel(dialer, &to))
+        else {
+            return;
+        };
+
+        let vote = self.inner.raft.metrics().borrow_watched().vote;
+        let request = v1::TransferLeaderRequest { to, from: Some(vote_to_wire(&vote)), last: None };
+        let mut client = network::client(channel);
+        let _ = tokio::time::timeout(self.inner.setting.election, client.transfer_leader(request)).await;
     }
 
     /// The members of the newest membership.

@@ -10,6 +10,7 @@ use crate::{Api, Fault};
 use http::HeaderMap;
 use http::request::Parts;
 use nodectl_base::clock;
+use nodectl_controller::vault::Vault;
 use nodectl_dashboard::PREFIX;
 use nodectl_dashboard::sign_in::{Session, WELCOME_PATH};
 use nodectl_model::cluster::members::{Operator, Token};
@@ -72,8 +73,14 @@ impl Signed for SignInKey {
 impl Api {
     /// Signs the values that only servers read. `None` on a standalone node.
     pub(super) fn session_key(&self) -> Option<Key> {
-        let cluster_key = &self.gatekeeper.as_ref()?.cluster_key;
-        Some(Key(blake3::derive_key("nodectl 2026 dashboard logins", &cluster_key.0)))
+        self.signing_key("nodectl 2026 dashboard logins")
+    }
+
+    /// A key that all servers share, and that a rotation replaces on all at once. `None` on a standalone node.
+    pub(super) fn signing_key(&self, purpose: &'static str) -> Option<Key> {
+        let first = || self.gatekeeper.as_ref().map(|gate| Vault::new(gate.cluster_key.clone()));
+        let vault = self.vault.clone().filter(|vault| vault.server_keys().is_some()).or_else(first)?;
+        Some(Key(*vault.at(&self.store.shared_view().state).derive_key(purpose)))
     }
 
     /// The text that ties a session to `host`. It changes when the dashboard gives the host up, because an app may

@@ -58,9 +58,7 @@ impl TokenSessions {
 
     /// Covers the host, so that a session is valid only under the name for which it was opened.
     fn mac(&self, token: &Token, expires_at_ms: u64, host: &str) -> Option<blake3::Hash> {
-        let cluster_key = &self.api.gatekeeper.as_ref()?.cluster_key;
-        let mut hasher =
-            blake3::Hasher::new_keyed(&blake3::derive_key("nodectl dashboard session", &cluster_key.0));
+        let mut hasher = blake3::Hasher::new_keyed(&self.api.signing_key("nodectl dashboard session")?.0);
         let host = self.api.session_binding(host);
         hasher.update(&token.secret_hash).update(&expires_at_ms.to_be_bytes()).update(host.as_bytes());
         Some(hasher.finalize())

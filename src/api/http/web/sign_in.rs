@@ -187,7 +187,7 @@ impl SignIn {
             return Err(Fault::NotFound(format!("sign in at {}", address.url(PREFIX))));
         }
 
-        let app_key = Key(*self.api.vault()?.derive_key(KEY_PURPOSE));
+        let app_key = Key(*self.api.vault()?.at(&state).derive_key(KEY_PURPOSE));
         Ok(Site { state, address, key, app_key, now_ms: self.api.store.now().unix_ms })
     }
 

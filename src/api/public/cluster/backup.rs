@@ -7,10 +7,12 @@ use crate::stream::Reply as Pieces;
 use crate::{Api, Fault, HostError, View};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use nodectl_controller::keys::to_wire;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::command::Action;
 use nodectl_model::time::Timestamp;
+use nodectl_pki::ServerKeys;
 use nodectl_proto::backup::{self, Recipient, pipe, sections};
 use nodectl_proto::v1;
 use nodectl_raft::write_view;
@@ -30,7 +32,22 @@ pub fn write_backup<W: Write>(
     node: &str,
     at: Timestamp,
 ) -> io::Result<W> {
-    backup::write(out, Recipient(to), header(&view.state, node, at), &sealed_keys(keys), |mut body| {
+    write_backup_with(out, view, &keys.key_set().into(), to, node, at)
+}
+
+/// As [`write_backup`], with all the keys that a server holds during a rotation.
+///
+/// # Errors
+/// Writing to `out` failed.
+pub fn write_backup_with<W: Write>(
+    out: W,
+    view: &View,
+    keys: &ServerKeys,
+    to: [u8; 32],
+    node: &str,
+    at: Timestamp,
+) -> io::Result<W> {
+    backup::write(out, Recipient(to), header(&view.state, node, at), &to_wire(keys), |mut body| {
         write_view(&mut body, view)
     })
 }
@@ -50,21 +67,13 @@ pub(super) fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::Bac
     }
 }
 
-fn sealed_keys(keys: &Gatekeeper) -> v1::BackupKeys {
-    v1::BackupKeys {
-        authority_certificate: Bytes::copy_from_slice(keys.authority.certificate()),
-        authority_key: Bytes::copy_from_slice(keys.authority.key_der()),
-        cluster_key: Bytes::copy_from_slice(&keys.cluster_key.0),
-    }
-}
-
 impl Api {
     pub(crate) async fn make_backup(
         &self,
         request: v1::BackupRequest,
     ) -> Result<Pieces<v1::BackupPiece>, Fault> {
-        let keys = self.gatekeeper.clone().ok_or_else(alone)?;
         let view = self.view(false).await?;
+        let keys = self.server_keys().ok_or_else(alone)?;
         let to = view.state.recovery_key.ok_or_else(|| {
             Fault::Conflict(
                 "this cluster has no recovery key to encrypt a backup with: create one \
@@ -83,7 +92,7 @@ impl Api {
         let pieces = pipe::produce(move |out| {
             let v1::BackupRequest { with_images, with_volumes } = request;
             if !with_images && !with_volumes {
-                return write_backup(out, &view, &keys, to, &node, at).map(drop);
+                return write_backup_with(out, &view, &keys, to, &node, at).map(drop);
             }
 
             let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };
@@ -98,7 +107,7 @@ impl Api {
                 Ok(())
             };
 
-            backup::write(out, Recipient(to), header, &sealed_keys(&keys), body).map(drop)
+            backup::write(out, Recipient(to), header, &to_wire(&keys), body).map(drop)
         });
 
         let pieces =

@@ -9,8 +9,9 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, NodeFacts, Reply};
 use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Caller;
-use nodectl_pki::{Authority, ClusterKey, Identity, Role, hash_of_secret};
+use nodectl_pki::{Authority, ClusterKey, Identity, KeySet, Role, hash_of_secret};
 use nodectl_proto::v1;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,12 @@ pub struct Gatekeeper {
     /// Lifetime of node and proxy certificates.
     pub node_life: Duration,
     pub operator_life: Duration,
+}
+
+impl Gatekeeper {
+    pub(crate) fn key_set(&self) -> KeySet {
+        KeySet { authority: self.authority.clone(), cluster_key: self.cluster_key.clone() }
+    }
 }
 
 /// Concurrent unauthenticated token checks. A guessed token costs only a read of the state.
@@ -59,14 +66,17 @@ impl v1::join_preview_server::JoinPreview for Api {
 }
 
 impl Api {
-    pub(crate) fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
-        self.gatekeeper.as_ref().ok_or_else(|| {
+    /// With the keys that are current now.
+    pub(crate) fn gatekeeper(&self) -> Result<Gatekeeper, Fault> {
+        let (first, keys) = self.gatekeeper.clone().zip(self.server_keys()).ok_or_else(|| {
             Fault::Conflict(
                 "this is a standalone node (`nodectl dev`): create a cluster that others \
                  can join with `nodectl init`"
                     .into(),
             )
-        })
+        })?;
+        let KeySet { authority, cluster_key } = keys.current.clone();
+        Ok(Gatekeeper { authority, cluster_key, ..first })
     }
 
     /// Checks that the token exists, before anything is written for an unauthenticated client.
@@ -188,6 +198,7 @@ impl Api {
         let name = if name.is_empty() { "operator".to_owned() } else { name };
         let action = Action::Login { token: message.token_id, secret_hash, operator, name: name.clone() };
         self.store.propose(&name, action).await?;
+        self.register_login_key(operator, &message.certificate_request).await;
 
         Ok(v1::LoginReply {
             certificate: Bytes::copy_from_slice(&certificate),
@@ -204,15 +215,7 @@ impl Api {
 
         let state = self.view(false).await?.state;
         let member = peer.identity;
-        if !is_member(&state, &member) {
-            return Err(Fault::Denied(
-                "you are no longer a member of the cluster: join or log in again".into(),
-            ));
-        }
-
-        if member.role.is_login() && Credential::Login(member.id).rights(&state, self.store.now()).is_none() {
-            return Err(Fault::Denied("your login has expired: log in again, with a new token".into()));
-        }
+        check_may_renew(&state, &member, self.store.now())?;
 
         let (role, lifetime) = match member.role {
             Role::Operator | Role::User if message.proxy => {
@@ -228,6 +231,9 @@ impl Api {
             .authority
             .issue(&message.certificate_request, identity, self.store.now(), lifetime)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
+        if role.is_login() {
+            self.register_login_key(member.id, &message.certificate_request).await;
+        }
         Ok(v1::RenewReply {
             certificate: Bytes::copy_from_slice(&certificate),
             authority: Bytes::copy_from_slice(gate.authority.certificate()),
@@ -237,6 +243,16 @@ impl Api {
     fn cluster_id(&self) -> u128 {
         self.store.view().state.cluster_id
     }
+}
+
+pub(super) fn check_may_renew(state: &ClusterState, member: &Identity, now: Timestamp) -> Result<(), Fault> {
+    if !is_member(state, member) {
+        return Err(Fault::Denied("you are no longer a member of the cluster: join or log in again".into()));
+    }
+    if member.role.is_login() && Credential::Login(member.id).rights(state, now).is_none() {
+        return Err(Fault::Denied("your login has expired: log in again, with a new token".into()));
+    }
+    Ok(())
 }
 
 /// Whether the identity is still a member of the cluster.

@@ -4,6 +4,7 @@ pub mod backup;
 pub(crate) mod conditions;
 mod database_losses;
 pub(crate) mod events;
+mod keys;
 pub mod members;
 pub mod metrics;
 pub(crate) mod nodes;

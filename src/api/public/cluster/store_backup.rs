@@ -1,7 +1,7 @@
 //! Backs up the cluster itself to the backup store: its state and keys, and the images that it runs.
 //! `nodectl_proto::backup::layout` shows the result, which `nodectl restore --from` reads.
 
-use super::backup::{header, write_backup};
+use super::backup::{header, write_backup_with};
 use crate::{Api, HostError};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::Digest;
@@ -23,11 +23,11 @@ impl Api {
         labels: BTreeMap<String, String>,
     ) -> Result<v1::StoredSnapshot, BackupJobFailure> {
         let invalid = |message: &str| BackupJobFailure::new(Kind::Invalid, message);
-        let (Some(keys), Some(images)) = (self.gatekeeper.clone(), self.host.image_store()) else {
-            return Err(invalid("a standalone node (`nodectl dev`) backs up only its volumes"));
-        };
         let view =
             self.store.read().await.map_err(|error| BackupJobFailure::new(Kind::Other, error.to_string()))?;
+        let (Some(keys), Some(images)) = (self.server_keys(), self.host.image_store()) else {
+            return Err(invalid("a standalone node (`nodectl dev`) backs up only its volumes"));
+        };
         let state = view.state.clone();
         let recipient = state.recovery_key.ok_or_else(|| {
             invalid("the cluster has no recovery key: create one with `nodectl backup --new-key`")
@@ -43,7 +43,7 @@ impl Api {
         let write_state = move || {
             fs::create_dir(root.join(layout::BLOBS_DIRECTORY))?;
             let file = BufWriter::new(File::create_new(root.join(layout::STATE_FILE))?);
-            write_backup(file, &view, &keys, recipient, &node, now)?.flush()
+            write_backup_with(file, &view, &keys, recipient, &node, now)?.flush()
         };
         let written = tokio::task::spawn_blocking(write_state).await;
         written.unwrap_or_else(|panic| Err(panic.into())).map_err(staging_failure)?;

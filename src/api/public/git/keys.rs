@@ -246,7 +246,7 @@ impl Api {
             fingerprint: key.fingerprint,
         };
 
-        let authority = self.gatekeeper.as_ref().map(|keeper| keeper.authority.certificate_pem());
+        let authority = self.gatekeeper().ok().map(|keeper| keeper.authority.certificate_pem());
         Ok(Response::new(v1::SshKeyList {
             keys: keys.into_iter().map(view).collect(),
             host_key: git::keys::fingerprint(git::ssh::host_key(self.vault()?).public_key()),

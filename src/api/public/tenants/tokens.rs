@@ -210,7 +210,7 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
     let operators = users.into_iter().map(|user| {
         // The user's other tokens and memberships may belong to other tenants.
         let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
-        (view.external, view.ended_sessions, view.sponsor) = (None, Vec::new(), None);
+        (view.external, view.ended_sessions, view.sponsor, view.key) = (None, Vec::new(), None, None);
         if let Some(memberships) = &mut view.memberships {
             memberships.items.retain(|membership| membership.token_id == token.id);
         }

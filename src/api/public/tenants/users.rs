@@ -188,6 +188,7 @@ mod tests {
             external: None,
             ended_sessions: Vec::new(),
             sponsor: None,
+            key: None,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::redeploy::Roll;
 use crate::{Api, Fault, StoreError, auth, tenant};
-use nodectl_controller::vault::{Error, Vault};
+use nodectl_controller::vault::{Error, Reseal, Vault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::check_value;
@@ -16,8 +16,6 @@ use tonic::{Request, Response, Status};
 
 /// Maximum attempts for a change that conflicts with concurrent ones.
 const TRIES: u32 = 8;
-/// Bytes of re-encrypted values per command.
-const RESEAL_BYTES: usize = 512 * 1024;
 
 #[tonic::async_trait]
 impl v1::secrets_server::Secrets for Api {
@@ -197,33 +195,24 @@ impl Api {
             new
         };
 
-        let mut resealed = 0;
+        let (mut resealed, mut tries) = (0, 1);
         loop {
             let state = self.view(false).await?.state;
-            let Some(key) = state.data_key().filter(|key| key.id == new) else {
+            if state.data_key != new {
                 return Err(Fault::Conflict("the secrets key was rotated concurrently".into()));
+            }
+
+            let Reseal { action, values, unreadable } = vault.plan_reseal(&state);
+            let Some(action) = action else {
+                return unreadable
+                    .map_or(Ok(v1::RotateKeyReply { values: resealed }), |error| Err(broken(error)));
             };
-
-            let mut items = Vec::new();
-            let mut bytes = 0;
-            let all = state.secrets.values().flat_map(|secret| {
-                secret.versions.iter().map(move |(number, version)| (&secret.id, *number, version))
-            });
-            for (id, number, _) in all.filter(|(_, _, version)| version.sealed.data_key != new) {
-                let value = vault.open(&state, id, number).map_err(broken)?;
-                let sealed = vault.seal(state.cluster_id, key, id, number, &value).map_err(broken)?;
-                bytes += sealed.text.bytes.len();
-                items.push((id.clone(), number, sealed));
-                if bytes > RESEAL_BYTES {
-                    break;
-                }
+            match self.store.propose(&self.by(), action).await {
+                Ok(_) => resealed += values,
+                // A setting of the batch was written meanwhile.
+                Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => tries += 1,
+                Err(error) => return Err(error.into()),
             }
-
-            if items.is_empty() {
-                return Ok(v1::RotateKeyReply { values: resealed + self.reseal_settings().await? });
-            }
-            resealed += items.len() as u64;
-            self.store.propose(&self.by(), Action::Reseal { items }).await?;
         }
     }
 

@@ -71,6 +71,10 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
     );
     if replaced {
         out.note("earlier backups still need the previous key");
+        out.note(
+            "with a backup store, the previous key reveals its password, and this one works only after \
+             `nodectl backups run`; after a leak, run `nodectl cluster rotate-keys` and `backups set --new-key` too",
+        );
     }
 
     Ok(())

@@ -22,6 +22,12 @@ pub enum ClusterVerb {
     /// Show the leader, nodes and fault tolerance
     #[command(after_help = "Example:\n  nodectl cluster status")]
     Status(OutputOnly),
+    /// Replace the CA key and the cluster key, while apps keep serving
+    #[command(
+        after_help = "Examples:\n  nodectl cluster rotate-keys\n  nodectl cluster rotate-keys --status\n\n\
+        Run it after removing a server, whose disk has both keys. It waits for every node, and revokes join tokens."
+    )]
+    RotateKeys(super::rotate_keys::RotateKeysArguments),
 }
 
 #[derive(Args, Debug)]

@@ -17,6 +17,7 @@ pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod reboot;
 pub(crate) mod restore;
+pub(crate) mod rotate_keys;
 mod running_work;
 pub(crate) mod service;
 mod stranding;

@@ -289,13 +289,21 @@ pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()>
         volumes.confirm(&format!("remove {} anyway?", args.node))?;
     }
 
+    let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
+    let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
+
     let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
     client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
     volumes.warn_stranded();
     if out.is_json() {
         return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
     }
-    out.line(format!("{} was removed from the cluster and its certificate is no longer accepted", args.node))
+    out.line(format!(
+        "{} was removed from the cluster and its certificate is no longer accepted",
+        args.node
+    ))?;
+    super::rotate_keys::suggest_after_removal(&args.node, &nodes, &out);
+    Ok(())
 }
 
 /// Drains the node, waits until it has no instances, and removes it.
@@ -336,6 +344,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
 
     volumes.warn_stranded();
+    super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
     if out.is_json() {
         out.json(&views::NodeMode { node, changed: true, staying: None })?;
     } else if volumes.is_empty() {

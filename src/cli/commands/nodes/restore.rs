@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_model::backup::{Credentials, Store};
 use nodectl_proto::backup::RecoveryKey;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Args, Debug)]
@@ -23,6 +23,9 @@ pub struct RestoreArguments {
     /// File containing the recovery key from `nodectl init`, or - for standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: PathBuf,
+    /// File containing an earlier recovery key, for backups from before `backup --new-key` (repeatable)
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "file")]
+    pub previous_key_file: Vec<PathBuf>,
     /// Restore the cluster and its data as of this time: "2h ago", "yesterday 18:00" or 2026-03-01T14:30:00Z
     /// [default: the newest backups]
     #[arg(long, value_name = "TIME", conflicts_with = "file", allow_hyphen_values = true,
@@ -49,6 +52,7 @@ pub struct RestoreSource {
     /// `None` for the newest backups.
     pub at_ms: Option<u64>,
     pub accepts_data_loss: bool,
+    pub previous_keys: Vec<RecoveryKey>,
 }
 
 /// With `--from`, also sets `source`; the file in the options is then only the store's name.
@@ -58,21 +62,27 @@ pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> an
         return Err(Failure::usage(format!("{url} is a store, not a file: use --from {url}")).into());
     }
 
-    // The key is never an argument: any local user can read those for as long as the node runs.
-    let text = crate::input::read_text(&args.recovery_key_file, crate::input::CREDENTIAL_BYTES_MAX)
-        .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?;
-    let key = text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?;
-
+    let key = read_key(&args.recovery_key_file)?;
     let file = match args.file {
         Some(file) => std::path::absolute(file)?,
         None => {
             At::explain(args.at, "--at", &Out::new(OutputArguments::default()));
             let located = locate(&args.from.unwrap_or_default(), &args.connection, args.at.map(At::ms))?;
-            let located = RestoreSource { accepts_data_loss: args.accept_data_loss, ..located };
+            let previous_keys =
+                args.previous_key_file.iter().map(|file| read_key(file)).collect::<anyhow::Result<_>>()?;
+            let located =
+                RestoreSource { accepts_data_loss: args.accept_data_loss, previous_keys, ..located };
             PathBuf::from(&source.insert(located).store.url)
         }
     };
     member(args.member, How::Restore { file, key: Arc::new(key) })
+}
+
+/// The key is never an argument: any local user can read those for as long as the node runs.
+fn read_key(file: &Path) -> anyhow::Result<RecoveryKey> {
+    let text = crate::input::read_text(file, crate::input::CREDENTIAL_BYTES_MAX)
+        .with_context(|| format!("could not read {}", file.display()))?;
+    Ok(text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 
 fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow::Result<RestoreSource> {
@@ -94,5 +104,5 @@ fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow:
         return Err(Failure::usage("the bucket's credentials are missing").hint(hint).into());
     }
 
-    Ok(RestoreSource { store, credentials, at_ms, accepts_data_loss: false })
+    Ok(RestoreSource { store, credentials, at_ms, accepts_data_loss: false, previous_keys: Vec::new() })
 }

@@ -105,6 +105,8 @@ pub struct Operator {
     /// That of its token, which it may outlast.
     #[doc(hidden)]
     pub sponsor: Option<Account>,
+    #[doc(hidden)]
+    pub key: Option<super::key_rotation::LoginKey>,
 }
 
 /// The role that a joining node asks for.
@@ -270,6 +272,7 @@ impl ClusterState {
         }
 
         let kind = self.use_token(token, secret_hash, kinds)?;
+        self.check_keys_allow_join()?;
         let mut facts = facts.clone();
         let mut replaced = None;
         if let Some(other) = self.nodes.values().find(|node| node.name == facts.name).cloned() {
@@ -380,6 +383,7 @@ impl ClusterState {
             external: None,
             ended_sessions: Vec::new(),
             sponsor: self.tokens.get(token).and_then(|token| token.sponsor),
+            key: None,
         };
 
         let name = made.label();

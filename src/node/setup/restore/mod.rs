@@ -45,6 +45,8 @@ pub struct StoreRestore {
     pub store: Store,
     pub credentials: Credentials,
     pub key: Arc<RecoveryKey>,
+    /// The recovery keys that `key` replaced, for the backups made before that.
+    pub previous_keys: Vec<RecoveryKey>,
     /// Ignore the backups that were made after this time.
     pub at_ms: Option<u64>,
     /// Leave the store, and everything else outside, to the original.
@@ -75,14 +77,14 @@ pub(crate) fn restore(
 
     // Before anything is created, so that a mistake in the command leaves no trace.
     let url = from.store.url.clone();
-    let source = Source::open(from.store, from.credentials, from.key, from.at_ms)
+    let source = Source::open(from.store, from.credentials, (from.key, from.previous_keys), from.at_ms)
         .with_context(|| format!("could not restore from {url}"))?;
     let dir = open_dir(&choice.data_dir)?;
 
     let rebuild = || -> anyhow::Result<()> {
         let SavedCluster { mut view, keys, made_at_ms, directory } =
             source.cluster(&dir.path.join(WORK_DIR))?;
-        let (authority, cluster_key) = recovery::server_keys(&keys)?;
+        let keys = recovery::server_keys(&keys)?;
         println!("restoring the cluster as of {}", format_time(made_at_ms, "UTC"));
 
         let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
@@ -91,10 +93,10 @@ pub(crate) fn restore(
         extend_deadlines(&mut view.state, clock::now());
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
 
-        let vault = Vault::new(cluster_key.clone());
+        let vault = Vault::of_server(keys.clone());
         warnings.extend(identity::renew_for_store(&source, &mut view.state, &vault, from.is_rehearsal)?);
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-        recovery::found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
+        recovery::found_again(choice, &dir, view, &keys.get(), advertise, wrapping)
     };
     if let Err(error) = rebuild() {
         bail!(

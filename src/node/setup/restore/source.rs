@@ -25,6 +25,7 @@ pub(super) struct Source {
     /// Later backups are ignored.
     pub at_ms: Option<u64>,
     key: Arc<RecoveryKey>,
+    previous_keys: Vec<RecoveryKey>,
     /// Of the cluster, oldest first.
     snapshots: Vec<StoredSnapshot>,
 }
@@ -41,15 +42,16 @@ impl Source {
     pub fn open(
         store: Store,
         credentials: Credentials,
-        key: Arc<RecoveryKey>,
+        (key, previous_keys): (Arc<RecoveryKey>, Vec<RecoveryKey>),
         at_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
         let access = Access { store, credentials, password: SecretValue::new(Vec::new()) };
-        let mut source = Self { access, at_ms: None, key, snapshots: Vec::new() };
+        let mut source = Self { access, at_ms: None, key, previous_keys, snapshots: Vec::new() };
 
         let read = Operation::ReadFile(v1::ReadFileJob { path: layout::PASSWORD_FILE.into() });
         let Some(sealed) = source.run(read)?.content else { return Err(source.explain_missing_password()) };
-        source.access.password = open_password(&sealed, &source.key)?;
+        let header = Sealed::read(&sealed[..]).map(|file| file.header).unwrap_or_default();
+        source.access.password = open_password(&sealed, source.key_for(&header))?;
 
         let mut states = source.snapshots(layout::CLUSTER_REPOSITORY)?;
         let Some(oldest_ms) = states.first().map(|oldest| oldest.time_ms) else {
@@ -163,12 +165,24 @@ impl Source {
 
     fn read_state(&self, directory: &Path) -> anyhow::Result<SavedCluster> {
         let file = File::open(directory.join(layout::STATE_FILE)).context("it holds no state")?;
-        let mut opened = Sealed::read(BufReader::new(file))?.open(&self.key)?;
+        let sealed = Sealed::read(BufReader::new(file))?;
+        let key = self.key_for(&sealed.header);
+        let mut opened = match sealed.open(key) {
+            Err(backup::Error::OtherKey) => {
+                bail!("it was made for another recovery key: add that one with --previous-key-file")
+            }
+            opened => opened?,
+        };
         let view = nodectl_raft::read_view(&mut opened.body)?;
 
         // The snapshot's own time is later, by as long as it took to gather the images.
         let made_at_ms = opened.header.made_at_ms;
         Ok(SavedCluster { view, keys: opened.keys, made_at_ms, directory: directory.to_owned() })
+    }
+
+    fn key_for(&self, header: &v1::BackupHeader) -> &RecoveryKey {
+        let previous = self.previous_keys.iter().find(|key| header.recovery_key[..] == key.recipient().0);
+        previous.unwrap_or(&self.key)
     }
 
     fn explain_missing_password(&self) -> anyhow::Error {

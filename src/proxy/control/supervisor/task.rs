@@ -148,6 +148,15 @@ impl Task {
         }
     }
 
+    /// A new identity goes first, so that the response confirms it too.
+    async fn send_request(&mut self, link: &mut Link, request: SupervisorRequest) -> io::Result<()> {
+        let frame = self.frame_for(request);
+        if self.credentials.has_changed().unwrap_or(false) {
+            self.send_identity(link).await?;
+        }
+        link.send(frame).await
+    }
+
     async fn send_edge(&mut self, link: &mut Link, hello: &wire::Hello) -> io::Result<()> {
         let Some(edge) = self.edge.borrow_and_update().clone() else { return Ok(()) };
         link.send_edge(&edge, hello).await
@@ -197,7 +206,7 @@ impl Task {
                 request = self.inbox.recv() => match request {
                     None => return End::HandleGone,
                     Some(SupervisorRequest::Shutdown { reply }) => return End::Shutdown(reply),
-                    Some(request) => link.send(self.frame_for(request)).await,
+                    Some(request) => self.send_request(&mut link, request).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
                 Ok(()) = self.edge.changed() => self.send_edge(&mut link, hello).await,

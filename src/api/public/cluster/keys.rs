@@ -1,0 +1,132 @@
+//! Starts and shows a key rotation, and carries logins over it. `controller::keys` does the rotation.
+
+use super::members::check_may_renew;
+use crate::{Api, Fault};
+use bytes::Bytes;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey};
+use nodectl_model::cluster::members::Operator;
+use nodectl_model::command::Action;
+use nodectl_pki::{Identity, RENEWABLE, Role, ServerKeys};
+use nodectl_proto::v1;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::keys_server::Keys for Api {
+    async fn rotate(
+        &self,
+        _: Request<v1::RotateKeysRequest>,
+    ) -> Result<Response<v1::KeyRotationView>, Status> {
+        Ok(Response::new(self.start_rotation().await?))
+    }
+
+    async fn get_rotation(
+        &self,
+        _: Request<v1::GetKeyRotationRequest>,
+    ) -> Result<Response<v1::KeyRotationView>, Status> {
+        Ok(Response::new(self.rotation_view(&self.view(false).await?.state)?))
+    }
+}
+
+#[tonic::async_trait]
+impl v1::login_keys_server::LoginKeys for Api {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
+        Ok(Response::new(self.renew_by_key(&request.get_ref().certificate_request).await?))
+    }
+}
+
+impl Api {
+    /// This server's keys as they are now. `None` on a standalone node.
+    pub(crate) fn server_keys(&self) -> Option<Arc<ServerKeys>> {
+        let first = self.gatekeeper.as_ref()?;
+        let shared = self.vault.as_ref().and_then(|vault| vault.server_keys());
+        Some(shared.unwrap_or_else(|| Arc::new(first.key_set().into())))
+    }
+
+    async fn start_rotation(&self) -> Result<v1::KeyRotationView, Fault> {
+        self.gatekeeper()?;
+        let state = self.view(false).await?.state;
+        state.require_level(LEVEL_4, "replacing the keys")?;
+        state.check_outside_effect("replace its keys")?;
+
+        self.change_keys(&self.by(), KeyChange::Start).await?;
+        self.rotation_view(&self.store.view().state)
+    }
+
+    fn rotation_view(&self, state: &ClusterState) -> Result<v1::KeyRotationView, Fault> {
+        let rotation = state.key_rotation();
+        let phase = rotation.as_ref().map(|rotation| v1::KeyRotationPhase::from(rotation.phase));
+        let rotation = rotation.unwrap_or_default();
+
+        // A user of the identity provider signs in again at the end of each session anyway.
+        let unrenewable =
+            state.operators.values().filter(|login| login.key.is_none() && login.external.is_none());
+        let host_key = crate::git::ssh::host_key(self.vault()?);
+        Ok(v1::KeyRotationView {
+            phase: phase.unwrap_or_default().into(),
+            started_at_ms: rotation.started_at_ms,
+            finished_at_ms: rotation.finished_at_ms,
+            waiting: rotation.waiting,
+            revoked_tokens: rotation.revoked_tokens,
+            unrenewable_logins: unrenewable.map(|login| login.label()).collect(),
+            authority_pem: self.gatekeeper()?.authority.certificate_pem(),
+            ssh_host_key: crate::git::keys::fingerprint(host_key.public_key()),
+            has_backup_store: state.backup_store().is_some(),
+        })
+    }
+
+    /// Records the key of a login that was just given a certificate. A failure only costs the login its renewal
+    /// after a rotation, so it does not fail the call.
+    pub(super) async fn register_login_key(&self, operator: u128, request: &[u8]) {
+        let (Ok(gate), Ok(hash)) = (self.gatekeeper(), nodectl_pki::Request::key_hash(request)) else {
+            return;
+        };
+        let state = self.store.view().state;
+        let Some(login) = state.operators.get(&operator) else { return };
+        if state.feature_level < LEVEL_4 || login.key.is_some_and(|known| known.hash != hash) {
+            return;
+        }
+
+        let key =
+            LoginKey { hash, expires_at: self.store.now().saturating_add(gate.operator_life + RENEWABLE) };
+        if let Err(error) = self.change_keys(&login.label(), KeyChange::RegisterLogin { operator, key }).await
+        {
+            tracing::warn!(%error, "could not record the key of a login");
+        }
+    }
+
+    async fn renew_by_key(&self, request: &[u8]) -> Result<v1::RenewReply, Fault> {
+        let _permit = self.unauthenticated.acquire().await.expect("never closed");
+        let invalid = |error: nodectl_pki::Error| Fault::Invalid(error.to_string());
+        let hash = nodectl_pki::Request::key_hash(request).map_err(invalid)?;
+        let (state, now) = (self.view(false).await?.state, self.store.now());
+
+        let has_key =
+            |login: &&Arc<Operator>| login.key.is_some_and(|key| key.hash == hash && now < key.expires_at);
+        let login = state.operators.values().find(has_key).ok_or_else(|| {
+            Fault::Denied(
+                "the cluster's keys were replaced, and this login cannot be renewed: log in again".into(),
+            )
+        })?;
+        let role = if login.memberships.is_none() { Role::Operator } else { Role::User };
+        let identity = Identity { cluster: state.cluster_id, role, id: login.id };
+        check_may_renew(&state, &identity, now)?;
+
+        let gate = self.gatekeeper()?;
+        let certificate =
+            gate.authority.issue(request, identity, now, gate.operator_life).map_err(invalid)?;
+        self.register_login_key(login.id, request).await;
+        Ok(v1::RenewReply {
+            certificate: Bytes::copy_from_slice(&certificate),
+            authority: Bytes::copy_from_slice(gate.authority.certificate()),
+        })
+    }
+
+    async fn change_keys(&self, by: &str, change: KeyChange) -> Result<(), Fault> {
+        self.store.propose(by, Action::Maintain(Maintenance::ChangeKeys(change))).await?;
+        Ok(())
+    }
+}
