@@ -46,6 +46,7 @@ mod on_demand;
 mod operations;
 mod partitions;
 mod people;
+mod ports;
 mod postgres_access;
 mod postgres_commands;
 mod postgres_image;

@@ -52,3 +52,32 @@ async fn command_that_exhausts_the_memory_limit_dies_without_the_app() {
     container.remove().await.expect("removed");
     host.close().await;
 }
+
+#[tokio::test]
+async fn containers_share_a_cap_and_a_kill_at_it_does_not_blame_their_own_limit() {
+    if cannot_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let bystander = host.start(host.launch(1, "exec sleep 100")).await;
+
+    let all = CgroupPath { layout: layout().expect("cgroups"), path: format!("/nodectl-{}", host.tag) };
+    let cap =
+        all.file("memory", if all.layout == Layout::V2 { "memory.max" } else { "memory.limit_in_bytes" });
+    let cap_bytes: u64 = std::fs::read_to_string(&cap).unwrap().trim().parse().expect("a limit");
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+    let total_bytes = meminfo.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024;
+    assert!(cap_bytes < total_bytes, "{cap_bytes} of {total_bytes}");
+
+    std::fs::write(&cap, "96M").unwrap();
+    let mut launch = host.launch(2, "exec dd if=/dev/zero of=/dev/null bs=200M count=1");
+    launch.resources.memory_bytes = Some(256 << 20);
+    let hog = host.start(launch).await;
+    assert_eq!(within(hog.wait()).await.to_string(), "killed: the host ran out of memory");
+    assert_eq!(bystander.state(), State::Running);
+
+    for container in [hog, bystander] {
+        container.remove().await.expect("removed");
+    }
+    host.close().await;
+}
