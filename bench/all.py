@@ -57,6 +57,8 @@ MEASUREMENTS = {
     "state-size": "bench/state_size.py",
     "simulator": "cargo test --locked --release --test sim thousands_of_apps -- --ignored --nocapture",
     "stability": "bench/stability.py",
+    "idle": "bench/idle.py",
+    "soak": "bench/soak.py",
 }
 
 
