@@ -1,5 +1,7 @@
 //! Interprets an instance's response to a health check.
 
+use nodectl_model::reason::Reason;
+
 /// A health check result. The texts are user-facing and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -30,7 +32,7 @@ impl Answer {
     pub(crate) fn with_oom_kill(self, had_oom_kill: impl FnOnce() -> bool) -> Answer {
         match self {
             Answer::Failed(reason) if had_oom_kill() => {
-                Answer::Failed(format!("{reason}; one of its processes was killed: out of memory"))
+                Answer::Failed(format!("{reason}; one of its processes was killed: {}", Reason::OutOfMemory))
             }
             other => other,
         }

@@ -15,43 +15,51 @@ use tokio::net::TcpStream;
 const HEAD_MAX: u64 = 64 << 10;
 /// Limit on a check's output, in characters. The output is stored in the cluster state.
 const SAID_MAX: usize = 300;
-/// Starts the failure of a check whose connection was refused.
-pub const NO_LISTENER: &str = "nothing listens on port";
 
-/// Passes if the port accepts a connection.
-pub async fn tcp(address: SocketAddr, timeout: Duration) -> Answer {
-    match connect(address, timeout).await {
-        Ok(_) => Answer::Well,
-        Err(reason) => Answer::Failed(reason),
-    }
+/// Why a check could not connect.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error("nothing listens on port {port}")]
+    NoListener { port: u16 },
+    #[error("port {port}: {error}")]
+    Failed { port: u16, error: std::io::Error },
+    #[error("port {port} did not answer within {timeout_ms} ms")]
+    Timeout { port: u16, timeout_ms: u128 },
 }
 
-async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, String> {
+/// Passes if the port accepts a connection.
+pub async fn tcp(address: SocketAddr, timeout: Duration) -> Result<Answer, ConnectError> {
+    connect(address, timeout).await.map(|_| Answer::Well)
+}
+
+async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, ConnectError> {
     connect_by(TcpStream::connect(address), address.port(), timeout).await
 }
 
-/// Waits for a connection to `port`, and describes a failure.
+/// Waits for a connection to `port`.
 pub async fn connect_by(
     connecting: impl Future<Output = std::io::Result<TcpStream>>,
     port: u16,
     timeout: Duration,
-) -> Result<TcpStream, String> {
+) -> Result<TcpStream, ConnectError> {
     match tokio::time::timeout(timeout, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-            Err(format!("{NO_LISTENER} {port}"))
+            Err(ConnectError::NoListener { port })
         }
-        Ok(Err(error)) => Err(format!("port {port}: {error}")),
-        Err(_) => Err(format!("port {port} did not answer within {} ms", timeout.as_millis())),
+        Ok(Err(error)) => Err(ConnectError::Failed { port, error }),
+        Err(_) => Err(ConnectError::Timeout { port, timeout_ms: timeout.as_millis() }),
     }
 }
 
 /// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
-pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
-    match connect(address, timeout).await {
-        Ok(stream) => http_over(stream, address, path, target, timeout).await,
-        Err(reason) => Answer::Failed(reason),
-    }
+pub async fn http(
+    address: SocketAddr,
+    path: &str,
+    target: &ProbeTarget,
+    timeout: Duration,
+) -> Result<Answer, ConnectError> {
+    Ok(http_over(connect(address, timeout).await?, address, path, target, timeout).await)
 }
 
 /// As [`http`], over an open connection to `address`.
@@ -150,7 +158,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             while stream.write_all(b"HTTP/1.1 103 Early Hints\r\n\r\n").await.is_ok() {}
         });
-        let answer = http(address, "/", &ProbeTarget::default(), Duration::from_secs(600)).await;
+        let answer = http(address, "/", &ProbeTarget::default(), Duration::from_secs(600)).await.unwrap();
         assert!(matches!(&answer, Answer::Failed(why) if why.starts_with("GET / on port")), "{answer:?}");
         app.await.unwrap();
     }

@@ -125,6 +125,13 @@ pub fn may_be_unsupported(status: &Status) -> bool {
     matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
 }
 
+/// Whether the node does not know the method. Released nodes deny an unknown service, and only their message
+/// tells that from a lack of rights.
+pub fn is_unsupported(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        || (status.code() == Code::PermissionDenied && status.message().contains("may not call"))
+}
+
 /// Whether a stream may be retried: the transport failed, or the node is shutting down or has no leader.
 pub fn may_pass(status: &Status) -> bool {
     status.code() == Code::Unavailable || has_transport_source(status)

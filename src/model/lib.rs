@@ -33,6 +33,8 @@ pub mod internal;
 pub mod manifest;
 pub mod planted;
 pub mod project;
+#[doc(hidden)]
+pub mod reason;
 pub mod resources;
 pub mod routes;
 #[doc(hidden)]

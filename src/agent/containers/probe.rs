@@ -33,21 +33,19 @@ impl Host {
                 let answer = check::command(&container, spec, timeout).await;
                 match address.filter(|_| health.target.port.is_some() && answer.serves()) {
                     Some(address) => check::tcp(address, timeout).await,
-                    None => answer,
+                    None => Ok(answer),
                 }
             }
             (Check::Tcp, Some(address)) => check::tcp(address, timeout).await,
             (Check::Http { path }, Some(address)) => {
                 check::http(address, path, &health.target, timeout).await
             }
-            (_, None) => Answer::Failed("it has no address".into()),
+            (_, None) => Ok(Answer::Failed("it has no address".into())),
         };
         let answer = match (answer, self.get(instance, attempt), address) {
-            (Answer::Failed(reason), Some(watched), Some(address))
-                if reason.starts_with(check::NO_LISTENER) =>
-            {
+            (Err(error @ check::ConnectError::NoListener { .. }), Some(watched), Some(address)) => {
                 let (pid, port) = (watched.container.pid(), address.port());
-                let reason = reason + &watched.listeners.describe(pid, port).await;
+                let reason = error.to_string() + &watched.listeners.describe(pid, port).await;
 
                 // The command has passed, and a server is up: the port is one that it does not use.
                 let is_command = matches!(health.check, Check::Command { .. });
@@ -56,7 +54,8 @@ impl Host {
                     false => Answer::Failed(reason),
                 }
             }
-            (answer, ..) => answer,
+            (Err(error), ..) => Answer::Failed(error.to_string()),
+            (Ok(answer), ..) => answer,
         };
         answer.with_oom_kill(|| {
             self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)

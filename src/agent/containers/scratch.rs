@@ -235,7 +235,7 @@ async fn probe(container: &Container, process: &ProcessSpec) -> Answer {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let connecting = async { container.loopback_socket().await?.connect(address).await };
     match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
-        (Err(reason), _) => Answer::Failed(reason),
+        (Err(error), _) => Answer::Failed(error.to_string()),
         (Ok(stream), Check::Http { path }) => {
             check::http_over(stream, address, path, &health.target, health.timeout).await
         }

@@ -4,6 +4,7 @@ use super::super::Answer;
 use super::{SAID_FOR, State, Track, Uptests};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::reason::Reason;
 use nodectl_model::time::Timestamp;
 
 /// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
@@ -104,7 +105,8 @@ impl Track {
         if !self.proved {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
             if waited >= process.health.grace {
-                let reason = format!("not healthy within {} s: {reason}", process.health.grace.as_secs());
+                let reason =
+                    format!("{} {} s: {reason}", Reason::NotHealthyInTime, process.health.grace.as_secs());
                 self.kill(reason);
             } else {
                 self.set_message(&reason, now);

@@ -16,15 +16,15 @@ const GROUPS_BYTES_MAX: usize = 16 << 10;
 
 /// Returns the claims of a token that one of `keys` signed for this client and attempt.
 pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &str) -> Result<Value, Error> {
-    let invalid = |problem: &str| Error::Invalid(format!("the ID token {problem}"));
-    let claims = decode("the ID token", token, keys, provider, &["exp", "iss", "aud", "sub"])?;
+    let invalid = |problem: &str| Error::InvalidIdToken(problem.to_owned());
+    let claims = decode(invalid, token, keys, provider, &["exp", "iss", "aud", "sub"])?;
 
     let has_other_audiences = claims["aud"].as_array().is_some_and(|all| all.len() > 1);
     if (has_other_audiences || !claims["azp"].is_null()) && claims["azp"] != provider.client_id.as_str() {
         return Err(invalid("was issued to another client"));
     }
     if claims["nonce"] != nonce {
-        return Err(invalid("belongs to another attempt to sign in"));
+        return Err(Error::Invalid("the ID token belongs to another attempt to sign in".into()));
     }
 
     Ok(claims)
@@ -32,22 +32,22 @@ pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &s
 
 /// Returns the claims of a user info response, which is JSON or a signed token (section 5.3.2).
 pub(super) fn read_user_info(body: &[u8], keys: &[Value], provider: &Provider) -> Result<Value, Error> {
+    let invalid = |problem: &str| Error::Invalid(format!("the user info {problem}"));
     match serde_json::from_slice::<Value>(body) {
-        Ok(claims) if claims["sub"].is_null() => Err(Error::Invalid("the user info has no subject".into())),
+        Ok(claims) if claims["sub"].is_null() => Err(invalid("has no subject")),
         Ok(claims) => Ok(claims),
-        Err(_) => decode("the user info", String::from_utf8_lossy(body).trim(), keys, provider, &["sub"]),
+        Err(_) => decode(invalid, String::from_utf8_lossy(body).trim(), keys, provider, &["sub"]),
     }
 }
 
 /// Checks the signature, and the issuer, audience and times as far as they are present or `required`.
 fn decode(
-    name: &str,
+    invalid: fn(&str) -> Error,
     token: &str,
     keys: &[Value],
     provider: &Provider,
     required: &[&str],
 ) -> Result<Value, Error> {
-    let invalid = |problem: &str| Error::Invalid(format!("{name} {problem}"));
     let header =
         jsonwebtoken::decode_header(token).map_err(|error| invalid(&format!("cannot be read ({error})")))?;
     if matches!(header.alg.family(), AlgorithmFamily::Hmac) {
@@ -87,7 +87,7 @@ pub(super) fn is_incomplete(claims: &Value, provider: &Provider) -> bool {
 /// The user of a verified token. `details` fills in the claims that the token lacks.
 pub(super) fn profile(token: &Value, details: &Value, provider: &Provider) -> Result<Profile, Error> {
     let subject = token["sub"].as_str().filter(|subject| (1..=SUBJECT_BYTES_MAX).contains(&subject.len()));
-    let subject = subject.ok_or_else(|| Error::Invalid("the ID token has no usable subject".into()))?;
+    let subject = subject.ok_or_else(|| Error::InvalidIdToken("has no usable subject".into()))?;
     if details["sub"] != subject {
         return Err(Error::Invalid("the user info describes another user than the ID token".into()));
     }

@@ -24,9 +24,35 @@ pub(crate) enum Error {
     #[error("could not reach the identity provider at {url}: {cause}")]
     Unreachable { url: String, cause: String },
     #[error("the identity provider answered {status} at {url}{detail}")]
-    Refused { url: String, status: StatusCode, detail: String },
+    Refused { url: String, status: StatusCode, blame: Blame, detail: String },
     #[error("the identity provider's reply is invalid: {0}")]
     Invalid(String),
+    /// Unlike `Invalid`, this comes from the provider's or the client's configuration.
+    #[error("the identity provider's reply is invalid: the ID token {0}")]
+    InvalidIdToken(String),
+}
+
+/// The subject of a refusal's error code (RFC 6749, section 5.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blame {
+    /// The client's id, secret or permissions.
+    Client,
+    /// The user's authorization code.
+    Grant,
+    Unknown,
+}
+
+impl Blame {
+    /// Some providers have the code only in the description.
+    fn of(detail: &str) -> Self {
+        if detail.contains("invalid_client") || detail.contains("unauthorized_client") {
+            Blame::Client
+        } else if detail.contains("invalid_grant") {
+            Blame::Grant
+        } else {
+            Blame::Unknown
+        }
+    }
 }
 
 impl Error {
@@ -36,7 +62,7 @@ impl Error {
             Error::Refused { status, .. } => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
-            Error::Invalid(_) => false,
+            Error::Invalid(_) | Error::InvalidIdToken(_) => false,
         }
     }
 }
@@ -212,8 +238,8 @@ impl Client {
         let first: Result<Tokens, Error> =
             fetch(post(&[]).basic_auth(encode(client_id), Some(encode(secret))), url).await;
         match first {
-            Err(Error::Refused { status, detail, .. })
-                if status.is_client_error() && !detail.contains("invalid_grant") =>
+            Err(Error::Refused { status, blame, .. })
+                if status.is_client_error() && blame != Blame::Grant =>
             {
                 fetch(post(&[("client_id", client_id), ("client_secret", secret)]), url).await
             }
@@ -260,7 +286,7 @@ async fn fetch_bytes(request: RequestBuilder, url: &str) -> Result<Vec<u8>, Erro
         let reply: Value = serde_json::from_slice(&body).unwrap_or_default();
         let texts = ["error", "error_description"].into_iter().filter_map(|name| reply[name].as_str());
         let detail = texts.map(|text| format!(": {text:.200}")).collect::<Vec<_>>().concat();
-        return Err(Error::Refused { url: url.to_owned(), status, detail });
+        return Err(Error::Refused { url: url.to_owned(), status, blame: Blame::of(&detail), detail });
     }
     Ok(body)
 }

@@ -143,6 +143,10 @@ pub enum Error {
 }
 
 impl Error {
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Error::Refused { status: StatusCode::NOT_FOUND, .. })
+    }
+
     /// Whether the same request may succeed later.
     pub fn may_pass(&self) -> bool {
         let Error::Refused { status, .. } = self else { return true };

@@ -10,6 +10,7 @@ use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
 use crate::instance::Desired;
 use crate::planted::{Bug, is_planted};
+use crate::reason::Reason;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -294,9 +295,9 @@ impl ClusterState {
         }
 
         let message = if app.target == Some(number) {
-            format!("superseded by another deploy of v{number}")
+            format!("{} by another deploy of v{number}", Reason::Superseded)
         } else {
-            format!("superseded by v{number}")
+            format!("{} by v{number}", Reason::Superseded)
         };
         self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
 

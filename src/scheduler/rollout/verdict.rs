@@ -14,6 +14,7 @@ use nodectl_model::app::uptest;
 use nodectl_model::app::{Check, Deployment, DeploymentStatus};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::Reason;
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
@@ -154,11 +155,11 @@ pub(crate) fn describe_crashes(state: &ClusterState, instance: &Instance) -> Str
             return format!("{place}: {reason}{separator}{output}");
         }
         // The agent's note on a failed check; advice about ports or slow starts would mislead.
-        Some(Exit::Unhealthy(reason)) if reason.ends_with("out of memory") => {
+        Some(Exit::Unhealthy(reason)) if Reason::OutOfMemory.is_in(reason) => {
             format!("{place} was {reason}; raise memory in [process.{}]", instance.process)
         }
         Some(Exit::Unhealthy(reason)) => {
-            let is_slow = reason.starts_with("not healthy within");
+            let is_slow = Reason::NotHealthyInTime.is_in(reason);
             let hint = if is_slow {
                 format!("; if it needs longer to start, raise health.grace in [process.{}]", instance.process)
             } else {

@@ -443,7 +443,9 @@ impl SignIn {
 
         result.map_err(|error| match error {
             oidc::Error::Unreachable { .. } => Fault::Unavailable(error.to_string()),
-            oidc::Error::Refused { .. } | oidc::Error::Invalid(_) => Fault::Denied(error.to_string()),
+            oidc::Error::Refused { .. } | oidc::Error::Invalid(_) | oidc::Error::InvalidIdToken(_) => {
+                Fault::Denied(error.to_string())
+            }
         })
     }
 }
@@ -463,15 +465,14 @@ fn flow_of(site: &Site, request: &Parts) -> Option<Flow> {
 /// Anyone can bring a wrong or used code, and that must not raise an alert.
 fn affects_all_users(error: &oidc::Error) -> bool {
     match error {
-        oidc::Error::Unreachable { .. } => true,
-        oidc::Error::Refused { status, detail, .. } => {
-            let is_about_client = detail.contains("invalid_client") || detail.contains("unauthorized_client");
+        oidc::Error::Unreachable { .. } | oidc::Error::InvalidIdToken(_) => true,
+        oidc::Error::Refused { status, blame, .. } => {
             status.is_server_error()
                 || *status == StatusCode::NOT_FOUND
-                || is_about_client
-                || (*status == StatusCode::UNAUTHORIZED && !detail.contains("invalid_grant"))
+                || *blame == oidc::Blame::Client
+                || (*status == StatusCode::UNAUTHORIZED && *blame != oidc::Blame::Grant)
         }
-        oidc::Error::Invalid(text) => text.starts_with("the ID token") && !text.contains("another attempt"),
+        oidc::Error::Invalid(_) => false,
     }
 }
 

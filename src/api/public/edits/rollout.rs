@@ -15,6 +15,7 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
+use nodectl_model::reason::Reason;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,9 +108,10 @@ impl Api {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }
             match self.store.propose(&self.by(), action.clone()).await {
-                Ok(Reply::Deployed { release, .. }) if is_stopped => {
-                    What::Skipped(format!("is stopped: it runs v{release} after `nodectl start {key}`"))
-                }
+                Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
+                    "{}: it runs v{release} after `nodectl start {key}`",
+                    Reason::AppStopped
+                )),
                 Ok(Reply::Deployed { release, deployment, reused }) => {
                     let inside = state.app(key).map(|app| show::tcp_names(app, &spec)).unwrap_or_default();
                     What::Started(v1::RollStarted {

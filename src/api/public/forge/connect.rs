@@ -309,7 +309,7 @@ async fn find_api(
         return Ok(());
     }
 
-    let mut problem = String::new();
+    let mut failure: Option<client::Error> = None;
     for endpoint in known.map_or_else(|| candidates(remote, request), |known| Ok(vec![known]))? {
         let address = endpoint.host_and_port();
         let address =
@@ -335,11 +335,12 @@ async fn find_api(
             // Going on would turn the statuses and previews off.
             Err(client::Error::Paused(reason)) => return Err(Fault::Conflict(reason)),
             // The APIs of the other kinds answer 404.
-            Err(error) if problem.is_empty() || problem.contains("404") => problem = error.to_string(),
+            Err(error) if failure.as_ref().is_none_or(client::Error::is_not_found) => failure = Some(error),
             Err(_) => {}
         }
     }
 
+    let problem = failure.map(|error| error.to_string()).unwrap_or_default();
     let problem = format!("found no API of GitHub, GitLab or Gitea for the repository ({problem})");
     if is_required {
         return Err(Fault::Invalid(format!("{problem}: check the token, --forge and --api-url")));

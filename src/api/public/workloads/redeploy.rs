@@ -8,6 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::AppKey;
+use nodectl_model::reason::Reason;
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 use std::sync::Arc;
@@ -85,7 +86,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
     if app.stopped {
-        return Err(skipped("is stopped: the change applies to its next deploy"));
+        return Err(skipped(&format!("{}: the change applies to its next deploy", Reason::AppStopped)));
     }
     if app.deployment.is_some() && !force {
         let reason =

@@ -18,10 +18,11 @@ pub(crate) mod wait;
 
 use crate::client::{Channel, Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments};
-use crate::failure::{Failure, from_status};
+use crate::failure::{Failure, from_status, is_unsupported};
 use crate::output::{Out, ReadArguments};
 use crate::target::parse_app;
 use clap::Subcommand;
+use nodectl_model::reason::Reason;
 use nodectl_proto::v1::databases_client::DatabasesClient;
 use nodectl_proto::v1::rolled_app::What;
 use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest, RolledApp};
@@ -163,7 +164,7 @@ async fn service(client: &Client) -> anyhow::Result<DatabasesClient<Channel>> {
 
 /// As [`from_status`]. A node of version 0.2 denies the service to everyone.
 fn failure(status: Status) -> anyhow::Error {
-    if status.code() == Code::PermissionDenied && status.message().contains("may not call") {
+    if status.code() == Code::PermissionDenied && is_unsupported(&status) {
         return Failure::new(status.message())
             .hint("databases need nodectl 0.3: check `nodectl version`")
             .into();
@@ -191,7 +192,7 @@ async fn follow_apps(out: &Out, client: &Client, apps: &[RolledApp]) -> anyhow::
     };
 
     let is_stopped =
-        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if reason.starts_with("is stopped"));
+        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if Reason::AppStopped.is_in(reason));
     for RolledApp { app, .. } in apps.iter().filter(is_stopped) {
         out.note(format!("warning: {app} cannot connect after `nodectl start`, until it is deployed again"));
     }

@@ -4,6 +4,7 @@ use super::deploy_watch::Rollout;
 use crate::failure::Failure;
 use crate::output::escapes::harmless;
 use crate::output::{Out, Tone, plain, states};
+use nodectl_model::reason::Reason;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
@@ -108,7 +109,7 @@ fn failure(
 
     let status = DeploymentStatus::try_from(deployment.status);
     // The newer rollout now determines which release serves.
-    if status == Ok(DeploymentStatus::Cancelled) && deployment.message.starts_with("superseded") {
+    if status == Ok(DeploymentStatus::Cancelled) && Reason::Superseded.is_in(&deployment.message) {
         return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
             .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
     }

@@ -14,6 +14,7 @@ use super::{Manifest, ManifestError, TEXT_BYTES_MAX, export};
 use crate::app::AppSpec;
 use crate::ids::{AppName, ProcessName};
 use crate::project::main_process;
+use crate::reason::Reason;
 use std::fmt;
 
 /// A process has its count in only one of these ways.
@@ -110,7 +111,7 @@ impl Draft {
         let mut probe = self.clone();
         path::set(&mut probe.top, &path, Value::from("")).map_err(failed)?;
         let errors = super::parse("", &probe.to_string()).err().unwrap_or_default();
-        match errors.into_iter().find(|error| error.message.starts_with("unknown key")) {
+        match errors.into_iter().find(|error| Reason::UnknownKey.is_in(&error.message)) {
             Some(error) => Err(Error(error.message)),
             None => Ok(()),
         }

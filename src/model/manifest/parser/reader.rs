@@ -6,6 +6,7 @@ use super::cache::Cache;
 use crate::app::config::{check_name, check_value};
 use crate::app::secret::SecretRef;
 use crate::ids::SecretName;
+use crate::reason::Reason;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -161,7 +162,7 @@ impl<'a> Section<'a> {
                 if keys.later.contains(&name) {
                     format!("{name:?} {} is not supported yet: remove it", self.place)
                 } else {
-                    format!("unknown key {name:?} {}: {}", self.place, hint(name, keys))
+                    format!("{} {name:?} {}: {}", Reason::UnknownKey, self.place, hint(name, keys))
                 }
             };
             self.reader.error(self.reader.line_at(key.span().start), &self.path_of(name), message);

@@ -2,10 +2,10 @@
 
 use super::{JobArguments, Target, show};
 use crate::client::{Channel, request};
-use crate::failure::{Failure, from_status};
+use crate::failure::{Failure, from_status, is_unsupported};
 use nodectl_proto::v1::{self, job_control_client::JobControlClient};
 use serde_json::json;
-use tonic::{Code, Status};
+use tonic::Status;
 
 #[derive(clap::Args, Debug)]
 pub struct ActionArguments {
@@ -95,7 +95,7 @@ fn report(target: &Target, reply: &v1::JobPauseReply, is_paused: bool) -> anyhow
 }
 
 fn explain(status: Status) -> anyhow::Error {
-    if status.code() == Code::Unimplemented || status.message().contains("may not call") {
+    if is_unsupported(&status) {
         return Failure::new(status.message()).hint("this command needs nodectl 0.3 on the servers").into();
     }
     from_status(status)

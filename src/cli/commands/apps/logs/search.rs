@@ -3,7 +3,7 @@
 use super::{LogCursor, LogsArguments, Printer};
 use crate::client::Client;
 use crate::client::follow::Backoff;
-use crate::failure::{Failure, may_be_unsupported};
+use crate::failure::{Failure, is_unsupported, may_be_unsupported};
 use crate::output::{Tone, plain, say, units};
 use nodectl_proto::v1::logs_client::LogsClient;
 use nodectl_proto::v1::{LogTailScope, LogsRequest, MissingLogs, SearchLogsRequest};
@@ -38,9 +38,7 @@ pub(super) async fn stream(
     let mut replies = match LogsClient::new(client.channel().await?).search(message).await {
         Ok(replies) => replies.into_inner(),
         Err(status) if may_be_unsupported(&status) && !args.has_filters() => return Ok(false),
-        Err(status)
-            if status.code() == tonic::Code::Unimplemented || status.message().contains("may not call") =>
-        {
+        Err(status) if is_unsupported(&status) => {
             let failure = Failure::new("this server cannot search logs");
             return Err(failure
                 .hint("--until, --grep, --release and --node need nodectl 0.3 on the servers")

@@ -1,0 +1,45 @@
+//! Reasons that a caller acts on, but that released formats store or send only as text.
+//!
+//! A message gets its wording from [`Reason`]'s `Display`, and is recognized by [`Reason::is_in`]. Older
+//! versions read and write the same words, so they cannot change.
+
+use std::fmt;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// A change was not rolled out to a stopped app.
+    AppStopped,
+    /// An instance did not pass its health check within the grace period.
+    NotHealthyInTime,
+    /// A health check failed after one of the instance's processes was killed. This ends the message.
+    OutOfMemory,
+    /// A newer deployment cancelled this one.
+    Superseded,
+    /// A manifest has a key that the parser does not know.
+    UnknownKey,
+}
+
+impl Reason {
+    pub fn is_in(self, message: &str) -> bool {
+        match self {
+            Reason::OutOfMemory => message.ends_with(self.words()),
+            _ => message.starts_with(self.words()),
+        }
+    }
+
+    fn words(self) -> &'static str {
+        match self {
+            Reason::AppStopped => "is stopped",
+            Reason::NotHealthyInTime => "not healthy within",
+            Reason::OutOfMemory => "out of memory",
+            Reason::Superseded => "superseded",
+            Reason::UnknownKey => "unknown key",
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.words())
+    }
+}
