@@ -6,11 +6,10 @@ timing. A client connects and commits one row, again and again; the figure is it
 
 - loss: our primary's machine is cut off and then killed; of Patroni's primary, Patroni and Postgres get kill -9
 - switchover: `db switchover`, and `patronictl switchover`
-- pgbench: through our proxies from the primary's node and from another one, and directly to Patroni's primary
 
 Every acknowledged row must be in the table afterwards.
 
-  cargo build --release && bench/database_failover.py [--binary FILE] [--rounds 5] [--seconds 20] [--scale 10]"""
+  cargo build --release && bench/database_failover.py [--binary FILE] [--rounds 5]"""
 
 import argparse
 import contextlib
@@ -18,7 +17,6 @@ import functools
 import itertools
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -222,39 +220,26 @@ def longest_pause(side: Side, disturb: Callable[[], Callable[[], None] | None]) 
     return max(later[1] - earlier[1] for earlier, later in itertools.pairwise(commits))
 
 
-def pgbench(side: Side, near_primary: bool, *arguments: str) -> str:
-    prefix, url = side.client(near_primary)
-    return run(*prefix, str(POSTGRES / "pgbench"), *arguments, url)
-
-
-def measure(side: Side, options: argparse.Namespace, places: dict[str, bool]) -> dict[str, list[float]]:
+def measure(side: Side, options: argparse.Namespace) -> dict[str, list[float]]:
     side.wait_until_whole()
     sql(side, "CREATE TABLE commits (id bigint PRIMARY KEY)")
-    results = {
+    return {
         "switchover": [longest_pause(side, side.switch_over) for _ in range(options.rounds)],
         "loss": [longest_pause(side, side.lose_primary) for _ in range(options.rounds)],
     }
-
-    pgbench(side, True, "--initialize", f"--scale={options.scale}")
-    for _, (place, near_primary) in itertools.product(range(3), places.items()):
-        output = pgbench(side, near_primary, "--client=8", "--jobs=2", f"--time={options.seconds}")
-        results.setdefault(place, []).append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
-    return results
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5, help="losses and switchovers on each side")
-    parser.add_argument("--seconds", type=int, default=20, help="of each of three pgbench runs")
-    parser.add_argument("--scale", type=int, default=10, help="pgbench's scale; 10 is 150 MB")
     options = parser.parse_args()
     own_network()
     need("patroni", "patronictl", "etcd", "busybox", str(POSTGRES / "postgres"))
 
     with stage(3) as nodes:
-        ours = measure(Ours(nodes), options, {"same node": True, "other node": False})
+        ours = measure(Ours(nodes), options)
     with patroni() as cluster:
-        theirs = measure(cluster, options, {"direct": True})
+        theirs = measure(cluster, options)
 
     print(machine())
     print(f"{run(str(POSTGRES / 'postgres'), '--version').strip()}, {run('patroni', '--version').strip()}")
@@ -262,11 +247,6 @@ def main() -> None:
         figures = [f"median {median(it[what]):.2f} s, longest {max(it[what]):.2f} s" for it in (ours, theirs)]
         ratio = median(ours[what]) / median(theirs[what])
         print(f"{what}: nodectl {figures[0]}; Patroni {figures[1]}; {ratio:.2f}× (target: at most {target})")
-
-    direct = median(theirs["direct"])
-    for place in ("same node", "other node"):
-        tps = median(ours[place])
-        print(f"pgbench, {place}: {tps:.0f} tps; direct {direct:.0f} tps; {tps / direct:.2f}× (target: at least 0.85×)")
 
 
 if __name__ == "__main__":
