@@ -12,6 +12,7 @@ mod networks;
 mod peers;
 mod reboots;
 mod rehearsals;
+mod rotation;
 mod sharing;
 mod status;
 mod upkeep;

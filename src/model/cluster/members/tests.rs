@@ -250,3 +250,125 @@ fn joined_node_has_no_capacity_until_it_registers() {
     world.act(Action::RegisterNode(facts)).unwrap();
     assert_eq!(capacity(&world), 4000);
 }
+
+mod key_rotation {
+    use super::*;
+    use crate::cluster::Maintenance;
+    use crate::cluster::key_rotation::{
+        Certificate, KeyChange, LeaderFacts, LoginKey, Phase, Step, Successor,
+    };
+
+    /// Servers 1 and 2 and worker 3, with a rotation that has published its keys.
+    fn rotating() -> World {
+        let mut world = World::new();
+        world.token(TokenKind::Server, None);
+        world.join(1, "a", RequestedRole::Server).unwrap();
+        world.join(2, "b", RequestedRole::Server).unwrap();
+        world.join(3, "c", RequestedRole::Worker).unwrap();
+        change(&mut world, KeyChange::Start).unwrap();
+        publish(&mut world);
+        world
+    }
+
+    fn change(world: &mut World, change: KeyChange) -> Result<Reply, Rejection> {
+        world.act(Action::Maintain(Maintenance::ChangeKeys(change)))
+    }
+
+    fn publish(world: &mut World) {
+        let [authority, endorsement, predecessor] = [1, 2, 3].map(|byte| Certificate(vec![byte]));
+        let step = world.state.key_rotation().unwrap().step;
+        let successor = Successor { authority, endorsement, predecessor };
+        change(world, KeyChange::Publish { step, successor }).unwrap();
+    }
+
+    fn confirm(world: &mut World, nodes: &[u128]) -> Phase {
+        let step = world.state.key_rotation().unwrap().step;
+        let confirmed = nodes.iter().copied().map(NodeId).collect();
+        change(world, KeyChange::Report { step, confirmed, waiting: Default::default() }).unwrap();
+        world.state.key_rotation().unwrap().phase
+    }
+
+    fn step(world: &World, has_new_keys: bool, has_old_ciphertext: bool, confirmed: &[u128]) -> Step {
+        let confirmed = confirmed.iter().copied().map(NodeId).collect();
+        world.state.key_rotation_step(&LeaderFacts { has_new_keys, has_old_ciphertext, confirmed })
+    }
+
+    fn sync(nodes: &[u128]) -> Step {
+        Step::Sync(nodes.iter().copied().map(NodeId).collect())
+    }
+
+    #[test]
+    fn each_phase_waits_for_every_node_and_any_leader_can_continue_it() {
+        let mut world = rotating();
+        assert_eq!(step(&world, false, false, &[]), Step::Generate, "the keys died with their leader");
+        assert_eq!(step(&world, true, false, &[1]), sync(&[2, 3]));
+        assert_eq!(confirm(&mut world, &[1, 2]), Phase::Trust);
+        assert_eq!(confirm(&mut world, &[1, 2, 3]), Phase::Reissue);
+
+        assert_eq!(step(&world, true, false, &[1]), sync(&[2]), "workers wait for the servers");
+        assert_eq!(step(&world, true, false, &[1, 2]), sync(&[3]));
+        assert_eq!(step(&world, true, false, &[1, 2, 3]), Step::Advance);
+        assert_eq!(change(&mut world, KeyChange::Start), Ok(Reply::Unchanged));
+
+        for phase in [Phase::Reencrypt, Phase::Retire] {
+            assert_eq!(confirm(&mut world, &[1, 2, 3]), phase);
+            assert_eq!(step(&world, true, true, &[1, 2, 3]), Step::Reencrypt);
+        }
+        assert_eq!(confirm(&mut world, &[1, 2, 3]), Phase::Done);
+        assert_eq!(step(&world, true, false, &[]), Step::Idle);
+        assert!(world.state.tokens.is_empty(), "the join token pins the old CA");
+    }
+
+    #[test]
+    fn report_of_an_earlier_step_is_refused() {
+        let mut world = rotating();
+        let step = world.state.key_rotation().unwrap().step;
+        publish(&mut world);
+
+        let confirmed = [1, 2, 3].map(NodeId).into();
+        let stale = change(&mut world, KeyChange::Report { step, confirmed, waiting: Default::default() });
+        assert_eq!(why(stale), "the key rotation has moved on");
+    }
+
+    #[test]
+    fn nodes_join_only_in_the_first_phase_and_are_waited_for() {
+        let mut world = rotating();
+        world.join(4, "d", RequestedRole::Worker).unwrap();
+        assert_eq!(confirm(&mut world, &[1, 2, 3]), Phase::Trust);
+        assert_eq!(confirm(&mut world, &[1, 2, 3, 4]), Phase::Reissue);
+
+        assert!(why(world.join(5, "e", RequestedRole::Worker)).contains("keys are being replaced"));
+    }
+
+    #[test]
+    fn keys_that_a_removed_server_may_hold_are_replaced_again() {
+        let remove = Action::RemoveNode { node: NodeId(2), leaving: true };
+        let mut early = rotating();
+        early.act(remove.clone()).unwrap();
+        assert_eq!(step(&early, true, false, &[1, 3]), Step::Generate);
+
+        let mut late = rotating();
+        confirm(&mut late, &[1, 2, 3]);
+        late.act(remove).unwrap();
+        assert_eq!(
+            [(); 3].map(|()| confirm(&mut late, &[1, 3])),
+            [Phase::Reencrypt, Phase::Retire, Phase::Trust]
+        );
+        assert_eq!(step(&late, true, false, &[]), Step::Generate);
+    }
+
+    #[test]
+    fn login_keeps_the_first_key_that_it_registers() {
+        let mut world = World::new();
+        world.token(TokenKind::Operator, None);
+        world
+            .act(Action::Login { token: "t".into(), secret_hash: [1; 32], operator: 9, name: "ann".into() })
+            .unwrap();
+        let key = |byte, at_ms| LoginKey { hash: [byte; 32], expires_at: Timestamp::from_unix_ms(at_ms) };
+
+        for key in [key(1, 10), key(1, 20), key(2, 30)] {
+            change(&mut world, KeyChange::RegisterLogin { operator: 9, key }).unwrap();
+        }
+        assert_eq!(world.state.operators[&9].key, Some(key(1, 20)));
+    }
+}
