@@ -61,6 +61,34 @@ impl App {
         self.manifest["image"].as_str()
     }
 
+    /// Such as `8080 (HTTP)`, `5432` and `25 (public as 2525)`.
+    pub fn ports(&self) -> Vec<String> {
+        let main = &self.manifest["process"][self.process_name]["port"];
+        let mut ports = match (self.process_name, main) {
+            ("web", Value::Null) => vec!["the image's (HTTP)".to_owned()],
+            ("web", port) => vec![format!("{port} (HTTP)")],
+            (_, Value::Null) => Vec::new(),
+            (_, port) => vec![port.to_string()],
+        };
+        for tcp in items(&self.manifest["tcp"]).iter().filter(|tcp| !tcp["public_port"].is_null()) {
+            ports.push(format!(
+                "{} (public as {})",
+                tcp.get("target_port").unwrap_or(main),
+                tcp["public_port"]
+            ));
+        }
+        ports
+    }
+
+    /// As `NAME:PATH`, or with a path of the node in place of the name.
+    pub fn volumes(&self) -> Vec<String> {
+        let describe = |volume: &Value| {
+            let source = volume["name"].as_str().or(volume["host"].as_str())?;
+            Some(format!("{source}:{}", volume["path"].as_str()?))
+        };
+        items(&self.manifest["process"][self.process_name]["volumes"]).iter().filter_map(describe).collect()
+    }
+
     pub fn dockerfile_path(&self) -> PathBuf {
         self.dir.join(format!("{}.nodectl.Dockerfile", self.name))
     }
@@ -94,6 +122,9 @@ impl App {
         let mut app = self.clone();
         if let Some(secrets) = app.process().get_mut("secrets").and_then(Value::as_array_mut) {
             secrets.retain(|secret| !secret["name"].as_str().is_some_and(|name| names.contains(name)));
+        }
+        if let Some(variables) = app.manifest.get_mut("env").and_then(Value::as_object_mut) {
+            variables.retain(|_, value| !value["secret"].as_str().is_some_and(|name| names.contains(name)));
         }
         app
     }

@@ -5,7 +5,7 @@
 
 use super::App;
 use super::yaml::entries;
-use crate::source::read_text;
+use crate::source::{confine, read_text};
 use regex::{Captures, Regex};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -74,7 +74,7 @@ impl App {
         let build = &self.manifest["build"];
         let read = || {
             let context = self.dir.join(build["context"].as_str().unwrap_or("."));
-            read_text(&context.join(build["dockerfile"].as_str()?)).ok()
+            read_text(&confine(&self.dir, context.join(build["dockerfile"].as_str()?)).ok()?).ok()
         };
         self.dockerfile.clone().or_else(read).unwrap_or_default()
     }

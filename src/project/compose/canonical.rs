@@ -104,7 +104,7 @@ fn service_key(key: &str, value: &mut Value, base: Base<'_>) -> Result<(), Strin
 }
 
 /// A list of `KEY` and `KEY=VALUE` becomes a mapping.
-fn to_mapping(value: &mut Value) -> Result<(), String> {
+pub fn to_mapping(value: &mut Value) -> Result<(), String> {
     if value.is_object() {
         return Ok(());
     }

@@ -16,6 +16,34 @@ pub struct Interpolator {
     expanded_bytes: usize,
 }
 
+/// A use of a variable.
+pub struct Reference {
+    pub name: String,
+    /// `-`, `?` or `+`.
+    pub operator: Option<char>,
+    pub operand: String,
+}
+
+/// The variables that `text` uses, also within defaults. Invalid references are left to [`Interpolator::expand`].
+pub fn references(text: &str) -> Vec<Reference> {
+    let (mut found, mut rest) = (Vec::new(), text);
+    while let Some((_, after)) = rest.split_once('$') {
+        rest = after.strip_prefix('$').unwrap_or(after);
+        let inside =
+            if after.starts_with('{') { split_braces(after).unwrap_or_default() } else { split_name(after) };
+        let (name, modifier) = split_name(inside.0);
+        let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
+        if name.starts_with(|c: char| !c.is_ascii_digit()) {
+            found.push(Reference {
+                name: name.into(),
+                operator: operand.next(),
+                operand: operand.as_str().into(),
+            });
+        }
+    }
+    found
+}
+
 impl Interpolator {
     pub fn expand(&mut self, mut text: &str, lookup: Lookup<'_>) -> Result<String, String> {
         let mut expanded = String::new();

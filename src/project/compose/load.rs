@@ -22,6 +22,8 @@ pub struct Loader {
     pub interpolator: Interpolator,
     pub yaml: yaml::Reader,
     home: PathBuf,
+    /// No file outside it is read.
+    root: Option<PathBuf>,
     reads: usize,
     /// The files whose `include` is being read.
     including: Vec<PathBuf>,
@@ -35,9 +37,9 @@ struct Scope<'a> {
 }
 
 impl Loader {
-    pub fn new(home: PathBuf) -> Self {
+    pub fn new(home: PathBuf, root: Option<PathBuf>) -> Self {
         let (interpolator, yaml) = (Interpolator::default(), yaml::Reader::default());
-        Self { interpolator, yaml, home, reads: 0, including: Vec::new() }
+        Self { interpolator, yaml, home, root, reads: 0, including: Vec::new() }
     }
 
     /// Adds the variables of `files` to `outer`, whose own values win.
@@ -96,6 +98,7 @@ impl Loader {
             |name: &str| variables.get(name).cloned().or_else(|| own[name].as_str().map(str::to_owned));
         for entry in items(&service["env_file"]) {
             let path = Path::new(text(&entry["path"])?);
+            self.confine(path)?;
             if entry.get("required").is_none_or(is_true) || path.exists() {
                 self.env_file(path, entry["format"] == "raw", &outer, &mut from_files)?;
             }
@@ -110,7 +113,12 @@ impl Loader {
         Ok(())
     }
 
+    fn confine(&self, file: &Path) -> Result<(), String> {
+        self.root.as_deref().map_or(Ok(()), |root| super::confine::check(root, file))
+    }
+
     fn read(&mut self, file: &Path) -> Result<String, String> {
+        self.confine(file)?;
         self.reads += 1;
         if self.reads > READS_MAX {
             return Err(format!("extends, include and env_file read more than {READS_MAX} files"));
@@ -275,7 +283,7 @@ impl Loader {
 }
 
 /// A no-break space is common in text copied from a web page. YAML would take it as part of a key or a word.
-fn check_spaces(content: &str) -> Result<(), String> {
+pub fn check_spaces(content: &str) -> Result<(), String> {
     match content.lines().position(|line| line.chars().take_while(|c| *c != '#').any(|c| c == '\u{a0}')) {
         Some(index) => {
             Err(format!("line {}: no-break space; use a plain space, or \\u00a0 in double quotes", index + 1))

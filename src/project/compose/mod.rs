@@ -3,10 +3,12 @@
 //! `source.rs` chooses the files and `load.rs` reads them into one document. `service.rs` translates
 //! a service, with `network.rs`, `storage.rs`, `secrets.rs`, `health.rs`, `lifetime.rs` and `limits.rs`;
 //! `keys.rs` has the keys without an equivalent. `volumes.rs` and `order.rs` make the decisions that span services.
+//! `confine.rs` limits the files of a commit or a `template` to their own directory.
 
 mod app;
 mod base_images;
 mod canonical;
+mod confine;
 mod directory;
 mod env_file;
 mod health;
@@ -25,6 +27,7 @@ mod secrets;
 mod service;
 mod source;
 mod storage;
+pub mod template;
 #[cfg(test)]
 mod tests;
 mod values;

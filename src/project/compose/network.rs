@@ -56,8 +56,11 @@ impl Service<'_> {
             all.collect()
         };
         let (published, exposed) = (read("ports")?, read("expose")?);
-        let (port, is_web) =
-            if self.app.is_one_shot { (None, false) } else { choose(source, &published, &exposed) };
+        let (port, is_web) = match self.context.source.http_ports.get(self.name) {
+            _ if self.app.is_one_shot => (None, false),
+            Some(port) => (port.or(choose(source, &published, &exposed).0), true),
+            None => choose(source, &published, &exposed),
+        };
 
         if let Some(port) = port {
             self.process["port"] = port.into();
@@ -77,7 +80,7 @@ impl Service<'_> {
         }
 
         Ok(match port {
-            Some(_) if is_web => "web",
+            _ if is_web => "web",
             Some(_) => "server",
             None => "worker",
         })

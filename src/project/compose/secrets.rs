@@ -3,7 +3,7 @@
 use super::Outcome::{self, Changed, Kept, Refused};
 use super::service::Service;
 use super::values::mode;
-use super::yaml::{is_true, text};
+use super::yaml::{entries_mut, is_true, text};
 use super::{Secret, Target, names, relative};
 use crate::label::label_from;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
@@ -12,6 +12,19 @@ use std::io::Read;
 use std::path::Path;
 
 impl Service<'_> {
+    /// A variable that contains a password, such as a database's URL, becomes a secret.
+    pub fn set_environment(&mut self, mut variables: Value) {
+        let project = self.context.source;
+        for (variable, value) in entries_mut(&mut variables) {
+            if let Some(text) = value.as_str().filter(|text| project.has_secret(text)) {
+                let name = names::secret(&project.name, &format!("{}/{variable}", self.name));
+                self.app.secrets.push(Secret { name: name.clone(), value: text.into() });
+                *value = json!({ "secret": name });
+            }
+        }
+        self.manifest["env"] = variables;
+    }
+
     pub fn secret(&mut self, entry: &Value) -> Result<Outcome, String> {
         let (source, path) = (text(&entry["source"])?, text(&entry["target"])?);
         if Path::new(path).parent() != Some(Path::new("/run/secrets")) {

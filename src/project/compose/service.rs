@@ -42,10 +42,10 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
     let app = App {
         name: context.apps[name].clone(),
         service: name.to_owned(),
-        dir: if is_built {
-            build_root(&source["build"], &context.source.dir)
-        } else {
-            context.source.dir.clone()
+        dir: match &context.source.root {
+            Some(root) => root.clone(),
+            None if is_built => build_root(&source["build"], &context.source.dir),
+            None => context.source.dir.clone(),
         },
         is_one_shot: super::lifetime::is_one_shot(name, context),
         builds: is_built.then(|| context.source.built_image(name)),
@@ -135,7 +135,7 @@ impl Service<'_> {
             "image" if self.is_built => {}
             "image" => self.manifest["image"] = text(value)?.into(),
             "pull_policy" => self.app.always_pulls |= value == "always",
-            "environment" => self.manifest["env"] = assignments(value)?,
+            "environment" => self.set_environment(assignments(value)?),
             "command" | "entrypoint" => return self.set_command(key, value),
             // These come from variables that are not set, and mean the default to Docker.
             "user" | "working_dir" | "hostname" if text(value)?.trim_matches(':').is_empty() => {}
@@ -247,6 +247,13 @@ impl Service<'_> {
         self.check_health().map_err(|problem| format!("healthcheck: {problem}"))?;
         self.set_resources();
         self.set_lifetime()?;
+
+        if self.context.source.has_secret(&self.process.to_string()) {
+            self.report(
+                "command",
+                Changed("it or the health check has a password, which is stored unencrypted".into()),
+            );
+        }
 
         self.manifest["project"] = json!({ "name": self.context.source.name.clone(), "names": self.names() });
         if self.is_built && self.manifest["build"]["dockerfile"].is_null() {

@@ -7,7 +7,7 @@ use super::yaml::{entries, entries_mut, items, strings, take};
 use super::{Error, KeyReport, names};
 use crate::dotenv::{self, Variables};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -30,9 +30,13 @@ pub struct Options {
     /// Read instead of `.env`.
     pub env_files: Vec<PathBuf>,
     pub shell: Variables,
+    /// Set for files that somebody else wrote, which then cannot leave this directory. It has no links, and `dir`
+    /// and `files` lie below it.
+    pub root: Option<PathBuf>,
 }
 
 /// A project's files, merged into one document that has only the enabled services.
+#[derive(Default)]
 pub struct Source {
     /// A DNS label.
     pub name: String,
@@ -46,6 +50,12 @@ pub struct Source {
     /// Services whose profiles are not active.
     pub(super) disabled: BTreeSet<String>,
     pub(super) keys: Vec<KeyReport>,
+    /// See [`Options::root`].
+    pub(super) root: Option<PathBuf>,
+    /// The services that are served as HTTP whatever their `ports` say. `None` selects the image's port.
+    pub(super) http_ports: BTreeMap<String, Option<u16>>,
+    /// A variable that contains one of these is stored as a secret.
+    pub(super) secret_values: Vec<String>,
 }
 
 /// Whether `deploy -f` should read the file as Compose. A manifest may have any name.
@@ -73,8 +83,15 @@ impl Options {
 
     /// Whether a project can be found without `files`.
     pub fn has_default_file(&self) -> bool {
-        let variables = self.variables(&mut Loader::new(PathBuf::new()), &self.dir).unwrap_or_default();
+        let variables = self
+            .variables(&mut Loader::new(PathBuf::new(), self.root.clone()), &self.dir)
+            .unwrap_or_default();
         setting(&variables, "COMPOSE_FILE").is_some() || first_in(&self.dir, &DEFAULT_FILES).is_some()
+    }
+
+    /// The Compose file with a default name in `dir`.
+    pub fn default_file(dir: &Path) -> Option<PathBuf> {
+        first_in(dir, &DEFAULT_FILES)
     }
 
     /// Reads the project.
@@ -83,11 +100,14 @@ impl Options {
     }
 
     fn read(&self) -> Result<Source, String> {
-        let home = PathBuf::from(setting(&self.shell, "HOME").unwrap_or("/root"));
+        let home = match &self.root {
+            Some(root) => root.join("~"),
+            None => PathBuf::from(setting(&self.shell, "HOME").unwrap_or("/root")),
+        };
         let working_dir =
             std::env::current_dir().map_err(|error| format!("no working directory: {error}"))?;
         let absolute = |path: &Path| Base { dir: &working_dir, home: &home }.resolve(&path.to_string_lossy());
-        let mut loader = Loader::new(home.clone());
+        let mut loader = Loader::new(home.clone(), self.root.clone());
 
         let (files, mut variables) = self.files_and_variables(&mut loader)?;
         let paths: Vec<PathBuf> = files.iter().map(|file| absolute(file)).collect();
@@ -106,7 +126,7 @@ impl Options {
 
         let document = loader.model(&paths, &dir, &variables)?;
         let mut source =
-            Source { name, dir, files, own_name, document, disabled: BTreeSet::new(), keys: Vec::new() };
+            Source { name, dir, files, own_name, document, root: self.root.clone(), ..Source::default() };
         let from_variable = list(setting(&variables, "COMPOSE_PROFILES"), ",");
         let profiles = if self.profiles.is_empty() { &from_variable } else { &self.profiles };
         source
@@ -162,6 +182,18 @@ impl Options {
 }
 
 impl Source {
+    /// Has the values of those variables stored as secrets whose names suggest a password or a key.
+    pub fn hide_passwords(&mut self, variables: &Variables) {
+        let words = ["PASS", "SECRET", "KEY", "TOKEN", "SALT", "JWT", "BASE64", "SERVICE_HEX"];
+        let passwords =
+            variables.iter().filter(|(name, _)| words.iter().any(|it| name.to_uppercase().contains(it)));
+        self.secret_values.extend(passwords.map(|(_, value)| value.clone()));
+    }
+
+    pub(super) fn has_secret(&self, text: &str) -> bool {
+        self.secret_values.iter().any(|secret| !secret.is_empty() && text.contains(secret))
+    }
+
     pub(super) fn services(&self) -> impl Iterator<Item = (&str, &Value)> {
         entries(&self.document["services"])
     }
@@ -211,7 +243,8 @@ impl Source {
                 .map_err(|problem| format!("services.{name}.env_file: {problem}"))?;
         }
         self.share_builds(loader)?;
-        super::volumes::resolve_sources(self, loader)
+        super::volumes::resolve_sources(self, loader)?;
+        self.root.as_deref().map_or(Ok(()), |root| super::confine::check_sources(self, root))
     }
 
     /// The name that Compose gives to the image that a service builds.

@@ -123,6 +123,11 @@ impl Service<'_> {
         match (store.content, self.context.target) {
             (Some(Content::Missing | Content::Empty), _) => {}
             (_, Target::Cluster(_)) => {
+                self.context
+                    .source
+                    .root
+                    .as_deref()
+                    .map_or(Ok(()), |root| super::confine::check(root, dir))?;
                 detail += "; its files are copied only when that is created";
                 let (volume, dir) = (name.to_owned(), dir.to_owned());
                 self.app.data.push(Data { volume, dir, is_shared: store.is_shared });
@@ -245,6 +250,9 @@ impl Service<'_> {
         let (source, target) = (text(&entry["source"])?, text(&entry["target"])?);
         let is_read_only = is_true(&entry["read_only"]);
         Ok(match source {
+            "/etc/localtime" | "/etc/timezone" if self.context.source.root.is_some() => {
+                Changed(format!("the image's {source} is used; set TZ for another time zone"))
+            }
             "/etc/localtime" | "/etc/timezone" if !Path::new(source).is_file() => {
                 Changed(format!("this machine has no {source}, so the image's is used"))
             }

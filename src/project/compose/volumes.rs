@@ -4,7 +4,7 @@ use super::canonical::Base;
 use super::directory::{self, Content};
 use super::load::Loader;
 use super::storage::is_system_path;
-use super::yaml::{entries_mut, is_true, items, strings, text};
+use super::yaml::{entries_mut, is_true, items, strings, take, text};
 use super::{Deployed, Source, Target, names, relative};
 use crate::label::label_from;
 use serde_json::{Value, json};
@@ -60,6 +60,11 @@ pub fn resolve_sources(source: &mut Source, loader: &mut Loader) -> Result<(), S
 }
 
 fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -> Result<(), String> {
+    // These are derived below, and the file must not supply them.
+    for key in ["id", "is_on_node"] {
+        take(mount, key);
+    }
+
     // The local driver can mount a directory or a tmpfs under a volume's name.
     let options = &definitions[mount["source"].as_str().unwrap_or_default()]["driver_opts"];
     let is_bind =
@@ -230,7 +235,11 @@ impl Decider<'_> {
     fn store(&self, mounts: &[(&str, &Value)], is_renamed: bool) -> Store {
         let (service, first) = mounts[0];
         let origin = first["source"].as_str().unwrap_or_default();
-        let content = (first["type"] == "bind").then(|| directory::inspect(Path::new(origin)));
+        // A confined project must not get the files of the machine that reads it.
+        let is_hidden =
+            self.source.root.is_some() && mounts.iter().any(|(_, mount)| mount["is_on_node"] == true);
+        let inspect = || if is_hidden { Content::Missing } else { directory::inspect(Path::new(origin)) };
+        let content = (is_hidden || first["type"] == "bind").then(inspect);
         let has_replicas = |(service, _): &(&str, &Value)| {
             let service = self.source.service(service);
             let counts = [&service["scale"], &service["deploy"]["replicas"]];
@@ -305,6 +314,7 @@ impl Decider<'_> {
 
         let is_stored = deployed.has_volume(mounts[0].1["name"].as_str().unwrap_or_default());
         let is_new_data = deployed.is_local
+            && self.source.root.is_none()
             && directory::inspect(Path::new(path)) == Content::Missing
             && mounts.iter().any(|(_, mount)| !is_true(&mount["read_only"]))
             && !(is_system_path(path) || path.starts_with("/etc/") || directory::is_file_name(path));
