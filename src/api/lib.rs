@@ -291,6 +291,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::edges_server::EdgesServer<Api>))
         .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
         .add_service(bounded!(v1::repositories_server::RepositoriesServer<Api>))
+        .add_service(bounded!(v1::templates_server::TemplatesServer<Api>))
         .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))

@@ -396,6 +396,12 @@ pub enum Verb {
     /// List, show, convert and remove Compose projects
     #[command(subcommand, after_help = "Example:\n  nodectl project status shop")]
     Project(super::commands::projects::manage::ProjectVerb),
+    /// Add and search catalogues of ready-made apps
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl template ls wiki\n  nodectl deploy --template outline"
+    )]
+    Template(super::commands::projects::template::TemplateVerb),
     /// Install or remove the node's systemd service
     #[command(subcommand)]
     Service(ServiceVerb),

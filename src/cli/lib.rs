@@ -398,6 +398,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Image(ImageVerb::Inspect(args)) => commands::images::image::inspect(args, client).await?,
         Verb::Registry(verb) => commands::images::registry::run(verb, client).await?,
         Verb::Import(verb) => commands::projects::import::run(verb)?,
+        Verb::Template(verb) => Box::pin(commands::projects::template::run(verb, client)).await?,
         Verb::Project(verb) => return Box::pin(commands::projects::manage::run(verb, client)).await,
         Verb::Why(args) => commands::apps::why::run(args, client).await?,
         Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,

@@ -44,6 +44,12 @@ impl Follower {
         }
 
         match step {
+            Step::Deploy { commit, request } if target != Target::Branch && self.is_project() => {
+                self.record(target, &Attempt { request, ..without_preview(commit) }).await
+            }
+            Step::AwaitApproval { commit } if self.is_project() => {
+                self.record(target, &without_preview(commit)).await
+            }
             Step::Deploy { commit, request } => {
                 let (attempt, before) = (Attempt { commit, request, ..Attempt::default() }, self.state());
                 let error = match Box::pin(self.deploy(target, attempt.clone())).await {
@@ -240,7 +246,14 @@ impl Follower {
     }
 
     fn is_busy(&self, app: &AppKey) -> bool {
-        self.state().app(app).is_some_and(|app| app.deployment.is_some() || app.removing)
+        let state = self.state();
+        apps_named(&state, app).iter().any(|app| app.deployment.is_some() || app.removing)
+    }
+
+    fn is_project(&self) -> bool {
+        let (state, key) = (self.state(), &self.access.app);
+        matches!(git::Selection::of(&self.access.connection.directory), git::Selection::Project(_))
+            || (state.app(key).is_none() && !apps_named(&state, key).is_empty())
     }
 
     /// Whether a pull request may change a watched path.
@@ -317,7 +330,10 @@ impl Follower {
     }
 
     fn url_of(&self, app: &AppKey) -> String {
-        self.forge.platform.main_url(&self.state(), app)
+        let state = self.state();
+        let mut urls =
+            apps_named(&state, app).into_iter().map(|app| self.forge.platform.main_url(&state, &app.key));
+        urls.find(|url| !url.is_empty()).unwrap_or_default()
     }
 
     async fn report(&self, target: Target, attempt: &Attempt) -> Result<(), client::Error> {
@@ -331,6 +347,21 @@ impl Follower {
         let Some(client) = self.client(&self.state()).await? else { return Ok(()) };
         client.set_status(commit, status).await
     }
+}
+
+/// The app of a connection or, if there is none, the apps of the project with that name.
+fn apps_named<'a>(state: &'a ClusterState, key: &AppKey) -> Vec<&'a nodectl_model::app::App> {
+    let all = || state.apps_of(&key.tenant).map(Arc::as_ref);
+    match all().find(|app| app.key == *key) {
+        Some(app) => vec![app],
+        None => all().filter(|app| state.membership_of(app).is_some_and(|it| it.name == key.app)).collect(),
+    }
+}
+
+/// A preview is one confined app, and a project would need several with names and volumes in common.
+fn without_preview(commit: String) -> Attempt {
+    let message = "Compose projects have no previews".to_owned();
+    Attempt { commit, status: Status::Skipped, message, ..Attempt::default() }
 }
 
 /// A repository may be public, so a status quotes no output.
@@ -347,6 +378,9 @@ fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatu
         (Status::Waiting | Status::NeedsApproval, _) => (CommitState::Waiting, "Waiting".to_owned()),
         (Status::Deploying, _) => (CommitState::Running, "Building and deploying".to_owned()),
         (Status::Deployed, _) => (CommitState::Success, deployed(app, target, &attempt.warnings)),
+        (Status::Skipped, _) if !attempt.message.is_empty() => {
+            (CommitState::Success, attempt.message.clone())
+        }
         (Status::Skipped, _) => (CommitState::Success, "No watched path changed".to_owned()),
         (Status::Failed, _) => (CommitState::Failure, format!("Failed: see nodectl {command} ls -a {app}")),
     };

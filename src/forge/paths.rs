@@ -20,6 +20,7 @@ impl WatchedPaths {
                 "--watch takes at most {PATTERNS_MAX} patterns of {PATTERN_BYTES_MAX} bytes each"
             )));
         }
+        let directory = crate::git::Selection::of(directory).directory();
         if directory.is_empty() && patterns.is_empty() {
             return Ok(None);
         }

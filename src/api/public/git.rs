@@ -50,6 +50,8 @@ pub(crate) fn with_git(routes: Routes, api: Api, tasks: &mut Tasks) -> Routes {
 
     let fetches = nodectl_proto::v1::git_deploys_server::GitDeploysServer::from_arc(gate.clone());
     let routes = routes.add_service(fetches.max_decoding_message_size(fetch::REQUEST_BYTES_MAX));
+    let routes =
+        routes.add_service(nodectl_proto::v1::projects_server::ProjectsServer::from_arc(gate.clone()));
     mount(routes, PREFIX, move |request, body| {
         let gate = gate.clone();
         async move { gate.receive_push(&request, body).await.unwrap_or_else(refuse) }

@@ -20,6 +20,7 @@ pub(super) mod jobs;
 pub(super) mod logs;
 pub(super) mod network;
 pub(super) mod prefetch;
+pub(super) mod projects;
 pub(super) mod registry;
 pub(super) mod routing;
 pub(super) mod scope;

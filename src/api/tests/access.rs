@@ -40,6 +40,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" | "Repositories" | "Previews" => operators,
         "DatabaseRoles" | "JobControl" => operators,
+        "Projects" | "Templates" => operators,
         "Stacks" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" | "Reboots" => {

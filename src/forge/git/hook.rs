@@ -1,8 +1,8 @@
 //! This binary as git's pre-receive hook: checks out the pushed commit and runs `nodectl deploy` on
 //! it. Git relays the output to the client, and rejects the push if the hook fails.
 
-use super::Error;
 use super::protocol::PUSHED_PREFIX;
+use super::{Error, Selection};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
@@ -55,12 +55,21 @@ fn run() -> Result<bool, Error> {
     let commit = commit_of(pushed_object(&io::read_to_string(io::stdin())?)?)?;
     let submodules = check_tree(&commit)?;
 
-    let directory = variable(DIRECTORY_VARIABLE)?;
-    let root = source_directory(&check_out(&commit, &scratch)?, &directory)?;
-    let warnings = [submodule_warning(submodules, &directory), lfs_warning(&root)?];
+    let path = variable(DIRECTORY_VARIABLE)?;
+    let (selection, is_preview) = (Selection::of(&path), std::env::var_os(PREVIEW_VARIABLE).is_some());
+    let root = source_directory(&check_out(&commit, &scratch)?, selection.directory())?;
+    let warnings = [submodule_warning(submodules, selection.directory()), lfs_warning(&root)?];
 
     let mut deploy = Command::new("/proc/self/exe");
-    deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
+    deploy.args(["deploy", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
+    match selection {
+        Selection::Project(file) if !confine(&root, file)?.is_file() => {
+            return Err(Error::Refused(format!("the commit has no file {file:?} to deploy")));
+        }
+        Selection::Project(file) => deploy.arg(format!("--file={file}")),
+        Selection::Directory(_) if !is_preview => deploy.args([".", "--detect-project"]),
+        Selection::Directory(_) | Selection::App(_) => deploy.arg("."),
+    };
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
     for warning in warnings.iter().flatten() {
@@ -72,9 +81,9 @@ fn run() -> Result<bool, Error> {
         deploy.args(serde_json::from_str::<Vec<String>>(&arguments).map_err(io::Error::other)?);
     }
 
-    if root.join(MANIFEST).symlink_metadata().is_ok() {
+    if root.join(MANIFEST).symlink_metadata().is_ok() && !matches!(selection, Selection::Project(_)) {
         let environments = adapt_manifest(&root, &app)?;
-        if std::env::var_os(PREVIEW_VARIABLE).is_some() && environments.contains_key("preview") {
+        if is_preview && environments.contains_key("preview") {
             deploy.arg("--environment=preview");
         }
     }

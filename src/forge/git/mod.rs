@@ -95,8 +95,37 @@ pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<Stri
     vec![
         format!("--source-url={url}"),
         format!("--source-ref={reference}"),
-        format!("--source-dir={directory}"),
+        format!("--source-dir={}", Selection::of(directory).directory()),
     ]
+}
+
+/// The part of a repository to deploy. A path that ends in a file settles whether that is an app or a project.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Selection<'a> {
+    Directory(&'a str),
+    /// The directory of a `Dockerfile` or `nodectl.toml`.
+    App(&'a str),
+    /// A Compose file, which may refer to the whole repository.
+    Project(&'a str),
+}
+
+impl<'a> Selection<'a> {
+    pub fn of(path: &'a str) -> Self {
+        let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+        match (name, name.rsplit_once('.')) {
+            ("Dockerfile" | "nodectl.toml", _) => Self::App(directory),
+            (_, Some((_, "yaml" | "yml"))) => Self::Project(path),
+            _ => Self::Directory(path),
+        }
+    }
+
+    /// Empty for the repository's root.
+    pub fn directory(self) -> &'a str {
+        match self {
+            Self::Directory(directory) | Self::App(directory) => directory,
+            Self::Project(_) => "",
+        }
+    }
 }
 
 /// The app that a repository path names: `/billing/shop.git`, or `/shop.git` in `default_tenant`.

@@ -86,6 +86,8 @@ pub struct DeployArguments {
     pub what: SourceArguments,
     #[command(flatten)]
     pub compose: ComposeOptions,
+    #[command(flatten)]
+    pub template: projects::template::TemplateOptions,
     /// Remove the project's apps whose services the Compose file no longer has
     #[arg(long, help_heading = projects::HEADING)]
     pub remove_orphans: bool,
@@ -122,15 +124,23 @@ enum Source {
 /// With `leaves_on_interrupt`, Ctrl-C stops following the rollout and leaves it running; otherwise the caller
 /// handles the signal.
 pub async fn run(
-    args: DeployArguments,
+    mut args: DeployArguments,
     client: Client,
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
-    if let Some(source) = args.compose.find(&args.what, args.remove_orphans)? {
+    let out = Out::new(args.output).surviving_reader();
+    if let Some(message) = args.template.request(&args.what, &args.compose)? {
+        let DeployArguments { yes, force, detach, remove_orphans, .. } = args;
+        let message = v1::DeployProjectRequest { yes, force, detach, remove_orphans, ..message };
+        return Box::pin(projects::template::deploy(&out, message, &client))
+            .await
+            .map(|()| ExitCode::SUCCESS);
+    }
+    let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
+    if let Some(source) = selected.source.take() {
         return Box::pin(projects::deploy::run(source, args, client)).await;
     }
 
-    let out = Out::new(args.output).surviving_reader();
     let mut notes = Vec::new();
     let message = request_of(&args.what, &client, &out, &mut notes).await?;
     let message = DeployRequest { force: args.force, ..message };
@@ -227,17 +237,7 @@ pub(crate) async fn request_of(
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
-    if let Some(url) = &args.build.repo {
-        // A redeploy would lack these flags, and so deploy something else.
-        let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
-        args.fetched.source_url = Some(url.clone()).filter(|_| is_repeatable);
-        args.fetched.source_ref.clone_from(&args.build.reference);
-        args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
-    }
-    let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
-    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.first_mut()) {
-        *file = nodectl_project::source::confine(&checkout.root, &file)?;
-    }
+    let _checkout = check_out(args)?;
 
     let mut source = find(args, notes)?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
@@ -258,6 +258,24 @@ pub(crate) async fn request_of(
     }
 
     Ok(message)
+}
+
+/// Clones `--repo`, once, and points the arguments at the clone.
+pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Checkout>> {
+    if let Some(url) = &args.build.repo {
+        // A redeploy would lack these flags, and so deploy something else.
+        let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
+        args.fetched.source_url = Some(url.clone()).filter(|_| is_repeatable);
+        args.fetched.source_ref.clone_from(&args.build.reference);
+        args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
+    }
+    let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
+    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.first_mut()) {
+        *file = nodectl_project::source::confine(&checkout.root, &file)?;
+    }
+
+    args.build.repo = None;
+    Ok(checkout)
 }
 
 /// As [`request_of`], for a manifest that is not on disk. Its paths start at `dir`.

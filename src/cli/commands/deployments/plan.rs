@@ -21,6 +21,8 @@ pub struct PlanArguments {
     pub what: SourceArguments,
     #[command(flatten)]
     pub compose: ComposeOptions,
+    #[command(flatten)]
+    pub template: projects::template::TemplateOptions,
     /// Second release to compare, as in `plan v3 v5`; a single one is compared with the current release
     #[arg(value_parser = parse_release, value_name = "vB", requires = "dir", conflicts_with_all = ["file", "image"])]
     pub to: Option<u64>,
@@ -48,7 +50,7 @@ struct Comparison {
     differences: Vec<views::Difference>,
 }
 
-pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
+pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     match (args.first_release(), args.to) {
         (Some(to), None) => return compare(&out, &args, None, to, client).await,
@@ -63,7 +65,12 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
         (None, None) => {}
     }
 
-    if let Some(source) = args.compose.find(&args.what, false)? {
+    if let Some(message) = args.template.request(&args.what, &args.compose)? {
+        let message = nodectl_proto::v1::DeployProjectRequest { dry_run: true, ..message };
+        return Box::pin(projects::template::deploy(&out, message, &client)).await;
+    }
+    let mut selected = Box::pin(args.compose.select(&mut args.what, false, &client)).await?;
+    if let Some(source) = selected.source.take() {
         return Box::pin(projects::deploy::preview(source, &args.what, args.values, &client, &out)).await;
     }
 

@@ -245,6 +245,7 @@ async fn remove(
         ))?;
     }
 
+    disconnect(name, client, &out).await?;
     let code = remove_apps(apps, args.volumes, client, &out).await?;
     if code != ExitCode::SUCCESS {
         return Ok(code);
@@ -253,6 +254,10 @@ async fn remove(
     if args.volumes {
         warn_of_older_volumes(name, client).await?;
     }
+    let record = nodectl_project::compose::template::record_name(name);
+    if secrets::list(client).await.is_ok_and(|all| all.iter().any(|secret| secret.name == record)) {
+        out.note(format!("its generated passwords are kept for its volumes and backups; `nodectl secret rm {record}` deletes them"));
+    }
 
     if out.is_json() {
         out.json(&json!({ "project": name, "removed": apps }))?;
@@ -260,6 +265,23 @@ async fn remove(
         out.line(format!("removed project {name}"))?;
     }
     Ok(code)
+}
+
+/// Keeps the next commit from bringing the project back. An app of the same name keeps its connection.
+async fn disconnect(project: &str, client: &Client, out: &Out) -> anyhow::Result<()> {
+    if list_apps(client).await?.apps.iter().any(|status| app_of(status) == project) {
+        return Ok(());
+    }
+
+    let mut repositories = v1::repositories_client::RepositoriesClient::new(client.channel().await?);
+    let message = request(v1::DisconnectRepositoryRequest { tenant: String::new(), app: project.to_owned() });
+    match repositories.disconnect_app(message).await {
+        Ok(reply) => out.note(format!("disconnected from {}", plain(&reply.into_inner().url))),
+        Err(status)
+            if status.code() == tonic::Code::NotFound || crate::failure::may_be_unsupported(&status) => {}
+        Err(status) => return Err(from_status(status)),
+    }
+    Ok(())
 }
 
 /// The volumes of services that were removed earlier no longer have an app that names the project.

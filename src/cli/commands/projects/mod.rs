@@ -1,7 +1,9 @@
 //! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
 //!
 //! `deploy.rs` checks a whole project with the steps of `step.rs`, and `rollout.rs` then deploys them.
+//! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
+mod checkout;
 mod data;
 pub(crate) mod deploy;
 pub(crate) mod import;
@@ -10,9 +12,11 @@ pub(crate) mod report;
 mod rollout;
 mod secrets;
 mod step;
+pub(crate) mod template;
 
-use super::deployments::deploy::{SourceArguments, check_dir};
+use super::deployments::deploy::{SourceArguments, check_dir, check_out};
 use crate::client::Client;
+use crate::commands::images::build::Checkout;
 use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
@@ -32,25 +36,60 @@ pub struct ComposeOptions {
     /// Read the Compose file's variables from this file instead of .env (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = HEADING)]
     env_file: Vec<PathBuf>,
+    // A server passes one of these: for a pushed commit, or with a `template::Request` as JSON.
+    #[arg(long, hide = true)]
+    detect_project: bool,
+    #[arg(long, hide = true)]
+    project_from_stdin: bool,
+}
+
+/// The project that the arguments select, and the temporary files that a deploy needs.
+#[derive(Default)]
+pub(crate) struct Selected {
+    /// `None` for one app.
+    pub source: Option<Source>,
+    _checkout: Option<Checkout>,
+    _files: Option<tempfile::TempDir>,
 }
 
 impl ComposeOptions {
-    /// Reads the Compose project that the arguments select, if they select one. Without `-f` or a Compose
-    /// flag, that is only in a directory that has nothing else to deploy.
-    pub(crate) fn find(
+    /// Clones `--repo`, and points `what` at the clone.
+    pub(crate) async fn select(
         &self,
-        what: &SourceArguments,
+        what: &mut SourceArguments,
         has_other_flag: bool,
-    ) -> anyhow::Result<Option<Source>> {
+        client: &Client,
+    ) -> anyhow::Result<Selected> {
+        if self.project_from_stdin {
+            let request: compose::template::Request = serde_json::from_reader(std::io::stdin().lock())?;
+            let files = tempfile::tempdir()?;
+            let source = request.instantiate(files.path())?.source;
+            // As for a commit, this confines the uploads.
+            what.build.revision = Some(request.record.template);
+            return Ok(Selected { source: Some(source), _files: Some(files), ..Selected::default() });
+        }
+
         let has_flag = has_other_flag
             || self.project_name.is_some()
             || !self.profile.is_empty()
             || !self.env_file.is_empty();
+        if what.image.is_some() || !what.build.is_checkout() {
+            return Ok(Selected { source: self.find(what, has_flag)?, ..Selected::default() });
+        }
+
+        let clone = check_out(what)?;
+        let root = clone.as_ref().map(|clone| clone.root.as_path());
+        let source = checkout::find(self, what, root, has_flag, client).await?;
+        Ok(Selected { source, _checkout: clone, _files: None })
+    }
+
+    /// Reads the Compose project that the arguments select, if they select one. Without `-f` or a Compose
+    /// flag, that is only in a directory that has nothing else to deploy.
+    fn find(&self, what: &SourceArguments, has_flag: bool) -> anyhow::Result<Option<Source>> {
         let options = self.options(what.file.clone(), what.dir.clone().unwrap_or_default());
 
-        // A Compose file can name any file and variable of this machine, which may be a server.
         let is_compose = match what.file.first() {
-            _ if what.image.is_some() || what.build.is_checkout() => false,
+            _ if what.image.is_some() => false,
             Some(file) => compose::is_compose_file(file),
             None if has_flag => true,
             None => {
@@ -62,8 +101,7 @@ impl ComposeOptions {
             }
         };
         if !is_compose && has_flag {
-            let message =
-                "--project-name, --profile, --env-file and --remove-orphans are for a local Compose file";
+            let message = "--project-name, --profile, --env-file and --remove-orphans are for a Compose file";
             return Err(Failure::usage(message).hint("for an image's port, use --port").into());
         }
         if !is_compose {

@@ -67,7 +67,7 @@ fn by_name(apps: &[App]) -> BTreeMap<&str, &Secret> {
     apps.iter().flat_map(|app| &app.secrets).map(|secret| (secret.name.as_str(), secret)).collect()
 }
 
-async fn list(client: &Client) -> anyhow::Result<Vec<v1::SecretView>> {
+pub async fn list(client: &Client) -> anyhow::Result<Vec<v1::SecretView>> {
     let message = request(v1::ListSecretsRequest::default());
     Ok(client.secrets().await?.list(message).await.map_err(from_status)?.into_inner().secrets)
 }

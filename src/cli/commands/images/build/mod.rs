@@ -5,7 +5,7 @@ mod repository;
 mod reuse;
 
 pub(crate) use project::{Project, is_buildable};
-pub(crate) use repository::Checkout;
+pub(crate) use repository::{Checkout, working_revision};
 
 use crate::client::Client;
 use crate::client::upload::spawn_upload;
@@ -91,7 +91,7 @@ pub struct BuildOptions {
     pub pull: bool,
     /// Record DIR as a clean checkout of this revision [default: ask Git]
     #[arg(long, value_name = "ID", help_heading = HEADING)]
-    revision: Option<String>,
+    pub revision: Option<String>,
     /// Skips the build if the cluster has the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,

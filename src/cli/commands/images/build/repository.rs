@@ -84,7 +84,7 @@ fn clone_mercurial(root: &Path, url: &str, reference: Option<&str>) -> anyhow::R
 }
 
 /// The Git commit of a working directory, with `-dirty` appended if files differ from it.
-pub(super) fn working_revision(directory: &Path) -> Option<String> {
+pub(crate) fn working_revision(directory: &Path) -> Option<String> {
     let commit = output("git", directory, &["rev-parse", "--verify", "HEAD"]).ok()?;
     let changes = output(
         "git",

@@ -1,0 +1,118 @@
+//! Runs `nodectl deploy` on a project for a client, as the hook of a push does on a commit: in a process of its own,
+//! with no environment, and with the client's rights through a private socket.
+
+use crate::Fault;
+use crate::git::Push;
+use futures_util::{StreamExt, TryStreamExt};
+use nodectl_model::ids::AppKey;
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixListener;
+use tokio::process::Command;
+use tokio::sync::mpsc;
+use tokio_util::io::ReaderStream;
+use tonic::Status;
+
+/// As for a push.
+const TIMEOUT: Duration = Duration::from_hours(2);
+/// Each is a process that outlives its request.
+const PER_TENANT_MAX: usize = 8;
+
+static RUNNING: Mutex<BTreeSet<AppKey>> = Mutex::new(BTreeSet::new());
+
+pub type Output = mpsc::Sender<Result<v1::DeployProjectOutput, Status>>;
+
+/// The right to deploy a project on this server.
+pub struct Slot(AppKey);
+
+impl Slot {
+    pub fn take(project: &AppKey) -> Result<Self, Fault> {
+        let mut running = running();
+        if running.iter().filter(|other| other.tenant == project.tenant).count() >= PER_TENANT_MAX {
+            return Err(Fault::Conflict(format!(
+                "{PER_TENANT_MAX} projects are being deployed: try again later"
+            )));
+        }
+        if !running.insert(project.clone()) {
+            let name = &project.app;
+            return Err(Fault::Conflict(format!(
+                "project {name} is being deployed: see `nodectl project status {name}`"
+            )));
+        }
+        Ok(Self(project.clone()))
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        running().remove(&self.0);
+    }
+}
+
+fn running() -> MutexGuard<'static, BTreeSet<AppKey>> {
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub fn arguments(request: &v1::DeployProjectRequest) -> Vec<&'static str> {
+    let is_real = !request.dry_run;
+    let flags = [
+        (if is_real { "deploy" } else { "plan" }, true),
+        ("--project-from-stdin", true),
+        ("--output=json", request.json),
+        ("--pull", request.pull),
+        ("--reset-scale", request.reset_scale),
+        ("--discard-edits", request.discard_edits),
+        ("--yes", is_real && request.yes),
+        ("--force", is_real && request.force),
+        ("--detach", is_real && request.detach),
+        ("--remove-orphans", is_real && request.remove_orphans),
+    ];
+    flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect()
+}
+
+/// `input` is a `template::Request` as JSON. It has the seed of the passwords, so it is no argument.
+pub async fn deploy(push: Push, arguments: &[&str], input: &[u8], output: &Output) -> Result<(), Fault> {
+    let internal = |error: io::Error| Fault::Internal(format!("could not run the deploy: {error}"));
+    let private = std::fs::Permissions::from_mode(0o700);
+    let scratch = tempfile::Builder::new().permissions(private).tempdir().map_err(internal)?;
+    let socket = scratch.path().join("api.sock");
+    let revoked = (push.serve)(UnixListener::bind(&socket).map_err(internal)?);
+
+    let mut command = Command::new("/proc/self/exe");
+    command.args(arguments).current_dir(scratch.path()).env_clear().env("TMPDIR", scratch.path());
+    command
+        .env("NODECTL_ADDR", format!("unix://{}", socket.display()))
+        .env("NODECTL_TENANT", push.app.tenant.as_str());
+    tokio::select! {
+        ended = tokio::time::timeout(TIMEOUT, relay(command, input, output)) => match ended {
+            Ok(Ok(true)) => Ok(()),
+            Ok(Ok(false)) => Err(Fault::Conflict(format!("the deploy of {} failed; its output has the cause", push.app.app))),
+            Ok(Err(error)) => Err(internal(error)),
+            Err(_) => Err(Fault::Conflict("the deploy took more than 2 hours".into())),
+        },
+        () = revoked => Err(Fault::Denied("your access was revoked during the deploy".into())),
+    }
+}
+
+/// Returns whether the command succeeded. It goes on when nobody reads `output`.
+async fn relay(mut command: Command, input: &[u8], output: &Output) -> io::Result<bool> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
+    child.stdin.take().expect("it is piped").write_all(input).await?;
+
+    let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).expect("both are piped");
+    let mut chunks = futures_util::stream::select(
+        ReaderStream::new(stderr).map_ok(|data| v1::DeployProjectOutput { data, is_diagnostic: true }),
+        ReaderStream::new(stdout).map_ok(|data| v1::DeployProjectOutput { data, is_diagnostic: false }),
+    );
+    while let Some(chunk) = chunks.next().await {
+        let _ = output.send(Ok(chunk?)).await;
+    }
+    Ok(child.wait().await?.success())
+}

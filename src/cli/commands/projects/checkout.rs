@@ -1,0 +1,188 @@
+//! Finds the Compose project of a commit. Its files may be anybody's, so they get no file or variable of this machine.
+
+use super::{ComposeOptions, check_flags, manage};
+use crate::client::{Client, request};
+use crate::commands::deployments::deploy::{DirectoryKind, SourceArguments, check_dir};
+use crate::failure::{Failure, from_status};
+use crate::output::{Tone, say};
+use nodectl_project::compose::{self, Options, Source};
+use nodectl_project::dotenv::{self, Variables};
+use nodectl_project::source::confine;
+use nodectl_proto::v1;
+use std::path::{Path, PathBuf};
+use tonic::Code;
+
+/// What has the name that a commit is pushed to.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Existing {
+    Nothing,
+    App,
+    Project,
+}
+
+/// A commit's Compose file.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Compose {
+    Absent,
+    /// Beside an app's source, this is the database of a developer's machine.
+    OnlyImages,
+    Builds,
+}
+
+/// `None` if the commit is deployed as one app. `clone` is that of `--repo`.
+pub async fn find(
+    flags: &ComposeOptions,
+    what: &SourceArguments,
+    clone: Option<&Path>,
+    has_flag: bool,
+    client: &Client,
+) -> anyhow::Result<Option<Source>> {
+    // The deploy of an app reports what is missing.
+    let dir = what.dir.as_deref().unwrap_or(Path::new("."));
+    let (Ok(root), Ok(dir)) = (clone.unwrap_or(dir).canonicalize(), dir.canonicalize()) else {
+        return Ok(None);
+    };
+    let absolute = |path: &Path| confine(&root, path);
+    let is_compose = match what.file.first() {
+        Some(file) => compose::is_compose_file(file),
+        None if has_flag => true,
+        None if what.build.selects_method() || what.is_static => false,
+        None if flags.detect_project => {
+            is_project(what.name.as_deref().unwrap_or_default(), &dir, client).await?
+        }
+        None => clone.is_some() && check_dir(&dir, "").is_err() && Options::default_file(&dir).is_some(),
+    };
+    if !is_compose {
+        return Ok(None);
+    }
+
+    check_flags(&SourceArguments { name: None, env: Vec::new(), ..what.clone() })?;
+    let all =
+        |paths: &[PathBuf]| paths.iter().map(|path| absolute(path)).collect::<std::io::Result<Vec<_>>>();
+    let mut options = Options {
+        files: all(&what.file)?,
+        env_files: all(&flags.env_file)?,
+        name: flags.project_name.clone().or(what.name.clone()),
+        profiles: flags.profile.clone(),
+        root: Some(root.clone()),
+        dir,
+        ..Options::default()
+    };
+    if let Some(name) = &options.name {
+        options.shell = config_set(name, client).await?;
+    }
+    options.shell.extend(crate::commands::apps::exec::environment(&what.env)?);
+
+    let mut source = options.load()?;
+    source.hide_passwords(&options.shell);
+    Ok(Some(source))
+}
+
+async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<bool> {
+    let (file, other) = (Options::default_file(dir), check_dir(dir, "").ok());
+    let builds = |file: &PathBuf| {
+        let text = confine(dir, file).and_then(|file| dotenv::read_text(&file)).unwrap_or_default();
+        text.lines().any(|line| {
+            line.split('#').next().unwrap_or_default().replace(['"', '\''], "").contains("build:")
+        })
+    };
+    let compose = file
+        .as_ref()
+        .map_or(Compose::Absent, |it| if builds(it) { Compose::Builds } else { Compose::OnlyImages });
+
+    let apps = manage::list_apps(client).await?.apps;
+    let existing = if apps.iter().any(|status| manage::app_of(status) == name) {
+        Existing::App
+    } else if apps.iter().any(|status| manage::project_of(status) == Some(name)) {
+        Existing::Project
+    } else {
+        Existing::Nothing
+    };
+
+    let file = file.as_ref().and_then(|file| file.file_name()?.to_str()).unwrap_or("compose.yaml");
+    let is_project = decide(existing, compose, other).map_err(|problem| {
+        let app_file = if other == Some(DirectoryKind::Manifest) { "nodectl.toml" } else { "Dockerfile" };
+        Failure::new(format!("{name}: {problem}")).hint(format!(
+            "nothing was changed; name the file to deploy, {file} for a project or {app_file} for one app:\n\
+             `git push` to a URL that ends in /{name}.git/{file}, or `nodectl git repo set --dir {file} -a {name}`"
+        ))
+    })?;
+    if !is_project && compose != Compose::Absent && existing == Existing::Nothing {
+        say(
+            Tone::Dim,
+            &format!(
+                "{file} is not used; to deploy it as a project, name it in the remote's URL or in --dir"
+            ),
+        );
+    }
+    Ok(is_project)
+}
+
+/// Whether the commit is a project. A name never changes between an app and a project by itself.
+/// `other` is what the directory would be without its Compose file.
+fn decide(existing: Existing, compose: Compose, other: Option<DirectoryKind>) -> Result<bool, &'static str> {
+    use DirectoryKind::Manifest;
+    match (existing, compose, other) {
+        (Existing::Project, Compose::Absent, Some(Manifest)) => Ok(false),
+        (Existing::Project, Compose::Absent, _) => {
+            Err("this is a project, but the commit has no Compose file")
+        }
+        (Existing::Project, _, Some(Manifest)) => {
+            Err("this is a project, but the commit also has a nodectl.toml")
+        }
+        (Existing::Project, ..) => Ok(true),
+        (_, Compose::Absent, _) | (_, _, Some(Manifest)) => Ok(false),
+        (Existing::App, _, None) => Err("this is an app, but the commit has only a Compose file"),
+        (Existing::Nothing, _, None) => Ok(true),
+        (Existing::Nothing, Compose::Builds, Some(_)) => {
+            Err("the commit could be one app, or a Compose project")
+        }
+        (_, _, Some(_)) => Ok(false),
+    }
+}
+
+/// A commit has no shell, and rarely a `.env`, so the config set with the project's name stands in.
+async fn config_set(name: &str, client: &Client) -> anyhow::Result<Variables> {
+    let key =
+        v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::Set(name.to_owned())) };
+    match client.config().await?.show(request(v1::ShowConfigRequest { key: Some(key) })).await {
+        Ok(reply) => Ok(reply.into_inner().values.into_iter().map(|it| (it.variable, it.value)).collect()),
+        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
+            Ok(Variables::new())
+        }
+        Err(status) if status.code() == Code::PermissionDenied => Err(Failure::new(format!(
+            "project {name} has apps of its own, so it needs a deployer of the whole tenant"
+        ))
+        .into()),
+        Err(status) => Err(from_status(status)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Compose::{Absent, Builds, OnlyImages};
+    use super::DirectoryKind::{Code, Manifest};
+    use super::Existing::{App, Nothing, Project};
+    use super::decide;
+
+    #[test]
+    fn a_name_never_changes_between_an_app_and_a_project_by_itself() {
+        for (existing, compose, other, is_project) in [
+            (Nothing, OnlyImages, None, Some(true)),
+            (Nothing, OnlyImages, Some(Code), Some(false)),
+            (Nothing, Builds, Some(Manifest), Some(false)),
+            (Nothing, Builds, Some(Code), None),
+            (App, Builds, Some(Code), Some(false)),
+            (App, Builds, None, None),
+            (Project, Builds, Some(Code), Some(true)),
+            (Project, Builds, Some(Manifest), None),
+            (Project, Absent, Some(Code), None),
+        ] {
+            assert_eq!(
+                decide(existing, compose, other).ok(),
+                is_project,
+                "{existing:?} {compose:?} {other:?}"
+            );
+        }
+    }
+}
