@@ -1,6 +1,7 @@
 //! On the leader: rebalances once the set of available nodes has grown and then settled.
 //! The moves are chosen by `scheduler::rebalance`.
 
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::NodeId;
@@ -21,7 +22,7 @@ pub(crate) async fn run(store: Handle) {
     let mut nodes = Availability::default();
     let (mut retry_at, mut attempts_left) = (Instant::now(), 0);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        clock::tick(INTERVAL).await;
         let (state, now) = (store.view().state, Instant::now());
         let policy = Policy::of(&state);
         let delay = Duration::from_secs(policy.delay_s);

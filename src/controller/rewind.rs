@@ -1,6 +1,7 @@
 //! On the leader: sets cluster time back when it has stayed ahead of the servers' clocks, as it does after
 //! clocks that ran ahead are corrected. `model::cluster::rewind` moves the timers.
 
+use nodectl_base::clock;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::Handle;
 use std::time::Duration;
@@ -17,7 +18,7 @@ const EARLIEST: Timestamp = Timestamp::from_unix_ms(1_767_225_600_000);
 pub(crate) async fn run(store: Handle) {
     let mut detector = Detector::default();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        clock::tick(INTERVAL).await;
         if !detector.is_due(store.now(), store.clock_time()) {
             continue;
         }

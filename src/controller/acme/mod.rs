@@ -26,6 +26,7 @@ use crate::settings::write_settings;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use error::Error;
+use nodectl_base::clock;
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -84,7 +85,7 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
     let mut planned: Option<(ClusterState, Instant)> = None;
     let mut certificates = CertificateIndex::default();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         // Before reading the state, so that it includes the last write of every finished order.
         running.retain(|_, (_, task)| !task.is_finished());
 

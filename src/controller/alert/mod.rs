@@ -30,6 +30,7 @@ use crate::services;
 use crate::usage::History;
 use crate::vault::Vault;
 use lifecycle::Tracker;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::services::Service;
@@ -54,7 +55,7 @@ const AUTHOR: &str = "alerts";
 pub(crate) async fn run(raft: Handle, vault: Vault, usage: History, term: u64) {
     let mut leader = Leader { term, since: raft.now(), ..Leader::default() };
     loop {
-        tokio::time::sleep(TICK).await;
+        clock::tick(TICK).await;
         for (name, used, error) in leader.sender.collect(&mut leader.outbox, raft.now()).await {
             services::report(&raft, &used, Service::Receiver(name), error).await;
         }

@@ -27,6 +27,7 @@ pub use record::read_snapshot;
 use crate::services;
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::services::Service;
@@ -83,7 +84,7 @@ impl Backups {
 
         loop {
             let ended = tokio::select! {
-                () = tokio::time::sleep(TICK) => None,
+                () = clock::tick(TICK) => None,
                 Some(ended) = tasks.join_next() => Some(ended),
             };
             match ended.map(|ended| ended.map_err(|error| error.try_into_panic())) {

@@ -8,6 +8,7 @@ use crate::store::StoreError;
 use crate::vault::Vault;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
@@ -33,7 +34,7 @@ type Addresses = BTreeSet<IpAddr>;
 /// Never returns.
 pub(super) async fn run(raft: &Handle, vault: &Vault) {
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         let state = raft.view().state;
         let provider = state.dns_provider().filter(|provider| provider.keeps_addresses);
 

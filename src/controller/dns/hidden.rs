@@ -5,6 +5,7 @@
 
 use super::{AFTER_FAILURE, Client, POLL_INTERVAL, write};
 use crate::services;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::records::DNS_NAME;
@@ -30,7 +31,10 @@ pub(super) async fn run(raft: &Handle, client: Option<&Client>) {
     let (mut seen, mut round_at, mut delay) = (ClusterState::default(), Instant::now(), Duration::ZERO);
 
     loop {
-        tokio::time::sleep(POLL_INTERVAL + delay).await;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        clock::tick(POLL_INTERVAL).await;
         let Some(client) = client.filter(|client| !client.is_paused()) else { continue };
 
         let state = raft.view().state;

@@ -7,6 +7,7 @@ use crate::EffectError;
 use crate::store::{Store, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::{ProcessSpec, Release};
@@ -99,10 +100,11 @@ impl Jobs {
 
             let delay = planner.wake_at().map_or(STEP_INTERVAL_MAX, |at| at.since(self.store.now()));
             tokio::select! {
-                view = watch.changed() => if view.is_none() { return },
-                Some(report) = reports.recv() => handle_report(&mut planner, report),
-                () = tokio::time::sleep(delay.min(STEP_INTERVAL_MAX)) => {}
-            }
+                            view = watch.changed() => if view.is_none() { return },
+                            Some(report) = reports.recv() => handle_report(&mut planner, report),
+                            () = tokio::time::sleep(delay), if delay < STEP_INTERVAL_MAX => {}
+            () = clock::tick(STEP_INTERVAL_MAX) => {}
+                        }
         }
     }
 

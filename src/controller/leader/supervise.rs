@@ -2,6 +2,7 @@
 
 use crate::store::Store;
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_raft::{Handle, Leadership};
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +90,7 @@ impl LeaderWatch {
     async fn rewound(self) {
         let mut last = self.store.now();
         loop {
-            tokio::time::sleep(REWIND_POLL_INTERVAL).await;
+            clock::tick(REWIND_POLL_INTERVAL).await;
             let now = self.store.now();
             if self.stops_at_rewind && std::mem::replace(&mut last, now).since(now) > REWIND_POLL_INTERVAL {
                 return;
@@ -122,7 +123,7 @@ impl LeaderWatch {
                 _ => false,
             };
             if !was_notified {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                clock::tick(POLL_INTERVAL).await;
             }
         }
     }

@@ -26,14 +26,14 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
     let mut leadership = store.leadership();
     loop {
         if was_leader {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            clock::tick(POLL_INTERVAL).await;
         } else if leadership.wait_for(|now| now.is_leader).await.is_err() {
             return std::future::pending().await;
         }
 
         let now = Instant::now();
         // If this process was paused, the missed heartbeats say nothing about the other nodes.
-        let was_paused = now.duration_since(std::mem::replace(&mut polled_at, now)) > POLL_INTERVAL * 5;
+        let was_paused = now.duration_since(std::mem::replace(&mut polled_at, now)) > POLL_INTERVAL * 8;
         if !leadership.borrow().is_leader {
             was_leader = false;
             continue;

@@ -17,8 +17,8 @@ use nodectl_pki::mesh::Dialer;
 use nodectl_raft::Handle;
 use std::time::Duration;
 
-/// Below the shortest heartbeat interval, so that polling adds little to a failover.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Adds little to a failover, and shares its wake-ups with Raft's heartbeats on a LAN.
+const POLL_INTERVAL: Duration = Duration::from_millis(125);
 
 /// A server's contact with the other nodes.
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 //! instances and, on a server, leader changes and events about nodes and deployments.
 
 use crate::state::source::StateSource;
+use nodectl_base::clock;
 use nodectl_model::cluster::condition::Condition;
 use nodectl_model::event::EventKind;
 use nodectl_model::ids::{InstanceId, NodeId, RaftId};
@@ -23,7 +24,7 @@ pub(crate) async fn run(state_source: StateSource, node: NodeId) -> anyhow::Resu
     let mut logged_index = state_source.store().map_or(0, |store| store.view().state.index);
     let mut leader = None;
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        clock::tick(INTERVAL).await;
         let before = std::mem::replace(&mut instances, state_source.instances(node));
         log_instances(&before, &instances);
         if let Some(store) = state_source.store() {

@@ -6,6 +6,7 @@ use super::Configs;
 use crate::member::Cluster;
 use crate::run::Context;
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_logs::{Archive, Config};
 use nodectl_model::ids::NodeId;
 use nodectl_proto::v1;
@@ -48,7 +49,7 @@ pub(super) fn spawn(tasks: &mut Tasks, context: &Context, archive: Arc<Archive>)
             }
 
             let is_quick = server.is_some() || sender.borrow().is_none();
-            tokio::time::sleep(if is_quick { SERVER_INTERVAL } else { WORKER_INTERVAL }).await;
+            clock::tick(if is_quick { SERVER_INTERVAL } else { WORKER_INTERVAL }).await;
         }
         Ok(())
     });

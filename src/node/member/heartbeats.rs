@@ -6,6 +6,7 @@ use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::convert::trial::sums_to_wire;
 use nodectl_proto::v1;
+use std::time::Duration;
 
 impl Cluster {
     /// Builds this node's heartbeat request.
@@ -15,12 +16,12 @@ impl Cluster {
 
     /// Sends heartbeats to the leader.
     pub(super) async fn beat(&self, store: &nodectl_raft::Handle) -> anyhow::Result<()> {
-        let mut every = tokio::time::interval(self.pace.heartbeat);
-        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut due = tokio::time::sleep(Duration::ZERO);
         // The leader by another server's word, for a server that Raft's appends do not reach.
         let (mut turn, mut named) = (0usize, None::<NodeId>);
         loop {
-            every.tick().await;
+            due.await;
+            due = clock::tick(self.pace.heartbeat);
             let wall_ms = clock::now().unix_ms;
             let leader = store.metrics().leader.and_then(|leader| store.node_of(leader));
             let hint = named.take().filter(|node| *node != self.node);

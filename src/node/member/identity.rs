@@ -125,7 +125,7 @@ impl Cluster {
     /// because they go to the old leader. `incarnation` returns `None` to skip a round.
     pub(crate) async fn watch_membership(&self, incarnation: impl Fn() -> Option<u64>) -> anyhow::Result<()> {
         loop {
-            tokio::time::sleep(MEMBERSHIP_INTERVAL).await;
+            clock::tick(MEMBERSHIP_INTERVAL).await;
             let Some(own) = incarnation() else { continue };
             let servers: Vec<_> = self.settings().hints().collect();
             let checks = servers.into_iter().map(|(server, addresses)| {

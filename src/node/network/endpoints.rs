@@ -2,6 +2,7 @@
 //! supplies both for the node's report to the cluster.
 
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{self, Network};
@@ -59,7 +60,7 @@ impl HostNetwork {
     pub async fn wait_for_change(&mut self, timeout: Duration) {
         tokio::select! {
             Ok(()) = self.listeners.changed() => {}
-            () = tokio::time::sleep(timeout) => {}
+            () = clock::tick(timeout) => {}
         }
     }
 }

@@ -15,6 +15,7 @@ use bridge::Bridge;
 use egress::Egress;
 use nodectl_agent::Agent;
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::Runtime;
 use nodectl_runtime::network::{Inside, Network};
@@ -118,7 +119,7 @@ fn spawn_proxy_weight(tasks: &mut Tasks, runtime: &Runtime, proxy: Arc<Superviso
         let mut placed = None;
         loop {
             tokio::select! {
-                () = tokio::time::sleep(Duration::from_secs(1)) => {}
+                () = clock::tick(Duration::from_secs(1)) => {}
                 () = shutdown.cancelled() => return Ok(()),
             }
             let Some(pid) = proxy.pid().filter(|pid| placed != Some(*pid)) else { continue };

@@ -201,7 +201,7 @@ impl PeerMonitor {
     async fn keep(&self, mut session: Session, tls: &mut watch::Receiver<Option<Arc<Tls>>>) -> bool {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(self.interval) => {}
+                () = clock::tick(self.interval) => {}
                 _ = &mut session.end => return false,
                 changed = tls.changed() => return changed.is_ok(),
             }
