@@ -40,6 +40,7 @@ mod skipped;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod types;
 mod wal;
 mod watermark;

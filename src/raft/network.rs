@@ -26,6 +26,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
+use tokio::sync::{Mutex, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -61,6 +63,15 @@ pub(super) struct Peer {
     raft_id: u64,
     channel: Option<Channel>,
     timeout: Duration,
+    /// Carries the heartbeats. A call for each would take three packets each way instead of one.
+    kept: Option<AppendCall>,
+}
+
+/// An open `Append` call with no request outstanding.
+struct AppendCall {
+    requests: mpsc::Sender<v1::AppendRequest>,
+    /// Never locked; it only makes [`Peer`] `Sync`.
+    replies: Mutex<tonic::Streaming<v1::AppendReply>>,
 }
 
 /// The connection to a Raft member.
@@ -83,7 +94,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, member: &Member) -> Peer {
         let channel = self.dialer.as_ref().and_then(|dialer| channel(dialer, member));
-        Peer { raft_id: target, channel, timeout: self.timeout }
+        Peer { raft_id: target, channel, timeout: self.timeout, kept: None }
     }
 }
 
@@ -105,6 +116,35 @@ impl Peer {
             Ok(Err(status)) => Err(self.failed(&status)),
             Err(_) => Err(self.failed(&Status::deadline_exceeded("timed out"))),
         }
+    }
+
+    /// Sends one request on the kept call, or else on a new one. A call that fails or is cancelled is not kept, so
+    /// a late reply cannot be taken for that of the next request.
+    async fn append_one(&mut self, request: v1::AppendRequest) -> Result<Appended, RPCError<TypeConfig>> {
+        if let Some(call) = self.kept.take()
+            && call.requests.try_send(request.clone()).is_ok()
+            && let Ok(result) = self.receive(call).await
+        {
+            return Ok(result);
+        }
+
+        let (requests, stream) = mpsc::channel(1);
+        let _ = requests.try_send(request);
+        let mut client = self.client()?;
+        let replies = self.call(self.timeout, client.append(ReceiverStream::new(stream))).await?;
+        self.receive(AppendCall { requests, replies: Mutex::new(replies) }).await
+    }
+
+    async fn receive(&mut self, mut call: AppendCall) -> Result<Appended, RPCError<TypeConfig>> {
+        let reply = tokio::time::timeout(self.timeout, call.replies.get_mut().message()).await;
+        let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        let reply =
+            reply.map_err(|status| self.failed(&status))?.ok_or_else(|| malformed("it is missing"))?;
+
+        // The server ends the call after a conflict or a higher vote.
+        let result = appended(reply).map_err(malformed)?;
+        self.kept = result.is_ok().then_some(call);
+        Ok(result)
     }
 
     /// Reports every failure as `Unreachable`, so that openraft backs off instead of retrying at once.
@@ -154,13 +194,25 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        requests: S,
+        mut requests: S,
         _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<Appended, RPCError<TypeConfig>>>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
+            // A heartbeat.
+            if requests.size_hint() == (1, Some(1))
+                && let Some(request) = requests.next().await
+            {
+                let result = self.append_one(append_to_wire(self.raft_id, &request)).await;
+                if result.is_err() {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                let responses = futures_util::stream::iter([Ok::<_, RPCError<TypeConfig>>(result?)]);
+                return Ok(Box::pin(responses) as BoxStream<'s, _>);
+            }
+
             let mut client = self.client()?;
             let to = self.raft_id;
 
@@ -233,7 +285,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client()?;
-        let (chunks, stream) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
+        let (chunks, stream) = mpsc::channel(CHUNKS_AHEAD);
 
         let head = v1::SnapshotHead {
             to: self.raft_id,
@@ -252,7 +304,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let timeout = self.timeout * 5;
         let (moved, mut stalled) = tokio::sync::watch::channel(());
         let sending = tokio::spawn(send_chunks(file, head, chunks, moved));
-        let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
+        let stream = ReceiverStream::new(stream);
         let call = client.snapshot(stream);
 
         let stall = async {
@@ -308,7 +360,7 @@ fn streaming(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
 async fn send_chunks(
     mut file: tokio::fs::File,
     head: v1::SnapshotHead,
-    chunks: tokio::sync::mpsc::Sender<v1::SnapshotChunk>,
+    chunks: mpsc::Sender<v1::SnapshotChunk>,
     moved: tokio::sync::watch::Sender<()>,
 ) {
     let mut head = Some(head);

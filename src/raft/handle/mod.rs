@@ -14,7 +14,7 @@ use super::reads::Rounds;
 use super::silent_leader::{self, LeaderContact};
 use super::types::{Member, TypeConfig, vote_to_wire};
 use super::writer::Queue;
-use super::{leader_monitor, network};
+use super::{leader_monitor, network, timers};
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
@@ -124,6 +124,9 @@ pub(super) struct Inner {
     awaits_time: watch::Sender<bool>,
     /// When that wait ended.
     time_known_at: OnceLock<Instant>,
+    /// Stops a leader's heartbeats, which openraft's own switch does not.
+    #[cfg(test)]
+    pub(super) is_silenced: AtomicBool,
     /// Whether this leader is setting cluster time back.
     is_rewinding: AtomicBool,
     hub: Hub,
@@ -180,6 +183,8 @@ impl Handle {
             agreed,
             awaits_time: watch::Sender::new(false),
             time_known_at: OnceLock::new(),
+            #[cfg(test)]
+            is_silenced: AtomicBool::new(false),
             is_rewinding: AtomicBool::new(false),
             calls: Calls::default(),
             batches: Batches::default(),
@@ -194,6 +199,7 @@ impl Handle {
         });
         tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
         tokio::spawn(silent_leader::keep(Arc::downgrade(&inner)));
+        tokio::spawn(timers::keep(Arc::downgrade(&inner), inner.setting.heartbeat_interval));
 
         Handle { inner }
     }

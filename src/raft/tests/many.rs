@@ -382,6 +382,7 @@ async fn silent_leader_is_replaced_early_only_once_its_port_accepts_no_connectio
     let term = nodes[0].store.metrics().term;
 
     nodes[0].store.engine().runtime_config().heartbeat(false);
+    nodes[0].store.inner.is_silenced.store(true, std::sync::atomic::Ordering::Relaxed);
     // Nothing may happen, so there is no condition to wait for. This is time for several probes.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(nodes.iter().all(|node| node.store.metrics().term == term));
