@@ -7,6 +7,7 @@
 
 use super::Peers;
 use futures_util::future::join_all;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
@@ -20,6 +21,10 @@ use std::time::{Duration, Instant};
 
 /// Interval between rounds, in heartbeats: 2 s on a LAN.
 const ROUND_HEARTBEATS: u32 = 4;
+/// A node that has passed this many checks in a row is checked only in every third round, and its identity in
+/// every fifth of those checks: TLS handshakes were a tenth of an idle cluster's traffic.
+const PASSES_TO_RELAX: usize = 5;
+const RELAXED_ROUNDS: usize = 3;
 /// Bounds the leader's work in a large cluster, where each node is checked less often.
 const NODES_PER_ROUND: usize = 32;
 /// Far above network delay, and well below the skew at which certificates are rejected.
@@ -31,17 +36,22 @@ struct History {
     /// Selects the probers. It advances only after a success, so a blocked link stays under test.
     turn: usize,
     last: Findings,
+    /// Consecutive checks without a finding.
+    passes: usize,
 }
 
 pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
     let mut histories: BTreeMap<NodeId, History> = BTreeMap::new();
-    loop {
-        tokio::time::sleep(peers.heartbeat_interval * ROUND_HEARTBEATS).await;
+    for number in 0usize.. {
+        clock::tick(peers.heartbeat_interval * ROUND_HEARTBEATS).await;
         let state = store.view().state;
         let live = live_nodes(&peers, &state);
         let mut previous = std::mem::take(&mut histories);
         histories.extend(live.iter().map(|node| (node.id, previous.remove(&node.id).unwrap_or_default())));
         let mut due = live.clone();
+        due.retain(|node| {
+            histories[&node.id].passes < PASSES_TO_RELAX || number.is_multiple_of(RELAXED_ROUNDS)
+        });
         due.sort_by_key(|node| histories[&node.id].checked_at);
         due.truncate(NODES_PER_ROUND);
 
@@ -51,7 +61,7 @@ pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
             live: &live,
             timeout: probe::timeout_for(state.timing),
         };
-        let checks: Vec<_> = due.iter().map(|node| round.check(node, histories[&node.id].turn)).collect();
+        let checks: Vec<_> = due.iter().map(|node| round.check(node, &histories[&node.id])).collect();
         for (node, findings) in due.iter().zip(join_all(checks).await) {
             if histories.entry(node.id).or_default().confirms(&findings)
                 && findings != node.findings_by(Observer::Leader)
@@ -69,6 +79,7 @@ impl History {
     /// Records a result. A problem counts once it is seen twice in a row, a recovery at once.
     fn confirms(&mut self, findings: &Findings) -> bool {
         self.checked_at = Some(Instant::now());
+        self.passes = if findings.is_empty() { self.passes + 1 } else { 0 };
         self.turn += usize::from(!findings.contains_key(&Kind::LinkBlocked));
         std::mem::replace(&mut self.last, findings.clone()) == *findings || findings.is_empty()
     }
@@ -94,10 +105,10 @@ struct ProbeRound<'a> {
 }
 
 impl ProbeRound<'_> {
-    async fn check(&self, node: &Node, turn: usize) -> Findings {
+    async fn check(&self, node: &Node, history: &History) -> Findings {
         let probes: Vec<_> =
-            self.probers(node, turn).into_iter().map(|from| self.probe(from, node)).collect();
-        let (answers, results) = tokio::join!(self.answers(node), join_all(probes));
+            self.probers(node, history.turn).into_iter().map(|from| self.probe(from, node)).collect();
+        let (answers, results) = tokio::join!(self.answers(node, history.passes), join_all(probes));
         let results: Vec<(&Node, bool)> = results.into_iter().flatten().collect();
 
         let mut findings = Findings::new();
@@ -140,10 +151,14 @@ impl ProbeRound<'_> {
     }
 
     /// Whether the node itself, and not some other machine, answers at its cluster port.
-    async fn answers(&self, node: &Node) -> bool {
+    async fn answers(&self, node: &Node, passes: usize) -> bool {
         if node.id == self.peers.node {
             return true;
         }
+        if passes > PASSES_TO_RELAX && !passes.is_multiple_of(PASSES_TO_RELAX) {
+            return probe::is_open(&node.addresses, self.timeout).await;
+        }
+
         let (handshake, is_open) =
             tokio::join!(self.peers.dialer.check(node.id), probe::is_open(&node.addresses, self.timeout));
         // A slow handshake on an open port only means that the node is busy.
