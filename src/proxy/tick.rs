@@ -1,6 +1,6 @@
 //! A worker's cheap clocks. [`now_ms`] is coarse: milliseconds since the worker began, as of its last sweep. It
 //! is good enough for timeouts of seconds. [`now`] is exact enough for latencies, and [`next`] lets a request
-//! put off its timer until it turns out to be slow.
+//! put off its timer until it turns out to be slow. An idle worker [`doze`]s instead of ticking.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -10,22 +10,61 @@ use std::time::{Duration, Instant};
 /// The sweep interval, and so the most that a timeout can fire late.
 pub const EVERY: Duration = Duration::from_millis(100);
 
+/// The sweep interval of a worker without clients.
+const DOZE: Duration = Duration::from_secs(2);
+
 thread_local! {
+    /// 0 while the worker dozes.
     static NOW_MS: Cell<u64> = const { Cell::new(1) };
     static BEGAN: Instant = Instant::now();
     /// `Some` during [`with_one_reading`], and then holds the reading once it is made.
     static READING: Cell<Option<Option<Instant>>> = const { Cell::new(None) };
+    static DOZER: Cell<Option<Waker>> = const { Cell::new(None) };
     static WAITERS: RefCell<Waiters> = RefCell::default();
 }
 
 /// Never returns 0, which callers use for "unset".
 pub fn now_ms() -> u64 {
-    NOW_MS.get()
+    match NOW_MS.get() {
+        0 => read_ms(),
+        now => now,
+    }
+}
+
+#[cold]
+fn read_ms() -> u64 {
+    BEGAN.with(|began| began.elapsed().as_millis() as u64) + 1
+}
+
+/// Waits for [`resume`], or for the next sweep of an idle worker. Meanwhile [`now_ms`] reads the real clock.
+pub async fn doze() {
+    NOW_MS.set(0);
+    let resumed = std::future::poll_fn(|cx| {
+        if NOW_MS.get() != 0 {
+            return Poll::Ready(());
+        }
+        DOZER.set(Some(cx.waker().clone()));
+        Poll::Pending
+    });
+    let _ = tokio::time::timeout(DOZE, resumed).await;
+}
+
+/// Ends a [`doze`], for work that depends on the sweep.
+pub fn resume() {
+    if NOW_MS.get() == 0 {
+        NOW_MS.set(read_ms());
+        DOZER.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Whether anything has waited for [`next`] since the last [`advance`].
+pub fn was_awaited() -> bool {
+    WAITERS.with_borrow(|waiters| !waiters.wakers.is_empty())
 }
 
 /// Reads the real clock, and ends every wait for [`next`].
 pub fn advance() {
-    NOW_MS.set(BEGAN.with(|began| began.elapsed().as_millis() as u64) + 1);
+    NOW_MS.set(read_ms());
 
     let wakers = WAITERS.with_borrow_mut(|waiters| {
         waiters.tick += 1;
@@ -60,6 +99,7 @@ pub fn with_one_reading<T>(poll: impl FnOnce() -> T) -> T {
 
 /// Waits for the next [`advance`] on this thread. Unlike a timer, it takes no lock and reads no clock.
 pub fn next() -> Next {
+    resume();
     Next { place: None }
 }
 
@@ -132,6 +172,18 @@ mod tests {
         assert_eq!((&mut later).now_or_never(), None);
         assert_eq!(waiting.now_or_never(), Some(()));
         assert!(WAITERS.with_borrow(|waiters| waiters.wakers[0].is_some()));
+    }
+
+    #[tokio::test]
+    async fn dozing_worker_has_the_real_time_and_resumes_for_a_waiter() {
+        let mut dozing = Box::pin(doze());
+        assert_eq!((&mut dozing).now_or_never(), None);
+        let before = now_ms();
+        std::thread::sleep(Duration::from_millis(2));
+        assert!(now_ms() > before);
+
+        let _waiting = next();
+        assert_eq!(dozing.now_or_never(), Some(()));
     }
 
     #[test]

@@ -204,6 +204,7 @@ impl WaitingGuard {
         count(&counters.waited, 1);
         count(&counters.waiting, 1);
         worker.waiting.set(worker.waiting.get() + 1);
+        tick::resume();
         Self(Rc::clone(counters), Rc::clone(&worker.waiting))
     }
 }

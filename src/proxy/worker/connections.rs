@@ -75,6 +75,7 @@ impl Worker {
         let registration = ConnectionRegistration { worker: Rc::clone(self), number };
         let serving = serve(registration, Arc::clone(&watched), Rc::clone(&signals));
         let task = tokio::task::spawn_local(serving).abort_handle();
+        tick::resume();
         self.connections.borrow_mut().insert(number, Connection { watched, signals, task });
     }
 

@@ -275,8 +275,13 @@ async fn sweep(worker: Rc<Worker>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
+        let was_awaited = tick::was_awaited();
         tick::advance();
         worker.sweep();
+
+        if !was_awaited && worker.connections.borrow().is_empty() && worker.waiting.get() == 0 {
+            tick::doze().await;
+        }
     }
 }
 
