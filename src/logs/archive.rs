@@ -249,14 +249,17 @@ impl Archive {
     }
 
     /// Deletes the streams that have no lines, no spool files and no user.
-    pub(crate) fn remove_empty_streams(&self) {
+    pub(crate) fn remove_empty_streams(&self, now_ms: u64) {
+        // The next collection would open those of silent apps again.
+        let active = self.active_apps(now_ms);
         lock(&self.streams).retain(|key, shared| {
             let Some(stream) = Arc::get_mut(shared).and_then(|mutex| mutex.get_mut().ok()) else {
                 return true;
             };
             let is_used = stream.segments().next().is_some()
                 || !stream.gaps().is_empty()
-                || (key.kind == Kind::Output && !stream.cursors().is_empty());
+                || (key.kind == Kind::Output && !stream.cursors().is_empty())
+                || (stream.is_new() && active.contains(&key.app));
             if !is_used && stream.next() != stream.origin() {
                 stream.delete();
                 if let Kind::Copy(origin) = &key.kind {

@@ -77,7 +77,7 @@ impl Archive {
         result = limit_total(streams.iter(), node_bytes).and(result);
 
         drop(streams);
-        self.remove_empty_streams();
+        self.remove_empty_streams(now_ms);
         Ok(result?)
     }
 }
