@@ -317,6 +317,15 @@ fn a_cloud_native_builder_is_driven_through_oci_layouts() {
         );
 
         wait_for_page("/", "hello from busybox");
+
+        assert!(output.contains("previous image: none"), "{output}");
+        for (page, flag, previous) in
+            [("second", "", "found"), ("third", "", "found"), ("", " --no-cache", "none")]
+        {
+            project.write("page", page);
+            let output = project.ok(&format!("build --builder builder{flag}"));
+            assert!(output.contains(&format!("previous image: {previous}")), "{output}");
+        }
         assert!(
             project.expect("build --builder base", 1).contains("is not a Cloud Native Buildpacks builder")
         );

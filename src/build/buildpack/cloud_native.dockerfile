@@ -9,4 +9,5 @@ COPY --chown=$CNB_USER_ID:$CNB_GROUP_ID layout /layout
 COPY --chown=$CNB_USER_ID:$CNB_GROUP_ID app /workspace
 RUN --mount=source=platform,target=/tmp/platform \
     --mount=type=cache,id=lifecycle,target=/tmp/cache,uid=$CNB_USER_ID,gid=$CNB_GROUP_ID \
+    --mount=type=cache,id=previous,target=/layout/nodectl.invalid/previous,uid=$CNB_USER_ID,gid=$CNB_GROUP_ID \
     {command}

@@ -2,6 +2,9 @@
 //!
 //! The lifecycle reads the run image from an OCI layout and writes the app's image to another, so it
 //! needs neither a registry nor credentials. Both layouts omit the layers of the run image.
+//!
+//! A third layout has the previous build's image. Without it, the lifecycle restores no launch layer, not even a
+//! cached one (Buildpack Interface Specification, "Layer Types"), and every build downloads its runtime.
 
 use super::static_output::{self, Built};
 use super::{Plan, build_template, procfile, set_processes};
@@ -14,14 +17,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const CREATOR: [&str; 6] = [
-    "/cnb/lifecycle/creator",
-    "-layout",
-    "-layout-dir=/layout",
-    "-cache-dir=/tmp/cache",
-    "-run-image=nodectl.invalid/run:latest",
-    "nodectl.invalid/app:latest",
-];
+/// `previous` is a cache mount. The renames keep an interrupted build from leaving half an image there.
+const CREATE: &str = "/cnb/lifecycle/creator -layout -layout-dir=/layout -cache-dir=/tmp/cache \
+    -run-image=nodectl.invalid/run:latest -previous-image=nodectl.invalid/previous:latest nodectl.invalid/app:latest; \
+    cd /layout/nodectl.invalid/previous; rm -rf new old; cp -R ../app/latest new; \
+    [ ! -e latest ] || mv latest old; mv new latest; rm -rf old";
 const RUN_LAYOUT: &str = "layout/nodectl.invalid/run/latest";
 const APP_LAYOUT: &str = "layout/nodectl.invalid/app/latest";
 
@@ -42,7 +42,7 @@ pub(super) fn build(workspace: Workspace<'_>, plan: &Plan, options: &Options) ->
     let built = build_template(
         workspace,
         include_str!("cloud_native.dockerfile"),
-        &json!(CREATOR),
+        &json!(["/bin/sh", "-ec", CREATE]),
         &variables,
         options,
     )?;
