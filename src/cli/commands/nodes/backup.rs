@@ -73,7 +73,8 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
         out.note("earlier backups still need the previous key");
         out.note(
             "with a backup store, the previous key reveals its password, and this one works only after \
-             `nodectl backups run`; after a leak, run `nodectl cluster rotate-keys` and `backups set --new-key` too",
+             `nodectl backups run`; after a leak, also run `nodectl cluster rotate-keys` and `nodectl backups \
+             set --store NEW --new-key`",
         );
     }
 

@@ -146,8 +146,7 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
     }
     item(format!("git over SSH has a new host key: {}", view.ssh_host_key))?;
     item(
-        "docker, git and metrics scrapers need the new CA: `authority_pem` of `nodectl cluster rotate-keys \
-         --status -o json`"
+        "docker, git and metrics scrapers need the new CA: keys/authority.pem in any node's data directory"
             .into(),
     )?;
 
@@ -164,7 +163,8 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
                 .into(),
         )?;
     }
-    item("any access that they gained before now: check `nodectl audit`, `token ls` and `node ls`".into())?;
+    item("logins and tokens that were saved on that machine, and any access gained before now: check `nodectl \
+         audit`, `nodectl token ls` and `nodectl node ls`".into())?;
 
     out.note("earlier backups still restore, and bring the old keys back");
     out.next(if view.has_backup_store { "nodectl backups run" } else { "nodectl backup FILE" });
