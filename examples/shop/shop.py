@@ -1,24 +1,25 @@
 """A small shop: the web process takes orders, and a worker ships them.
 
-Orders live in Postgres. Redis wakes the worker when there is a new one.
+Orders live in Postgres. If API_KEY is set, placing one needs it as a bearer token.
 """
 
+import hmac
 import json
 import os
 import sys
+import time
 from contextlib import closing
 from typing import Any
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 import psycopg2  # type: ignore
-import redis  # type: ignore
 
 ITEM_BYTES_MAX = 200
-queue = redis.Redis.from_url(os.environ["REDIS_URL"])
+API_KEY = os.environ.get("API_KEY", "").strip()
 
 
 def sql(statement: str, *values: object) -> list[tuple[Any, ...]]:
-    """Run one statement in its own transaction. libpq reads the password from PGPASSWORD."""
+    """Run one statement in its own transaction."""
     with (
         closing(psycopg2.connect(os.environ["DATABASE_URL"])) as db,
         db,
@@ -38,6 +39,9 @@ def handle(request: WSGIEnvironment) -> tuple[str, object]:
                 {"id": row[0], "item": row[1], "shipped": row[2]} for row in rows
             ]
         case "POST", "/orders":
+            given = request.get("HTTP_AUTHORIZATION", "").removeprefix("Bearer ")
+            if API_KEY and not hmac.compare_digest(given.encode(), API_KEY.encode()):
+                return "401 Unauthorized", "wrong API key"
             body = request["wsgi.input"].read(ITEM_BYTES_MAX + 1)
             item = body.decode(errors="replace").strip()
             if not item or not item.isprintable() or len(body) > ITEM_BYTES_MAX:
@@ -46,7 +50,6 @@ def handle(request: WSGIEnvironment) -> tuple[str, object]:
                     f"send an item name of at most {ITEM_BYTES_MAX} bytes",
                 )
             [(order,)] = sql("INSERT INTO orders (item) VALUES (%s) RETURNING id", item)
-            queue.rpush("orders", order)
             return "201 Created", {"id": order}
     return "404 Not Found", "not found"
 
@@ -70,7 +73,7 @@ def work() -> None:
             "UPDATE orders SET shipped = true WHERE NOT shipped RETURNING id"
         ):
             print(f"shipped order {order}", flush=True)
-        queue.blpop(["orders"], timeout=30)
+        time.sleep(2)
 
 
 if __name__ == "__main__":

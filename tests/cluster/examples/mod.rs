@@ -1,5 +1,7 @@
-//! The examples that users copy: the README's manifests, the tutorial and `examples/shop`.
+//! The examples that users copy: the README's manifests, the guides and `examples/shop`.
 
+mod page;
+mod production;
 mod readme;
 mod shop;
 mod tutorial;

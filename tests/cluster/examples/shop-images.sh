@@ -1,7 +1,8 @@
 #!/bin/sh
 # Builds the images of examples/shop from Debian's packages, as an OCI layout in DIR/layout.
 # Packages are only extracted: nothing is installed on this machine.
-# Usage: shop-images.sh DIR
+# Usage: shop-images.sh DIR [base]
+# With `base`, the only image stands in for that of the Dockerfile's FROM, with its packages already there.
 set -eu
 here=$(dirname "$(readlink -f "$0")")
 cd "$1"
@@ -13,8 +14,8 @@ apt_get() {
         -o Dir::Cache="$PWD" -o Dir::Cache::archives="$PWD/debs" -o APT::Sandbox::User=root "$@"
 }
 apt_get update
-apt_get install --download-only --no-install-recommends \
-    dash coreutils libc-bin util-linux postgresql redis-server gunicorn python3-psycopg2 python3-redis
+apt_get install --download-only --no-install-recommends dash coreutils gunicorn python3-psycopg2
+[ $# = 2 ] || apt_get install --download-only --no-install-recommends libc-bin util-linux postgresql redis-server
 # Postgres needs these only for JIT compilation and for Debian's wrapper scripts.
 rm -f debs/libllvm* debs/libz3* debs/*perl* debs/locales*
 for package in debs/*.deb; do dpkg-deb -x "$package" root; done
@@ -23,6 +24,14 @@ rm -rf root/usr/share/doc root/usr/share/man root/usr/share/locale
 chmod 1777 root/tmp
 printf '%s\n' root:x:0:0::/:/bin/sh postgres:x:999:999::/:/bin/sh nobody:x:65534:65534::/:/bin/sh >root/etc/passwd
 printf '%s\n' root:x:0: postgres:x:999: nogroup:x:65534: >root/etc/group
+
+if [ $# = 2 ]; then
+    install root/bin/true root/usr/bin/apt-get
+    umoci init --layout layout
+    umoci new --image layout:12-slim
+    umoci insert --image layout:12-slim root /
+    exit
+fi
 install -D "$here/../../../examples/shop/shop.py" root/app/shop.py
 
 # Like the official image: starts as root, takes over the volume, then reads the secret as postgres.

@@ -1,5 +1,5 @@
-//! `examples/shop` on three nodes, with real Postgres and Redis pulled from a registry, and backups in
-//! a real S3 server.
+//! `examples/shop` on three nodes, with backups in a real S3 server. In place of the managed database, real Postgres
+//! and Redis run as ordinary apps with volumes, pulled from a registry.
 
 use crate::harness::{BINARY, HTTP, Node, get, missing, text, wait_for};
 use crate::s3::{self, S3};
@@ -110,9 +110,12 @@ fn restore(dir: &Path) {
 
 /// A new `round` replaces every instance.
 fn deploy_all(stage: &Stage, node: &str, dir: &Path, round: u32) {
-    for name in ["db.toml", "cache.toml", "nodectl.toml"] {
-        let manifest = fs::read_to_string(format!("{ROOT}/examples/shop/{name}")).unwrap();
-        let path = dir.join(name);
+    let own_database = "image = \"shop:1\"\n[env]\nDATABASE_URL = 'postgres://postgres@db.internal:5432/postgres'\n\
+        PGPASSWORD = { secret = 'db-password' }";
+    let shop =
+        include_str!("../../../examples/shop/nodectl.toml").replace("databases = [\"main\"]", own_database);
+    for manifest in [include_str!("shop-db.toml"), include_str!("shop-cache.toml"), &shop] {
+        let path = dir.join("nodectl.toml");
         fs::write(&path, manifest.replace("image = \"", &format!("image = \"{REGISTRY}/"))).unwrap();
         let output =
             stage.ok_at(node, &["deploy", "-f", path.to_str().unwrap(), "-e", &format!("ROUND={round}")]);
