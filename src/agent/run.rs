@@ -128,6 +128,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     ) {
         self.engine.assign(assignments.borrow_and_update().clone());
         let now = self.now();
+        tracing::debug!(count = adopted.len(), "adopting containers");
         self.engine.adopt(adopted, now);
 
         loop {
@@ -187,6 +188,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     fn start(&mut self, effect: Effect) {
         match effect {
             Effect::Start { assignment, attempt } => {
+                tracing::debug!(instance = assignment.instance.id.0, attempt, "starting a container");
                 let (containers, seen) = (self.containers.clone(), self.seen.clone());
                 let runs_once = assignment.process().is_some_and(|process| process.once);
                 let file = runs_once.then(|| self.acted_file.clone());
@@ -207,6 +209,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 });
             }
             Effect::Stop { instance, attempt, drain, policy } => {
+                tracing::debug!(instance = instance.0, attempt, "stopping a container");
                 let (containers, gate, seen) =
                     (self.containers.clone(), self.gate.clone(), self.seen.clone());
                 let failures = self.pre_stop_failures.clone();
@@ -220,6 +223,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 });
             }
             Effect::Kill { instance, attempt } => {
+                tracing::info!(instance = instance.0, attempt, "killing a container");
                 let (containers, gate) = (self.containers.clone(), self.gate.clone());
                 tokio::spawn(async move {
                     gate.close(instance, attempt, Duration::ZERO).await;

@@ -34,6 +34,7 @@ pub(crate) async fn run(store: Handle) {
         });
         let available = available.map(|node| (node.id, node.is_flapping(cluster_time))).collect();
         if nodes.observe(available, now, delay) {
+            tracing::debug!("the available nodes have changed; rebalancing once they settle");
             (attempts_left, retry_at) = (ATTEMPTS, now);
         }
 

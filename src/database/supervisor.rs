@@ -369,6 +369,7 @@ impl Supervisor {
     }
 
     async fn start(&mut self, is_standby: bool) {
+        log(if is_standby { "starting Postgres as a standby" } else { "starting Postgres" });
         self.status.handle_start(is_standby);
         match self.start_postmaster(is_standby).await {
             Ok(postmaster) => {
@@ -398,6 +399,11 @@ impl Supervisor {
             return;
         }
 
+        log(if shutdown == Shutdown::Fast {
+            "stopping Postgres"
+        } else {
+            "stopping Postgres without a checkpoint"
+        });
         server.stop = Some((shutdown, self.status.now));
         postmaster.signal(if shutdown == Shutdown::Fast { Signal::INT } else { Signal::QUIT });
         self.sampler.disconnect();

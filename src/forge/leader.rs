@@ -69,6 +69,7 @@ async fn supervise(forge: &Forge, deployer: &Arc<dyn Deployer>, term: u64, annou
             }
             match forge.access(&view.state, &app) {
                 Ok(access) => {
+                    tracing::info!(app = app.qualified(), "following a repository");
                     let (forge, deployer) = (forge.clone(), deployer.clone());
                     let (preview_slots, cache) = (preview_slots.clone(), Arc::default());
                     let follower =

@@ -83,6 +83,7 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
             if last_sent.last.is_none() {
                 continue;
             }
+            tracing::info!(node = %last_sent.node, "ending the projection of a removed node");
             let gone = Fault::Denied("this node is no longer a member of the cluster".into());
             return Some((Err(gone), None));
         }

@@ -2,16 +2,20 @@
 //! `NODECTL_LOG=debug` (the syntax of tracing's `EnvFilter`).
 
 pub mod figures;
+mod health;
 #[doc(hidden)]
 pub mod journal;
+
+#[doc(hidden)]
+pub use health::Health;
 
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 
 /// Warnings, and the transitions of the node. It reports the errors of openraft and sled itself.
 const DEFAULT_FILTER: &str = "warn,nodectl_node=info,nodectl_node::upgrade=warn,nodectl_node::devcluster=warn,\
-    nodectl_controller::nodes=info,nodectl_controller::replicas=info,\
-    nodectl_base::background=info,nodectl_raft=info,openraft=off,sled=off";
+    nodectl_agent=info,nodectl_api=info,nodectl_controller=info,nodectl_forge=info,\
+    nodectl_base=info,nodectl_raft=info,openraft=off,sled=off";
 
 /// The modules that a filter may name as `nodectl::MODULE`, and the crates that contain them.
 const NESTED_TARGETS: [(&str, &str); 15] = [

@@ -117,6 +117,7 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
             let owner = owners.get(&host).cloned().or_else(on_demand).unwrap_or(Owner::Cluster);
             let has_room = ORDERS.admit(&owner, running.values().map(|(owner, _)| owner)).is_ok();
             if has_room && !running.contains_key(&host) {
+                tracing::info!(host, "ordering a certificate");
                 let attempt =
                     order::attempt(Arc::clone(&issuer), state.clone(), directory.to_owned(), host.clone());
                 running.insert(host, (owner, AbortOnDropHandle::new(tokio::spawn(Box::pin(attempt)))));

@@ -33,6 +33,7 @@ pub(crate) async fn watch(raft: &Handle, vault: &Vault) {
             if let Some(ended) = &mut outage
                 && ended.record(raft).await
             {
+                tracing::info!("recorded the alert for the lost quorum");
                 outage = None;
             }
             continue;

@@ -170,12 +170,16 @@ impl Archiver {
             let wanted = wanted(&self.store.view().state);
             running.retain(|work, task| {
                 if !wanted.contains(work) {
+                    tracing::debug!(?work, "ending work on a database archive");
                     task.abort();
                 }
                 wanted.contains(work) && !task.is_finished()
             });
             for work in wanted {
-                running.entry(work.clone()).or_insert_with(|| tasks.spawn(self.clone().perform(work)));
+                running.entry(work.clone()).or_insert_with(|| {
+                    tracing::debug!(?work, "starting work on a database archive");
+                    tasks.spawn(self.clone().perform(work))
+                });
             }
             tokio::time::sleep(PLAN_INTERVAL_MIN).await;
         }

@@ -33,6 +33,11 @@ impl Archiver {
         let deployment = self.store.view().state.deployments.get(&(app, id)).cloned();
         let Some(deployment) = deployment else { return };
 
+        tracing::info!(
+            app = deployment.app.qualified(),
+            release = deployment.release.0,
+            "rehearsing a release"
+        );
         let outcome = self.try_rehearse(&deployment).await;
         let outcome =
             outcome.map_err(|reason| format!("the rehearsal failed, so production is untouched: {reason}"));
@@ -69,7 +74,9 @@ impl Archiver {
             () = self.until_down(node) => Outcome::new(State::Lost, "its node went down"),
         };
         task.end(outcome, self.store.now().unix_ms);
-        let _ = self.store.propose(AUTHOR, Action::ChangeSettings(vec![task.write()])).await;
+        if let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(vec![task.write()])).await {
+            tracing::warn!(%error, task = task.id, "could not record the end of a rehearsal's command");
+        }
         if task.state == State::Succeeded {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 
 use super::{Autoscaler, Measurements};
 use crate::usage::{History, INTERVAL};
+use nodectl_base::telemetry::Health;
 use nodectl_model::command::Action;
 use nodectl_model::ids::ProcessKey;
 use nodectl_raft::Handle;
@@ -18,10 +19,12 @@ pub(crate) async fn run(raft: Handle, history: History) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (started, mut last_step) = (Instant::now(), Duration::ZERO);
     let mut autoscaler = Autoscaler::default();
+    let mut health = Health::new("committing the autoscaler's decisions");
     loop {
         ticks.tick().await;
         let (state, now) = (raft.view().state, started.elapsed());
         if now - std::mem::replace(&mut last_step, now) > STEP_GAP_MAX {
+            tracing::info!("the autoscaler was interrupted, and measures the load again");
             autoscaler = Autoscaler::default();
         }
 
@@ -30,10 +33,8 @@ pub(crate) async fn run(raft: Handle, history: History) {
             let can_wake = history.silent_nodes(&state).is_empty();
             autoscaler.step(&state, &Measurements { load: &load, can_wake, now })
         };
-        if !decisions.is_empty()
-            && let Err(error) = raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await
-        {
-            tracing::warn!(%error, "could not commit the autoscaler's decisions");
+        if !decisions.is_empty() {
+            health.record(raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await);
         }
     }
 }

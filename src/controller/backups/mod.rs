@@ -132,7 +132,10 @@ impl Backups {
         let mut begun = Vec::new();
         for job in plan::plan(state, running, now_ms) {
             match self.propose(record::begin(state, &job)).await {
-                Ok(()) => begun.push(job),
+                Ok(()) => {
+                    tracing::debug!(work = job.work.name(), "starting a backup job");
+                    begun.push(job);
+                }
                 Err(error) => tracing::warn!(%error, "could not record the start of a backup job"),
             }
         }

@@ -55,6 +55,7 @@ pub(super) async fn run(store: &dyn Store, members: &dyn Members, key: AppKey, i
     loop {
         let state = store.view().state;
         let Some(database) = state.database(&key).filter(|database| database.id == id).cloned() else {
+            tracing::info!(database = key.qualified(), "the database is gone; ending its supervision");
             return id;
         };
 

@@ -76,6 +76,7 @@ pub(super) async fn remove_obsolete(raft: &Handle, vault: &Vault) {
                 continue;
             }
 
+            tracing::debug!(name, "removed the DNS record of a challenge");
             let forget = SettingChange::remove(&key).if_version(state.setting_version(&key));
             has_failed |= write(raft, vec![forget]).await.is_err();
         }

@@ -135,6 +135,7 @@ impl Jobs {
         let mut proposals = Vec::new();
         for Decision { job, action, nodes } in decisions {
             for node in nodes.intersection(&silent) {
+                tracing::info!(%job, %node, "a node does not answer; placing the job elsewhere");
                 planner.handle_unreachable(job.clone(), *node, self.store.now());
             }
             if nodes.is_disjoint(&silent) {

@@ -63,7 +63,12 @@ impl Jobs {
             let Some(mut task) = task.filter(|task| task.state == State::Running) else { continue };
             task.end(outcome, self.store.now().unix_ms);
             // The next sweep tries again.
-            let _ = self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await;
+            match self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await {
+                Ok(_) => {
+                    tracing::info!(task = id, state = ?task.state, "recorded the end of a task that nobody followed")
+                }
+                Err(error) => tracing::debug!(%error, task = id, "could not record the end of a task"),
+            }
         }
 
         (keeps_logs || reply.has_garbage).then_some(node)

@@ -1,5 +1,5 @@
 //! Logs a node's important transitions, so that its own log explains an incident: the states of its
-//! instances and, on a server, leader changes and events about nodes and deployments.
+//! instances and, on a server, leader changes and the events of the leader's loops.
 
 use crate::state::source::StateSource;
 use nodectl_base::clock;
@@ -92,14 +92,21 @@ fn log_leader(store: &nodectl_raft::Handle, logged: &mut Option<NodeId>) {
 fn log_events(store: &nodectl_raft::Handle, after: u64) -> u64 {
     let view = store.view();
     for event in view.events.after(after, u32::MAX) {
-        if matches!(
-            event.kind,
-            EventKind::NodeChanged | EventKind::VolumeChanged | EventKind::DeploymentEnded
-        ) {
-            // A failed deployment's further lines quote the app's output.
-            let message = event.message.lines().next().unwrap_or_default();
-            let tenant = event.app.as_ref().map(|app| &app.tenant).filter(|tenant| !tenant.is_default());
-            tracing::info!(tenant = tenant.map(|it| it.as_str()), subject = event.target, "{message}");
+        // A failed deployment's further lines quote the app's output.
+        let message = event.message.lines().next().unwrap_or_default();
+        let tenant = event.app.as_ref().map(|app| &app.tenant).filter(|tenant| !tenant.is_default());
+        let tenant = tenant.map(|it| it.as_str());
+        match event.kind {
+            EventKind::Alert
+            | EventKind::Database
+            | EventKind::DeploymentAdvanced
+            | EventKind::DeploymentEnded
+            | EventKind::NodeChanged
+            | EventKind::Scaled
+            | EventKind::VolumeChanged => tracing::info!(tenant, subject = event.target, "{message}"),
+            // A job may run every minute.
+            EventKind::Job => tracing::debug!(tenant, subject = event.target, "{message}"),
+            _ => {}
         }
     }
 

@@ -1,6 +1,7 @@
 //! The loop that moves the shims' output into the archive and applies retention.
 
-use super::{Health, now_ms};
+use super::now_ms;
+use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, Disk, Error};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};

@@ -1,8 +1,9 @@
 //! Sends this node's newest log blocks to the server that keeps their copy.
 
-use super::{Configs, Health, now_ms};
+use super::{Configs, now_ms};
 use anyhow::Context as _;
 use nodectl_base::clock;
+use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, CopyPositions};
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::Dialer;
@@ -24,6 +25,7 @@ pub(super) async fn run(archive: Arc<Archive>, configs: Configs, dialer: Dialer)
         let wanted =
             configs.borrow().as_ref().and_then(|config| config.copy_to.as_ref()?.parse::<NodeId>().ok());
         if wanted != holder {
+            tracing::info!(server = wanted.map(|id| id.to_string()), "the server for log copies has changed");
             (holder, positions) = (wanted, CopyPositions::new());
         }
 

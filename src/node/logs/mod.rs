@@ -65,23 +65,3 @@ fn announce(archive: &Archive, assignments: &Assignments) {
 fn now_ms() -> u64 {
     clock::now().unix_ms
 }
-
-/// Logs when a repeated step starts to fail and when it recovers, not on every repetition.
-struct Health {
-    step: &'static str,
-    is_failing: bool,
-}
-
-impl Health {
-    fn new(step: &'static str) -> Self {
-        Self { step, is_failing: false }
-    }
-
-    fn record<E: std::fmt::Display>(&mut self, result: Result<(), E>) {
-        match (std::mem::replace(&mut self.is_failing, result.is_err()), result) {
-            (false, Err(error)) => tracing::warn!(%error, "{} failed", self.step),
-            (true, Ok(())) => tracing::info!("{} works again", self.step),
-            _ => {}
-        }
-    }
-}

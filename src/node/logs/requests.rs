@@ -1,6 +1,7 @@
 //! Moves the proxy's access log, which is a short ring in its memory, into the archive while a sink ships it.
 
-use super::{Configs, Health, now_ms};
+use super::{Configs, now_ms};
+use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, NANOS_PER_MS};
 use nodectl_proxy::{AccessQuery, Supervisor};
 use std::collections::BTreeMap;

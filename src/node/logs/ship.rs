@@ -63,6 +63,7 @@ pub(super) async fn run(archive: Arc<Archive>, mut configs: Configs, node: Strin
         for settings in sinks {
             if running.iter().all(|(known, _)| *known != settings) {
                 let (sink, endpoint) = settings.clone();
+                tracing::info!(sink = sink.name.as_str(), "sending logs to a sink");
                 running.push((
                     settings,
                     tasks.spawn(Box::pin(ship(archive.clone(), sink, endpoint, node.clone()))),

@@ -31,6 +31,7 @@ impl Cluster {
             let state = &view.state;
             for node in state.nodes.values().filter(|node| node.id != self.node) {
                 if advertised.get(&node.id) != Some(&node.addresses) {
+                    tracing::info!(node = %node.name, addresses = ?node.addresses, "learned the addresses of a node");
                     advertised.insert(node.id, node.addresses.clone());
                     self.dialer.know(node.id, node.addresses.clone());
                 }

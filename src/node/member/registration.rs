@@ -39,6 +39,7 @@ impl Cluster {
             // node.
             if store.raft_id() == 1 && store.view().state.cluster_id == 0 {
                 let timing = self.settings().timing();
+                tracing::info!("initializing a new cluster");
                 let action = Action::InitCluster { cluster_id: self.cluster_id(), timing };
                 store.propose("node", action).await?;
                 store.propose("node", Action::RaiseFeatureLevel { level: features::NEWEST }).await?;

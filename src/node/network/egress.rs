@@ -3,6 +3,7 @@
 use crate::state::source::StateSource;
 use ipnet::Ipv4Net;
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::telemetry::Health;
 use nodectl_model::ids::AppKey;
 use nodectl_model::routes::policy::Caller;
 use nodectl_runtime::network::{self, EgressLimits, Network};
@@ -99,8 +100,8 @@ impl Egress {
     }
 
     async fn update_until_done(&self) {
-        while let Err(error) = self.update().await {
-            tracing::warn!(%error, "could not update the egress limits; retrying");
+        let mut health = Health::new("updating the egress limits");
+        while !health.record(self.update().await) {
             tokio::time::sleep(RETRY_AFTER).await;
         }
     }

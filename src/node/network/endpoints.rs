@@ -3,6 +3,7 @@
 
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
+use nodectl_base::telemetry::Health;
 use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{self, Network};
@@ -30,11 +31,11 @@ impl HostNetwork {
 
         let firewall = network.clone();
         tasks.spawn_until_shutdown("public ports", Policy::Finite, async move {
+            let mut health = Health::new("opening the public ports to containers");
             loop {
                 let current = public(http.iter().chain(added.borrow_and_update().keys()));
                 sender.send_replace(current.clone());
-                if let Err(error) = firewall.set_listeners(current).await {
-                    tracing::warn!(%error, "could not open the public ports to containers; retrying");
+                if !health.record(firewall.set_listeners(current).await) {
                     tokio::time::sleep(RETRY_AFTER).await;
                 } else if added.changed().await.is_err() {
                     return Ok(());

@@ -39,7 +39,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, proxy: SocketAddr, has
                 received = wanted.recv(), if running.len() < CONCURRENT_NAMES => match received {
                     Ok(host) => running.push(Box::pin(admission.refused(host))),
                     // The proxy asks again for a name that still has clients.
-                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Lagged(count)) => tracing::debug!(count, "skipped on-demand names"),
                     Err(RecvError::Closed) => return Ok(()),
                 },
                 Some(refused) = running.next() => {

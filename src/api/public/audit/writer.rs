@@ -3,6 +3,7 @@
 use super::refusals::Refusals;
 use crate::Store;
 use nodectl_base::clock;
+use nodectl_base::telemetry::Health;
 use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::command::Action;
@@ -108,14 +109,13 @@ impl Shared {
 
     /// Tries until the entries are stored. `false` if the node stops first.
     async fn write(&self, entries: &[AuditEntry]) -> bool {
-        let mut has_warned = false;
+        let mut health = Health::new("storing the queued audit entries");
         loop {
             let level = self.store.view().state.feature_level;
             if level >= LEVEL_2 {
                 let action = Action::Audit(AuditBatch { entries: entries.to_vec() });
-                let Err(error) = self.store.propose("audit", action).await else { return true };
-                if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(%error, "could not store audit entries; keeping them in memory");
+                if health.record(self.store.propose("audit", action).await) {
+                    return true;
                 }
             }
             if self.stopping.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {

@@ -119,6 +119,7 @@ pub(super) async fn run_with(
         () = cancelled.cancelled() => Err(io::Error::other("it was cancelled")),
     };
     if tokio::time::timeout(EXIT_GRACE, child.wait()).await.is_err() {
+        tracing::warn!("killing a backup process that does not exit");
         let _ = child.kill().await;
     }
 
@@ -165,6 +166,7 @@ async fn converse(
                 answer(!writers.host.volume_users(writers.keys).is_empty())
             }
             (Request::Pause(limit), Some(writers)) => {
+                tracing::debug!(?limit, "pausing the writers of volumes for a backup");
                 match writers.host.pause_volumes(writers.keys, limit).await {
                     Ok(begun) => match pause.insert(begun).frozen() {
                         Some((pids, elapsed)) => Response::Frozen { pids, elapsed },
