@@ -4,6 +4,7 @@ use super::Answer;
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
+use nodectl_base::background;
 use nodectl_model::app::ProbeTarget;
 use nodectl_runtime::{Container, ExecSpec};
 use std::net::SocketAddr;
@@ -79,7 +80,7 @@ pub async fn http_over(
         let stream = TokioIo::new(tokio::io::join(reader.take(HEAD_MAX), writer));
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|e| e.to_string())?;
-        let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
+        let connection = tokio_util::task::AbortOnDropHandle::new(background::spawn(connection));
         let request = request(address, path, target).map_err(|e| e.to_string())?;
         let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
         drop(connection);

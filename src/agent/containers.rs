@@ -16,6 +16,7 @@ mod uptests;
 mod environment;
 
 use environment::{environment, hosts, secret_files};
+use nodectl_base::background;
 #[doc(hidden)]
 pub use pause::VolumePause;
 #[doc(hidden)]
@@ -290,7 +291,7 @@ impl Host {
         self.running.lock().expect("no panic while it is held").insert(key, watched);
 
         let host = self.clone();
-        tokio::spawn(async move {
+        background::spawn(async move {
             let exit = container.wait().await;
             let log_tail = host.last_words_of(&container);
             remove(&container).await;

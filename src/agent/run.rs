@@ -7,6 +7,7 @@ use super::probe::{self, Probe};
 use super::reporter::{Reporter, Sightings};
 use super::track::Seen;
 use super::{Adopted, Containers, Ended, Gate, StatusSink};
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_model::ids::{InstanceId, ViewVersion};
 use nodectl_model::project::Assignments;
@@ -104,7 +105,7 @@ pub fn spawn<C: Containers, G: Gate>(
     };
 
     let run = async move {
-        let carry = AbortOnDropHandle::new(tokio::spawn(reporter.run(sink)));
+        let carry = AbortOnDropHandle::new(background::spawn(reporter.run(sink)));
         let work = looped.run(adopted, assignments, ended, seen_rx, confirmed, settled_tx);
         tokio::select! {
             () = work => {}
@@ -192,7 +193,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 let (containers, seen) = (self.containers.clone(), self.seen.clone());
                 let runs_once = assignment.process().is_some_and(|process| process.once);
                 let file = runs_once.then(|| self.acted_file.clone());
-                tokio::spawn(async move {
+                background::spawn(async move {
                     let begun = match file {
                         Some(file) => keep_attempt(file, assignment.instance.id, attempt).await,
                         None => Ok(()),
@@ -213,7 +214,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 let (containers, gate, seen) =
                     (self.containers.clone(), self.gate.clone(), self.seen.clone());
                 let failures = self.pre_stop_failures.clone();
-                tokio::spawn(async move {
+                background::spawn(async move {
                     gate.close(instance, attempt, drain).await;
                     if let Some(failure) = containers.pre_stop(instance, attempt, &policy).await {
                         failures.lock().expect("no panic while it is held").insert(instance, failure);
@@ -225,18 +226,18 @@ impl<C: Containers, G: Gate> Loop<C, G> {
             Effect::Kill { instance, attempt } => {
                 tracing::info!(instance = instance.0, attempt, "killing a container");
                 let (containers, gate) = (self.containers.clone(), self.gate.clone());
-                tokio::spawn(async move {
+                background::spawn(async move {
                     gate.close(instance, attempt, Duration::ZERO).await;
                     containers.kill(instance, attempt).await;
                 });
             }
             Effect::CloseGate { instance, attempt } => {
                 let gate = self.gate.clone();
-                tokio::spawn(async move { gate.close(instance, attempt, Duration::ZERO).await });
+                background::spawn(async move { gate.close(instance, attempt, Duration::ZERO).await });
             }
             Effect::RunUptests { assignment, attempt } => {
                 let (containers, seen) = (self.containers.clone(), self.seen.clone());
-                tokio::spawn(async move {
+                background::spawn(async move {
                     let Some(results) = containers.uptest(&assignment).await else { return };
                     let failure = results.into_iter().find(|result| result.failure.is_some());
                     let _ = seen.send((assignment.instance.id, attempt, Seen::Uptested { failure }));
@@ -259,7 +260,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         let (instance, attempt) = (probe.instance, probe.attempt);
         let seen = self.seen.clone();
         let report = move |event| seen.send((instance, attempt, event)).is_ok();
-        let task = tokio::spawn(probe::run(self.containers.clone(), probe, report));
+        let task = background::spawn(probe::run(self.containers.clone(), probe, report));
         self.probes.insert(instance, AbortOnDropHandle::new(task));
     }
 

@@ -3,6 +3,7 @@
 use crate::Fault;
 use crate::host::{self, ExecRequest, ExecSession, TerminalSize};
 use futures_util::{Stream, StreamExt};
+use nodectl_base::background;
 use nodectl_model::ids::InstanceId;
 use nodectl_proto::v1;
 use nodectl_proto::v1::exec_input::Input;
@@ -32,7 +33,7 @@ pub(crate) fn relay(
     session: ExecSession,
     inputs: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
 ) -> impl Stream<Item = Result<v1::ExecOutput, Fault>> + Send + 'static {
-    let pump = AbortOnDropHandle::new(tokio::spawn(pump(inputs, session.input)));
+    let pump = AbortOnDropHandle::new(background::spawn(pump(inputs, session.input)));
     futures_util::stream::unfold(Some((session.output, pump)), forward)
 }
 

@@ -18,6 +18,16 @@ pub enum Policy {
 /// A step of a node's end that takes longer is worth a word: whoever waits for it knows for what.
 const LONG: Duration = Duration::from_secs(5);
 
+/// As `tokio::spawn`. The future is boxed, so that tokio's task machinery is compiled once for each type of
+/// output instead of once for each caller.
+#[doc(hidden)]
+pub fn spawn<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    let work: BoxFuture<'static, T> = Box::pin(work);
+    tokio::spawn(work)
+}
+
 /// Does `work`, and says that `description` is waited for if it takes long.
 pub async fn waited_for<T>(description: &str, work: impl Future<Output = T>) -> T {
     notify_if_slow(LONG, work, || eprintln!("still waiting for {description}")).await

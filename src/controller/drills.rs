@@ -1,6 +1,7 @@
 //! The leader's loop that runs the periodic restore drills. `model::app::drill` has the schedule.
 
 use crate::store::Store;
+use nodectl_base::background;
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::app::drill::{Drill, DrillTarget};
 use nodectl_model::command::Action;
@@ -43,7 +44,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, driller: Arc<dyn Driller>) {
             let owner = Owner::from(&target.release.app.tenant);
             if DRILLS.admit(&owner, running.iter().map(|(owner, _)| owner)).is_ok() {
                 let (store, driller) = (store.clone(), driller.clone());
-                let task = tokio::spawn(async move {
+                let task = background::spawn(async move {
                     let drill = driller.drill(&target).await;
                     record(&*store, AUTHOR, &target, &drill).await;
                 });

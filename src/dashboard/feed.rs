@@ -7,6 +7,7 @@ use super::identity::Identity;
 use super::states;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1;
@@ -128,7 +129,7 @@ impl Feeds {
                 used_at: Mutex::new(Instant::now()),
                 samples: Mutex::default(),
             });
-            tokio::spawn(self.clone().run(feed.clone()));
+            background::spawn(self.clone().run(feed.clone()));
             feed
         });
         *lock(&feed.used_at) = Instant::now();
@@ -215,7 +216,7 @@ impl Feed {
             });
             if sample.due_at.is_some_and(|at| at <= Instant::now()) {
                 (sample.requested_at, sample.due_at) = (Instant::now(), None);
-                tokio::spawn(self.clone().refresh(key));
+                background::spawn(self.clone().refresh(key));
             }
 
             (sample.reply.subscribe(), sample.requested_at)

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use nodectl_base::background;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -35,7 +36,7 @@ impl Events {
 pub(super) fn respond(dashboard: Dashboard, request: Parts, context: Context) -> Response<Body> {
     // One event at a time: a slow tab skips updates instead of queueing them.
     let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
+    background::spawn(async move {
         let (events, follows) = (Events(sender), context.field("live") != "poll");
         let updates = update(&dashboard, &request, context.clone(), &events, follows);
         let lines = logs::send(&context, &events, follows);

@@ -13,6 +13,7 @@ use ::http::{HeaderValue, Response, StatusCode, Version, header};
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, SplitSink, SplitStream, iter};
 use futures_util::{SinkExt, StreamExt};
+use nodectl_base::background;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, exec_input::Input, exec_output::Output, task_event::Event};
 use std::time::Duration;
@@ -60,7 +61,7 @@ pub(super) fn respond(dashboard: Dashboard, request: Parts, context: Context) ->
     let accept = HeaderValue::try_from(derive_accept_key(key.as_bytes())).expect("Base64 is a valid header");
     let connection = takeover.request();
 
-    tokio::spawn(async move {
+    background::spawn(async move {
         let Ok(Ok(connection)) = tokio::time::timeout(HANDOVER_TIMEOUT, connection).await else { return };
         let config = WebSocketConfig::default()
             .read_buffer_size(4096)

@@ -1,5 +1,6 @@
 //! Hands an HTTP/1.1 connection to a WebSocket handler, after the server has sent the 101 response.
 
+use nodectl_base::background;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::sync::oneshot;
@@ -21,7 +22,7 @@ impl Takeover {
 
         let (mut ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         if handler.send(theirs).is_ok() {
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut connection, &mut ours).await });
+            background::spawn(async move { tokio::io::copy_bidirectional(&mut connection, &mut ours).await });
         }
     }
 

@@ -6,6 +6,7 @@ use super::plan::{Observation, Recorded, Step, plan};
 use super::records::{self, Preview, RENAMED, Target, progress_key};
 use crate::{Deployer, Fault, Forge};
 use futures_util::FutureExt;
+use nodectl_base::background;
 use nodectl_base::background::Tasks;
 use nodectl_base::fair_queue::{FairQueue, Limits};
 use nodectl_model::ClusterState;
@@ -74,7 +75,7 @@ async fn supervise(forge: &Forge, deployer: &Arc<dyn Deployer>, term: u64, annou
                     let (preview_slots, cache) = (preview_slots.clone(), Arc::default());
                     let follower =
                         Arc::new(Follower { forge, deployer, term, version, access, preview_slots, cache });
-                    let task = tokio::spawn(follower.run(announce.subscribe()).boxed());
+                    let task = background::spawn(follower.run(announce.subscribe()).boxed());
                     let versions = [version, renamed(&app)];
                     followers.insert(app, (versions, AbortOnDropHandle::new(task)));
                 }

@@ -7,6 +7,7 @@
 use super::{Input, Run, Runner, Session, blocking};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
+use nodectl_base::background;
 use nodectl_build::executor::{Failure, Result};
 use nodectl_model::app::Release;
 use nodectl_model::app::secret::SecretValue;
@@ -131,7 +132,7 @@ impl Executor {
         tasks.insert(task.id.clone(), running.clone());
 
         let executor = self.clone();
-        tokio::spawn(async move {
+        background::spawn(async move {
             let id = task.id.clone();
             let outcome = executor.supervise(task, session, input).await;
             let json = serde_json::to_vec(&outcome).expect("an outcome serializes to JSON");

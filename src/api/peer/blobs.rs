@@ -6,6 +6,7 @@
 use crate::Fault;
 use crate::host::{Freed, HostError};
 use crate::stream::Reply;
+use nodectl_base::background;
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_pki::Role;
 use nodectl_pki::mesh::Caller;
@@ -156,7 +157,7 @@ impl v1::blobs_server::Blobs for Blobs {
         let images = self.images.clone();
         let reader = blocking(move || images.read_blob_from(&digest, offset)).await?;
         let (sender, receiver) = mpsc::channel(AHEAD);
-        tokio::spawn(send(reader, sender, permit));
+        background::spawn(send(reader, sender, permit));
 
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(receiver), |receiver| async {
             let mut receiver = receiver?;
@@ -177,7 +178,9 @@ impl v1::blobs_server::Blobs for Blobs {
         let (keeper, progress) = (self.keeper.clone(), Keeping::default());
         let bytes = progress.clone();
         let task =
-            AbortOnDropHandle::new(tokio::spawn(async move { keeper.keep(&image, &from, progress).await }));
+            AbortOnDropHandle::new(background::spawn(
+                async move { keeper.keep(&image, &from, progress).await },
+            ));
 
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(task), move |task| {
             let bytes = bytes.clone();

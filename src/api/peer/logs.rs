@@ -6,6 +6,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_logs::{Archive, Line, Query, Summary};
@@ -133,7 +134,7 @@ impl v1::node_logs_server::NodeLogs for NodeLogs {
 pub(crate) fn search(archive: Arc<Archive>, query: Query) -> Pages {
     // One page is prepared while another is sent.
     let (sender, pages) = mpsc::channel::<Result<Page, Fault>>(1);
-    tokio::spawn(async move {
+    background::spawn(async move {
         let sent = tokio::select! {
             sent = send_pages(archive, query, &sender) => sent,
             () = sender.closed() => Ok(()),

@@ -9,6 +9,7 @@ use crate::public::workloads::volume_data::{to_chunks, to_reply};
 use crate::stream::Reply;
 use crate::{Fault, MESSAGE_BYTES_MAX, exec};
 use futures_util::StreamExt;
+use nodectl_base::background;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::absence::Contact;
@@ -413,7 +414,7 @@ impl Remote {
         };
 
         // Neither direction waits for the other: a command may read more only after it has written.
-        tokio::spawn(async move {
+        background::spawn(async move {
             tokio::select! {
                 () = send_input => {}
                 () = receive_output => {}

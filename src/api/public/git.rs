@@ -15,6 +15,7 @@ use futures_util::TryStreamExt;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Limited, StreamBody};
+use nodectl_base::background;
 use nodectl_base::background::Tasks;
 use nodectl_model::cluster::members::TokenKind;
 use std::io::{self, Read};
@@ -42,7 +43,7 @@ pub(crate) fn with_git(routes: Routes, api: Api, tasks: &mut Tasks) -> Routes {
     if let Some(receiver) = api.host.git() {
         receiver.set_gate(Some(gate.clone()));
         // The gate refers to the receiver, so neither would ever be dropped.
-        tokio::spawn(async move {
+        background::spawn(async move {
             api.stopping.cancelled().await;
             receiver.set_gate(None);
         });
@@ -81,7 +82,7 @@ impl PushGate {
             decode(request, body).await.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
         let repository = receiver.open(&push.app, &push.directory).await.map_err(refusal)?;
         let (mut output, reader) = tokio::io::duplex(64 << 10);
-        tokio::spawn(self.api.stopping.clone().run_until_cancelled_owned(async move {
+        background::spawn(self.api.stopping.clone().run_until_cancelled_owned(async move {
             if let Err(error) = repository.receive(push, &subdirectory, mode, &mut input, &mut output).await {
                 tracing::debug!(%error, "a push over HTTPS failed");
             }

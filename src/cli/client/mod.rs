@@ -11,6 +11,7 @@ pub(super) mod upload;
 use super::failure::{Failure, from_status};
 use address::Address;
 pub use channel::Channel;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use login::{Contexts, Login};
 use nodectl_pki::{Credentials, mesh};
@@ -174,7 +175,12 @@ impl Client {
         Ok(())
     }
 
-    pub(super) async fn channel(&self) -> anyhow::Result<Channel> {
+    /// Boxed, because every command awaits it and would otherwise get its own copy of the code.
+    pub(super) fn channel(&self) -> BoxFuture<'_, anyhow::Result<Channel>> {
+        Box::pin(self.open_channel())
+    }
+
+    async fn open_channel(&self) -> anyhow::Result<Channel> {
         let address = self.address()?;
         let tenant = self.tenant_at(&address).map(http::HeaderValue::try_from).transpose()?;
         let transport = match address {

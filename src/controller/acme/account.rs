@@ -5,6 +5,7 @@ use super::http::{Client, RetryAfter};
 use super::{Error, Issuer};
 use crate::vault::Vault;
 use instant_acme::{Account, AccountBuilder, ExternalAccountKey, NewAccount};
+use nodectl_base::background;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -47,7 +48,7 @@ pub(super) async fn register_when_chosen(issuer: &Arc<Issuer>) {
 
         _registration = IngressOption::AcmeDirectory.get(&view.state).map(|directory| {
             let (issuer, directory) = (Arc::clone(issuer), directory.to_owned());
-            AbortOnDropHandle::new(tokio::spawn(async move {
+            AbortOnDropHandle::new(background::spawn(async move {
                 if let Err(error) = issuer.account(&directory, RetryAfter::default()).await {
                     tracing::warn!(directory, %error, "could not register an ACME account");
                 }

@@ -27,6 +27,7 @@ use crate::store::StoreError;
 use crate::vault::Vault;
 use error::Error;
 use nodectl_base::clock;
+use nodectl_base::background;
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -120,7 +121,7 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
                 tracing::info!(host, "ordering a certificate");
                 let attempt =
                     order::attempt(Arc::clone(&issuer), state.clone(), directory.to_owned(), host.clone());
-                running.insert(host, (owner, AbortOnDropHandle::new(tokio::spawn(Box::pin(attempt)))));
+                running.insert(host, (owner, AbortOnDropHandle::new(background::spawn(attempt))));
             }
         }
 

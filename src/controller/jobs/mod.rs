@@ -8,6 +8,7 @@ use crate::store::{Store, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use nodectl_base::clock;
+use nodectl_base::background;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::{ProcessSpec, Release};
@@ -118,7 +119,9 @@ impl Jobs {
         let followers = planner.assigned().map(|assigned| {
             let key = (assigned.task.id.clone(), assigned.is_cancelled);
             let follower = previous.remove(&key).unwrap_or_else(|| {
-                AbortOnDropHandle::new(tokio::spawn(self.clone().follow(assigned.clone(), reporter.clone())))
+                AbortOnDropHandle::new(background::spawn(
+                    self.clone().follow(assigned.clone(), reporter.clone()),
+                ))
             });
             (key, follower)
         });

@@ -24,6 +24,7 @@ use super::pages::Context;
 use super::widgets;
 use ::http::{Response, StatusCode};
 use maud::Markup;
+use nodectl_base::background;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, rolled_app::What};
 use serde_json::{Value, json};
@@ -66,7 +67,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
 
 /// Runs the action in a task of its own, so that closing the page never leaves a change half made.
 pub(super) async fn perform(action: String, context: Context) -> Response<Body> {
-    let task = tokio::spawn(async move { dispatch(&action, &context).await });
+    let task = background::spawn(async move { dispatch(&action, &context).await });
     task.await
         .unwrap_or_else(|_| http::error(StatusCode::INTERNAL_SERVER_ERROR, "the action failed unexpectedly"))
 }

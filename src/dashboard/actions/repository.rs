@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use nodectl_base::background;
 use nodectl_proto::{rpc, v1};
 use serde_json::json;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
     let build = context.builds.begin(context, &app, Some(cancel.clone()));
     let response = follow(context.clone(), &build);
     let context = context.clone();
-    tokio::spawn(async move {
+    background::spawn(async move {
         let result = cancel.run_until_cancelled(record(&context, &build, replies)).await;
         build.finish(result.unwrap_or_else(|| Err(Status::cancelled("the build was cancelled"))));
     });

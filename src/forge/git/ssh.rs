@@ -2,6 +2,7 @@
 
 use super::keys::fingerprint;
 use super::{Destination, Error, Mode, Receiver, destination_of};
+use nodectl_base::background;
 use nodectl_controller::vault::Vault;
 use nodectl_model::ids::TenantName;
 use russh::keys::PrivateKey;
@@ -173,7 +174,7 @@ impl Handler for Connection {
             return session.channel_failure(id);
         };
         let receiver = Arc::clone(&self.server.receiver);
-        let task = tokio::spawn(push(receiver, key, self.source, parse_command(command), channel));
+        let task = background::spawn(push(receiver, key, self.source, parse_command(command), channel));
         self.push = Some((id, AbortOnDropHandle::new(task)));
         session.channel_success(id)
     }

@@ -3,6 +3,7 @@
 
 use super::client;
 use super::machine::{Machine, State};
+use nodectl_base::background;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 
@@ -14,7 +15,7 @@ const RETRY: Duration = Duration::from_millis(50);
 pub async fn run(listener: UnixListener, machines: Vec<Machine>) {
     loop {
         match listener.accept().await {
-            Ok((client, _)) => drop(tokio::spawn(forward(client, candidates(&machines)))),
+            Ok((client, _)) => drop(background::spawn(forward(client, candidates(&machines)))),
             Err(error) => {
                 tracing::warn!(%error, "could not accept an API connection");
                 tokio::time::sleep(RETRY).await;

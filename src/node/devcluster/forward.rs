@@ -2,6 +2,7 @@
 //! that refuse. Established connections are not moved.
 
 use super::machine::Machine;
+use nodectl_base::background;
 use nodectl_runtime::network::wires::Lag;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub async fn run(listener: TcpListener, machines: Vec<Machine>, port: u16) {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (machines, first) = (machines.clone(), next.fetch_add(1, Ordering::Relaxed));
-                tokio::spawn(async move { carry(stream, &machines, first, port).await });
+                background::spawn(async move { carry(stream, &machines, first, port).await });
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection");

@@ -4,6 +4,7 @@ use super::inner::{Order, Said, Start};
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nodectl_base::background;
 use nodectl_runtime::cgroup::{self, CgroupPath};
 use nodectl_runtime::network::wires::{self, Cut, Detour, Lag};
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,7 +181,7 @@ impl Machine {
         let (off, ended) = watch::channel(());
 
         let machine = self.clone();
-        tokio::spawn(async move {
+        background::spawn(async move {
             loop {
                 tokio::select! {
                     message = next(&mut lines) => match message {

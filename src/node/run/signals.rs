@@ -1,5 +1,6 @@
 //! Handles shutdown signals.
 
+use nodectl_base::background;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -24,7 +25,7 @@ impl StopSignal {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let (came, first) = watch::channel(None);
-        tokio::spawn(async move {
+        background::spawn(async move {
             let mut next = async || {
                 tokio::select! {
                     _ = interrupt.recv() => Stop::Interrupt,

@@ -4,6 +4,7 @@ use super::local_host::LocalHost;
 use crate::member::Cluster;
 use nodectl_api::IngressStatus;
 use nodectl_api::git::{Receiver, SSH_PORT, ssh};
+use nodectl_base::background;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_controller::vault::Vault;
 use nodectl_pki::mesh;
@@ -81,7 +82,7 @@ async fn accept(listener: TcpListener, backend: &Backend) {
         };
 
         let (backend, slot) = (backend.clone(), pending.enter());
-        tokio::spawn(async move {
+        background::spawn(async move {
             match backend {
                 Backend::Local(server) => {
                     if let Err(error) = server.serve(stream, slot.out.cancelled()).await {

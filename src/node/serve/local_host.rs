@@ -9,6 +9,7 @@ use nodectl_api::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
 };
+use nodectl_base::background;
 use nodectl_images::Limits;
 use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::uptest::UptestResult;
@@ -284,7 +285,7 @@ impl Host for LocalHost {
         let earlier = assignment.map(|assignment| EarlierLines { archive: self.logs.clone(), assignment });
         // Bounds the lines buffered for a slow reader.
         let (sender, receiver) = mpsc::channel(256);
-        tokio::spawn(async move {
+        background::spawn(async move {
             let is_gone = || state_source.is_gone(instance);
             send_log(&data_dir, instance, &query, earlier, &sender, is_gone).await;
         });
@@ -465,7 +466,7 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
     let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
     let (sender, output) = mpsc::channel(16);
-    tokio::spawn(async move {
+    background::spawn(async move {
         let mut stdin = session.take_stdin();
         let exited = CancellationToken::new();
         let out =
@@ -512,7 +513,7 @@ fn carry(
     as_output: fn(Bytes) -> ExecOutput,
     exited: CancellationToken,
 ) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(async move {
+    background::spawn(async move {
         let mut buffer = vec![0; PIECE];
         let mut late_bytes = 0;
         let mut patience = std::pin::pin!(async {

@@ -6,6 +6,7 @@
 
 use nodectl_agent::containers;
 use nodectl_api::{Host, HostError};
+use nodectl_base::background;
 use nodectl_base::fair_queue::{FairQueue, Owner, Ticket};
 use nodectl_controller::drills::DRILLS;
 use nodectl_model::resources::Bytes;
@@ -112,7 +113,7 @@ impl Drills {
             dumps,
             cancel,
         ));
-        let outcome = tokio::spawn(async move {
+        let outcome = background::spawn(async move {
             let _scratch = scratch;
             instance.await
         });

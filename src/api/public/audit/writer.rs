@@ -2,6 +2,7 @@
 
 use super::refusals::Refusals;
 use crate::Store;
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
@@ -51,7 +52,7 @@ impl Writer {
             refusal_added: Notify::new(),
             lost_count: AtomicU32::new(0),
         });
-        tokio::spawn(shared.clone().run(receiver));
+        background::spawn(shared.clone().run(receiver));
         Self { queue, shared }
     }
 

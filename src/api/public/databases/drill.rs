@@ -5,6 +5,7 @@ use super::NewDatabase;
 use super::archives::{Archives, new_restore};
 use crate::Api;
 use futures_util::future::BoxFuture;
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_controller::archive::{NO_NODE, await_copy, catalogue};
 use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
@@ -25,7 +26,7 @@ struct Scratch(Api, AppKey);
 impl Drop for Scratch {
     fn drop(&mut self) {
         let (api, key) = (self.0.clone(), self.1.clone());
-        tokio::spawn(async move {
+        background::spawn(async move {
             if let Err(error) = api.remove_database(&key, true).await {
                 tracing::warn!(%error, database = %key, "could not remove the copy of a drill");
             }

@@ -6,6 +6,7 @@ mod runnable;
 use crate::http::mount;
 use crate::{Api, Fault, RemoteBlobs};
 use http::request::Parts;
+use nodectl_base::background;
 use nodectl_images::registry::catalog::Repository;
 use nodectl_images::registry::{Error, retention};
 use nodectl_images::{Fetched, digest_bytes};
@@ -19,7 +20,7 @@ pub(crate) fn with_registry(routes: Routes, api: Api) -> Routes {
     let Some(replicas) = api.replicas() else { return routes };
     let stopping = api.stopping.clone();
     let registry = Arc::new(Registry::new(Box::new(api), replicas));
-    tokio::spawn(stopping.run_until_cancelled_owned(registry.clone().maintain()));
+    background::spawn(stopping.run_until_cancelled_owned(registry.clone().maintain()));
 
     mount(routes, PREFIX, move |request, body| {
         let registry = registry.clone();

@@ -5,6 +5,7 @@ use crate::git::{self, DeployOptions, Destinations, Error, Remote, Source};
 use crate::{Fault, auth};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use nodectl_base::background;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_proto::v1::{self, git_deploys_server::GitDeploys};
 use tokio::sync::{mpsc, oneshot};
@@ -39,7 +40,7 @@ impl GitDeploys for PushGate {
         let (output, chunks) = mpsc::channel(16);
         let (report, outcome) = oneshot::channel();
         let stopping = self.api.stopping.clone();
-        tokio::spawn(async move {
+        background::spawn(async move {
             let work = Box::pin(repository.fetch_and_deploy(push, source, options, output.clone()));
             tokio::select! {
                 result = work => drop(report.send(result)),

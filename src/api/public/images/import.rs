@@ -9,6 +9,7 @@ use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, auth};
 use futures_util::{Stream, StreamExt};
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::fair_queue::{Ticket, Wait};
 use nodectl_images::{Imported, Limits, Pin, Reuse};
@@ -50,7 +51,8 @@ impl Api {
     pub(super) fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
         let (progress, steps) = Progress::new();
         let (report_wait, wait) = watch::channel(None);
-        let task = tokio::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress, report_wait)));
+        let task =
+            background::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress, report_wait)));
         let import = Import { task: AbortOnDropHandle::new(task), steps, wait };
         self.until_stopped(futures_util::stream::unfold(Some(import), Import::step))
     }

@@ -8,6 +8,7 @@ use super::nodes::{Nodes, Opened, has_archive, next_page};
 use crate::peer::logs::Pages;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
+use nodectl_base::background;
 use nodectl_logs::{CopyInfo, Gap, Merge, NANOS_PER_MS, Query, Surplus, Tail, TailScope};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::Node;
@@ -60,7 +61,7 @@ pub(super) fn start(api: Api, plan: Plan) -> ReceiverStream<Result<v1::SearchLog
         reply: v1::SearchLogsReply::default(),
     };
 
-    tokio::spawn(async move {
+    background::spawn(async move {
         let result = tokio::select! {
             result = Box::pin(search.run()) => result,
             () = replies.closed() => Ok(()),

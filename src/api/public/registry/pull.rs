@@ -5,6 +5,7 @@ use super::blocking;
 use crate::public::images::{ImageScope, PROGRESS_EVERY, loaded_image, variants};
 use crate::stream::Reply;
 use crate::{Api, Fault, Loaded, Progress, auth};
+use nodectl_base::background;
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::unrunnable_reason;
 use nodectl_images::{Fetched, Pin, Platform, pull};
@@ -97,7 +98,7 @@ impl Api {
     pub(super) fn pull_with_progress(&self, request: v1::PullRequest) -> Reply<v1::PullProgress> {
         let (progress, steps) = Progress::new();
         let api = self.clone();
-        let task = tokio::spawn(auth::inherit(async move { api.handle_pull(request, &progress).await }));
+        let task = background::spawn(auth::inherit(async move { api.handle_pull(request, &progress).await }));
         let running = Some((AbortOnDropHandle::new(task), steps));
 
         self.until_stopped(futures_util::stream::unfold(running, |running| async {

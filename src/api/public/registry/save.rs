@@ -4,6 +4,7 @@ use super::blocking;
 use crate::public::images::ImageScope;
 use crate::stream::Reply;
 use crate::{Api, Fault};
+use nodectl_base::background;
 use nodectl_base::chunks;
 use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_images::name::ImageName;
@@ -31,7 +32,7 @@ impl Api {
 
         let slot = TRANSFERS.acquire((&scope.tenant).into()).await;
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
-        tokio::spawn(async move {
+        background::spawn(async move {
             let client = sender.clone();
             let mut writer = chunks::Writer::new(CHUNK_BYTES, move |data| {
                 client.blocking_send(Ok(v1::SaveChunk { data })).map_err(|_| io::ErrorKind::BrokenPipe.into())

@@ -6,6 +6,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt};
+use nodectl_base::background;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{AppSpec, Release};
@@ -57,7 +58,7 @@ impl Api {
         let cancel = self.stopping.child_token();
         let work =
             cancel.clone().run_until_cancelled_owned(self.clone().rebuild_each(keys, request.detach, events));
-        tokio::spawn(auth::inherit(work));
+        background::spawn(auth::inherit(work));
 
         let cancel_on_disconnect = (!request.detach).then(|| cancel.drop_guard());
         Ok(self.until_stopped(ReceiverStream::new(received).map(move |event| {
@@ -108,7 +109,8 @@ impl Api {
         let image = Box::pin(self.build_source(key, &source, &name, events)).await?;
 
         // Spawned, so that a client that leaves now cannot strand the name.
-        let finished = tokio::spawn(auth::inherit(self.clone().finish_rebuild(release, name, image))).await;
+        let finished =
+            background::spawn(auth::inherit(self.clone().finish_rebuild(release, name, image))).await;
         finished.map_err(|error| Fault::Internal(error.to_string()))?.map(Some)
     }
 

@@ -7,6 +7,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault};
 use futures_util::{StreamExt, stream};
 use nodectl_agent::task::{Input, Run, outcome_of};
+use nodectl_base::background;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::command::Action;
@@ -77,7 +78,7 @@ impl Api {
 
         let (sender, request) = mpsc::channel(1);
         let _ = sender.try_send(v1::DelegatedInput { start: Some(task), input: None });
-        tokio::spawn(forward_input(input, sender));
+        background::spawn(forward_input(input, sender));
 
         let response = peer
             .run_task(ReceiverStream::new(request))
@@ -143,7 +144,7 @@ impl Api {
         let events = events.map_err(|status| Fault::Unavailable(status.message().to_owned()))?;
         let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, &task))) })]);
         let (client, output) = mpsc::channel(BUFFERED_EVENTS);
-        tokio::spawn(self.clone().follow_worker(task, events, client, is_detached));
+        background::spawn(self.clone().follow_worker(task, events, client, is_detached));
 
         Ok(if is_detached { started.boxed() } else { started.chain(ReceiverStream::new(output)).boxed() })
     }

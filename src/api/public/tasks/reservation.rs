@@ -1,14 +1,17 @@
 //! Records work that is not a task, such as a restore drill, as one. It then counts towards its tenant's quota on
 //! every server, and a restart of this server releases it as it does any task.
 
+use super::start::RECORD_TIMEOUT;
 use crate::{Api, Fault};
 use nodectl_agent::task::Session;
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_model::task::{Limits, Outcome, State, Task};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
 const AUTHOR: &str = "controller";
 
@@ -17,7 +20,6 @@ struct Reservation {
     api: Api,
     task: Task,
     session: Arc<Session>,
-    outcome: Outcome,
 }
 
 impl Api {
@@ -37,10 +39,15 @@ impl Api {
         let mut held =
             self.reserve(app, description, memory_bytes).await.map_err(|fault| fault.to_string())?;
         let result = held.session.cancel.run_until_cancelled(work).await.ok_or("it was cancelled")?;
-        held.outcome = match &result {
+        let outcome = match &result {
             Ok(_) => Outcome::new(State::Succeeded, ""),
             Err(reason) => Outcome::new(State::Failed, reason),
         };
+
+        // The caller's next piece of work may need the room.
+        if let Some(ending) = held.spawn_end(outcome) {
+            _ = tokio::time::timeout(RECORD_TIMEOUT, ending).await;
+        }
         result
     }
 
@@ -67,22 +74,32 @@ impl Api {
 
         // The guard comes first, since the record may be committed although the proposal fails or is dropped.
         let changes = self.store.view().state.plan_new_task(&task);
-        let held =
-            Reservation { api: self.clone(), task, session, outcome: Outcome::new(State::Cancelled, "") };
+        let held = Reservation { api: self.clone(), task, session };
         self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await?;
         Ok(held)
     }
 }
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let (api, mut task, session) = (self.api.clone(), self.task.clone(), self.session.clone());
-        task.end(self.outcome.clone(), api.store.now().unix_ms);
-        tokio::spawn(async move {
+impl Reservation {
+    /// `None` if it has ended already.
+    fn spawn_end(&mut self, outcome: Outcome) -> Option<JoinHandle<()>> {
+        if self.task.state != State::Running {
+            return None;
+        }
+
+        self.task.end(outcome, self.api.store.now().unix_ms);
+        let (api, task, session) = (self.api.clone(), self.task.clone(), self.session.clone());
+        Some(background::spawn(async move {
             if api.store.read().await.ok().is_none_or(|view| view.state.task(&task.id).is_some()) {
                 api.record_result(&task).await;
             }
             drop(session);
-        });
+        }))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.spawn_end(Outcome::new(State::Cancelled, ""));
     }
 }

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nodectl_agent::task::{Input, Runner, Session};
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_build::executor::Failure;
 use nodectl_images::Imported;
@@ -86,7 +87,7 @@ impl Api {
                 .map_err(|status| self.peer_error(node, &status))
             {
                 Ok(response) => {
-                    tokio::spawn(forward_input(inputs, to_peer));
+                    background::spawn(forward_input(inputs, to_peer));
                     return Ok(self.relay(node, response.into_inner()));
                 }
                 // A command is not retried, because it may have started.
@@ -103,8 +104,10 @@ impl Api {
             inputs.filter_map(|message| std::future::ready(message.input.and_then(|exec| exec.input)));
         // Spawned, so that a client that leaves now cannot strand a record in the running state.
         let started = match worker {
-            Some(worker) => tokio::spawn(self.clone().start_on_worker(worker, prepared, input.boxed())).await,
-            None => tokio::spawn(auth::inherit(self.clone().start_here(prepared, input.boxed()))).await,
+            Some(worker) => {
+                background::spawn(self.clone().start_on_worker(worker, prepared, input.boxed())).await
+            }
+            None => background::spawn(auth::inherit(self.clone().start_here(prepared, input.boxed()))).await,
         };
         Ok(started.map_err(|error| Fault::Internal(error.to_string()))??)
     }
@@ -145,10 +148,16 @@ impl Api {
 
         let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, task))) })]);
         if prepared.is_detached {
-            tokio::spawn(self.clone().supervise(runner, prepared, session, stream::empty().boxed(), client));
+            background::spawn(self.clone().supervise(
+                runner,
+                prepared,
+                session,
+                stream::empty().boxed(),
+                client,
+            ));
             return Ok(self.until_stopped(started));
         }
-        tokio::spawn(auth::inherit(self.clone().supervise(runner, prepared, session, input, client)));
+        background::spawn(auth::inherit(self.clone().supervise(runner, prepared, session, input, client)));
 
         let cancel_on_disconnect = cancel.drop_guard();
         Ok(self.until_stopped(started.chain(ReceiverStream::new(events).map(move |event| {
@@ -196,7 +205,7 @@ impl Api {
         );
 
         let finished = Event::Finished(view(&self.store.view().state, &task));
-        let recording = tokio::spawn(async move {
+        let recording = background::spawn(async move {
             self.record_result(&task).await;
             drop(session);
             runner.prune_logs(|id| self.store.view().state.task(id).is_some());
@@ -260,7 +269,7 @@ impl Api {
     /// Marks tasks as lost that are recorded as running here but are not, as after a restart.
     pub(crate) fn spawn_task_recovery(&self) {
         let (api, Ok(runner)) = (self.clone(), self.task_runner()) else { return };
-        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(async move {
+        background::spawn(self.stopping.clone().run_until_cancelled_owned(async move {
             while api.store.read().await.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

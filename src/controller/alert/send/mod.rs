@@ -12,6 +12,7 @@ use super::records::{Alert, plain_text, receiver_key};
 use super::{destination, lifecycle, message};
 use crate::vault::Vault;
 use batch::Batches;
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::outbound::tls;
 use nodectl_model::ClusterState;
@@ -54,7 +55,7 @@ impl Sender {
     pub fn start(&mut self, state: &ClusterState, vault: &Vault, notification: Notification) {
         let name = notification.name.clone();
         let endpoint = allowed_endpoint(state, vault, (name.as_str(), &notification.receiver));
-        let task = tokio::spawn(deliver(notification, endpoint, cluster_label(state)));
+        let task = background::spawn(deliver(notification, endpoint, cluster_label(state)));
         self.tasks.insert(name, (AbortOnDropHandle::new(task), state.clone()));
     }
 

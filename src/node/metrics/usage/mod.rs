@@ -6,6 +6,7 @@ mod wake;
 
 use crate::member::Cluster;
 use crate::serve::local_host::LocalHost;
+use nodectl_base::background;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_controller::usage::{History, INTERVAL};
 use nodectl_model::ids::NodeId;
@@ -68,7 +69,7 @@ async fn report(mut sampler: Sampler, servers: Servers, history: History) -> any
         ticks.tick().await;
         let report = sampler.sample().await?;
         for client in servers.others() {
-            tokio::spawn(send_report(client, report.clone()));
+            background::spawn(send_report(client, report.clone()));
         }
         if let Some(raft) = &servers.raft {
             history.record(&raft.view().state, servers.node, report);

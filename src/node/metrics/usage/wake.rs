@@ -4,6 +4,7 @@
 use super::Servers;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodectl_base::background;
 use nodectl_controller::autoscale::AUTHOR;
 use nodectl_model::command::Action;
 use nodectl_model::ids::ProcessKey;
@@ -33,7 +34,7 @@ pub(super) async fn run(mut events: broadcast::Receiver<Event>, servers: Servers
         recent.insert(key.clone(), Instant::now());
 
         let servers = servers.clone();
-        tokio::spawn(async move {
+        background::spawn(async move {
             let result = tokio::time::timeout(TIMEOUT, wake(&servers, &key)).await;
             if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 tracing::debug!(process = %key, "could not wake the process: {error:#}");

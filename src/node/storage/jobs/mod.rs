@@ -17,6 +17,7 @@ pub use child::{VERB, main};
 
 use super::transfer::locate_volume;
 use nodectl_agent::containers::Host;
+use nodectl_base::background;
 use nodectl_base::fair_queue::{FairQueue, Owner, Ticket};
 use nodectl_controller::backups::JOBS_PER_NODE;
 use nodectl_model::app::volume::VolumeRecord;
@@ -156,7 +157,7 @@ where
 {
     let cancelled = CancellationToken::new();
     let _cancel_on_drop = cancelled.clone().drop_guard();
-    tokio::spawn(work(cancelled)).await.unwrap_or_else(|_| Err(other("the backup job crashed")))
+    background::spawn(work(cancelled)).await.unwrap_or_else(|_| Err(other("the backup job crashed")))
 }
 
 async fn back_up(
