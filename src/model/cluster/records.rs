@@ -82,6 +82,7 @@ records! {
         pub DATABASE_FULL_MEMBERS: Vec<u32> = database::members::FULL_PREFIX;
         pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX;
         pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX;
+        pub DATABASE_SHORTAGES: BTreeSet<database::usage::Shortage> = database::usage::SHORTAGES_PREFIX;
         pub DEPLOY_FAILURES: Vec<NodeId> = "deploy-failures/";
         pub DNS_CHALLENGE: dns::records::ChallengeRecord = dns::records::CHALLENGES;
         pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY;

@@ -3,6 +3,7 @@
 use super::Database;
 use super::protocol::Report;
 use super::users::User;
+use crate::cluster::records::DATABASE_SHORTAGES;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +107,7 @@ impl ClusterState {
     /// The shortages that the leader has recorded.
     pub fn database_shortages(&self, database: &Database) -> BTreeSet<Shortage> {
         let setting = self.setting(&format!("{SHORTAGES_PREFIX}{}", database.id));
-        setting.and_then(|setting| setting.json()).unwrap_or_default()
+        setting.and_then(|setting| setting.readable(&DATABASE_SHORTAGES)).unwrap_or_default()
     }
 }
 
