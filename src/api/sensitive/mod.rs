@@ -9,8 +9,10 @@
 //!
 //! The access layer then hides it in the replies of every method, and thereby in the JSON API and the
 //! dashboard. `layout.rs` rewrites messages, and `partial.rs` has the rules for `partly_sensitive`.
-//! A test fails for a text field that viewers can receive and that is neither marked nor listed in
-//! `visible.txt`. A handler that turns a release into text must start from [`hide_spec`].
+//! A test fails for a text field that viewers can receive and that has neither option; `(sensitive) = false`
+//! records that it was reviewed. Images, their settings, the commands of a release and the output of apps
+//! are open to viewers. A handler that turns a release into text must start from [`hide_spec`], as
+//! `public/workloads/redact.rs` does for `PlanDifference` and `RouteView.options`.
 
 mod layout;
 mod partial;

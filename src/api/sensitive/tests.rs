@@ -1,7 +1,7 @@
 //! Guards against fields that reach viewers unreviewed, and the rewriting of messages.
 //! `tests/roles/sensitive.rs` checks the replies of a server.
 
-use super::layout::{Mark, marked_fields};
+use super::layout::{Mark, marked_fields, option};
 use super::*;
 use crate::PUBLIC_SERVICES;
 use crate::auth::{Requirement, table};
@@ -22,8 +22,8 @@ fn replies_to_viewers() -> Vec<MessageDescriptor> {
     for_viewers.map(|method| method.output()).collect()
 }
 
-/// The fields of text or bytes that a viewer can receive in full, as `Message.field`.
-fn visible_text_fields() -> BTreeSet<String> {
+/// The fields of text or bytes that a viewer can receive and that have no option, as `Message.field`.
+fn unmarked_text_fields() -> BTreeSet<String> {
     let marked: Vec<_> = marked_fields(&POOL).into_iter().map(|(field, _)| field).collect();
     let (mut pending, mut seen, mut visible) = (replies_to_viewers(), BTreeSet::new(), BTreeSet::new());
     while let Some(message) = pending.pop() {
@@ -38,7 +38,7 @@ fn visible_text_fields() -> BTreeSet<String> {
             };
             match kind {
                 Kind::Message(inner) => pending.push(inner),
-                Kind::String | Kind::Bytes => {
+                Kind::String | Kind::Bytes if option(&field, "sensitive").is_none() => {
                     _ = visible.insert(field.full_name().replace("nodectl.v1.", ""))
                 }
                 _ => {}
@@ -50,21 +50,12 @@ fn visible_text_fields() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_text_field_for_viewers_is_marked_or_listed_as_visible() {
-    let lines = include_str!("visible.txt").lines().filter(|line| !line.starts_with('#'));
-    let listed: BTreeSet<String> = lines
-        .filter_map(|line| line.split_once(':'))
-        .flat_map(|(message, fields)| {
-            fields.split_whitespace().map(move |field| format!("{message}.{field}"))
-        })
-        .collect();
-
-    let visible = visible_text_fields();
-
-    let unlisted: Vec<_> = visible.difference(&listed).collect();
-    assert!(unlisted.is_empty(), "mark these `(sensitive) = true`, or add them to visible.txt: {unlisted:?}");
-    let stale: Vec<_> = listed.difference(&visible).collect();
-    assert!(stale.is_empty(), "remove these from visible.txt: {stale:?}");
+fn every_text_field_for_viewers_says_whether_it_is_sensitive() {
+    let unmarked = unmarked_text_fields();
+    assert!(
+        unmarked.is_empty(),
+        "give these `[(sensitive) = true]`, or `false` if they cannot hold a credential: {unmarked:?}"
+    );
 }
 
 /// Route options travel as JSON in one field, so the marks cannot reach them.
