@@ -189,7 +189,7 @@ fn login(is_loopback: bool, provider: Option<String>, notice: &str) -> Markup {
                 p class="dim" {
                     "You got a sign-in key when you " a href="/ui/invite" { "accepted your invitation" }
                     ". In a terminal, " code { "nodectl dashboard" } " logs you in, and "
-                    code { "nodectl token create --kind operator" } " makes a token."
+                    code { "nodectl user token add --kind operator" } " makes a token."
                 }
             }
         }

@@ -16,7 +16,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Markup {
     let of_app = format!("-a {}", if app.is_empty() { "APP".to_owned() } else { quote(app) });
     if action == "repo-disconnect" {
         let body = html! { p { "New commits are no longer deployed, and its previews are removed. The app keeps running." } };
-        let command = format!("repo disconnect {of_app}");
+        let command = format!("git repo rm {of_app}");
         return dialog(&format!("Disconnect {app}"), &url, body, &command, "Disconnect", true);
     }
 
@@ -37,7 +37,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Markup {
         (checkbox("previews", "Deploy a preview of each pull request", false))
         p class="dim" { "The token is stored encrypted. An SSH URL gets a deploy key instead." }
     };
-    dialog("Connect a repository", &url, body, &format!("repo connect URL {of_app}"), "Connect", false)
+    dialog("Connect a repository", &url, body, &format!("git repo add URL {of_app}"), "Connect", false)
 }
 
 pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {

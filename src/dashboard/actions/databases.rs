@@ -22,9 +22,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
     let (database, of_app) = (word(name, "NAME"), format!("-a {}", word(app, "APP")));
 
     let (verb, title, command, body) = match action {
-        "db-create" => {
-            ("Create", "New database".to_owned(), "create postgres NAME".to_owned(), create_fields())
-        }
+        "db-create" => ("Create", "New database".to_owned(), "add postgres NAME".to_owned(), create_fields()),
         "db-attach" => {
             let title = format!("Attach {}", if name.is_empty() { "a database" } else { name });
             ("Attach", title, format!("attach {database} {of_app}"), attach_fields(context).await?)

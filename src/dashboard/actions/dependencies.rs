@@ -33,7 +33,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
                 (input("Environment (optional)", "environment", "", "all", false))
                 (reason)
             };
-            let command = "dependency request TENANT/APP -a APP";
+            let command = "network dependency request TENANT/APP -a APP";
             return Ok(dialog("Request a dependency", &dialog_url(context), body, command, "Request", false));
         }
         "dependency-withdraw" => (
@@ -70,7 +70,8 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
 
     let flag = if scope.is_empty() { String::new() } else { format!(" --environment {}", quote(scope)) };
     let file = if action == "dependency-set" { " --from-file FILE" } else { "" };
-    let command = format!("{} {} -a {}{flag}{file}", action.replace('-', " "), quote(peer), quote(app));
+    let command =
+        format!("network {} {} -a {}{flag}{file}", action.replace('-', " "), quote(peer), quote(app));
     let is_destructive = matches!(verb, "Withdraw" | "Revoke");
     Ok(dialog(&title, &dialog_url(context), body, &command, verb, is_destructive))
 }

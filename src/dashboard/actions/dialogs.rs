@@ -23,17 +23,17 @@ struct Confirmation {
 const CONFIRMATIONS: &[Confirmation] = &[
     Confirmation { action: "restart", field: "target", title: "Restart {}", command: "restart {}",
         effect: "Its instances are replaced by new ones of the same release." },
-    Confirmation { action: "stop", field: "app", title: "Stop {}", command: "stop {}",
+    Confirmation { action: "stop", field: "app", title: "Stop {}", command: "app stop {}",
         effect: "All its instances stop, and it serves no requests until it is started." },
-    Confirmation { action: "start", field: "app", title: "Start {}", command: "start {}",
+    Confirmation { action: "start", field: "app", title: "Start {}", command: "app start {}",
         effect: "Its instances start again." },
-    Confirmation { action: "promote", field: "app", title: "Promote {}", command: "promote {}",
+    Confirmation { action: "promote", field: "app", title: "Promote {}", command: "rollout promote {}",
         effect: "The new release receives all traffic, and the old one is retired." },
-    Confirmation { action: "abort", field: "app", title: "Abort the rollout of {}", command: "abort {}",
+    Confirmation { action: "abort", field: "app", title: "Abort the rollout of {}", command: "rollout abort {}",
         effect: "The app returns to the release that served before." },
-    Confirmation { action: "pause", field: "app", title: "Pause the rollout of {}", command: "pause {}",
+    Confirmation { action: "pause", field: "app", title: "Pause the rollout of {}", command: "rollout pause {}",
         effect: "The rollout and its deadline wait until you resume it." },
-    Confirmation { action: "resume", field: "app", title: "Resume the rollout of {}", command: "resume {}",
+    Confirmation { action: "resume", field: "app", title: "Resume the rollout of {}", command: "rollout resume {}",
         effect: "The rollout continues." },
     Confirmation { action: "cordon", field: "node", title: "Cordon {}", command: "node cordon {}",
         effect: "It keeps its instances, but receives no new ones." },
@@ -41,13 +41,13 @@ const CONFIRMATIONS: &[Confirmation] = &[
         effect: "It accepts instances again, and a drain ends." },
     Confirmation { action: "drain", field: "node", title: "Drain {}", command: "node drain {}",
         effect: "Its instances move to other nodes, and it receives no new ones." },
-    Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "token revoke {}",
+    Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "user token rm {}",
         effect: "The token and all logins made with it stop working, which may include yours." },
-    Confirmation { action: "key-remove", field: "key", title: "Remove key {}", command: "key rm {}",
+    Confirmation { action: "key-remove", field: "key", title: "Remove key {}", command: "git key rm {}",
         effect: "The key can no longer push." },
-    Confirmation { action: "task-cancel", field: "id", title: "Cancel task {}", command: "task cancel {}",
+    Confirmation { action: "task-cancel", field: "id", title: "Cancel task {}", command: "job task cancel {}",
         effect: "Its container is stopped." },
-    Confirmation { action: "uptest-run", field: "target", title: "Run the uptests of {}", command: "uptest {}",
+    Confirmation { action: "uptest-run", field: "target", title: "Run the uptests of {}", command: "app uptest {}",
         effect: "The tests run against each instance now." },
     Confirmation { action: "unsilence", field: "id", title: "End silence {}", command: "alert unsilence {}",
         effect: "Matching alerts are sent again." },
@@ -132,7 +132,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         }
         "build-cancel" => {
             let body = html! { p { "The build stops. A rollout that has started continues." } };
-            ("Stop the build".to_owned(), "task cancel ID".to_owned(), body)
+            ("Stop the build".to_owned(), "job task cancel ID".to_owned(), body)
         }
         "key-add" => {
             let body = html! {
@@ -142,7 +142,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
                 }
                 (checkbox("only_app", &format!("Allow only pushes to {app}"), true))
             };
-            ("Add an SSH key".to_owned(), format!("key add ~/.ssh/id_ed25519.pub {of_app}"), body)
+            ("Add an SSH key".to_owned(), format!("git key add ~/.ssh/id_ed25519.pub {of_app}"), body)
         }
         _ if super::receivers::ACTIONS.contains(&action) => super::receivers::open_dialog(action, context)?,
         _ if tenants::ACTIONS.contains(&action) => tenants::open_dialog(action, context).await?,

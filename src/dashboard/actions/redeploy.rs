@@ -15,7 +15,7 @@ pub(super) async fn open_dialog(context: &Context) -> Result<Markup, Status> {
     let (title, url, of_app) = (format!("Redeploy {app}"), dialog_url(context), format!("-a {}", quote(app)));
     if let Some(it) = connection(context).await? {
         let body = html! { p { "The newest commit of " code { (it.branch) } " of " code { (it.url) } " is deployed." } };
-        return Ok(dialog(&title, &url, body, &format!("repo set {of_app}"), "Redeploy", false));
+        return Ok(dialog(&title, &url, body, &format!("git repo set {of_app}"), "Redeploy", false));
     }
 
     let source = context.app(app).and_then(|status| status.source.clone()).unwrap_or_default();

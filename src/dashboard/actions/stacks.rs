@@ -29,7 +29,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                 "New stack",
                 &url,
                 body,
-                "stack create NAME --base IMAGE --script FILE",
+                "image stack add NAME --base IMAGE --script FILE",
                 "Create and build",
                 false,
             )
@@ -42,14 +42,21 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                 (definition_fields(&base, &found.script))
                 (checkbox("no_pull", "Use the cluster's copy of the base image (--no-pull)", false))
             };
-            dialog(&format!("Build {name}"), &url, body, &format!("stack build {target}"), "Build", false)
+            dialog(
+                &format!("Build {name}"),
+                &url,
+                body,
+                &format!("image stack build {target}"),
+                "Build",
+                false,
+            )
         }
         "stack-remove" => {
             let body = html! {
                 p { "Its script and its image are deleted. Apps that were built on it keep running." }
                 (checkbox("force", "Remove it even if it is in use (--force)", false))
             };
-            dialog(&format!("Remove {name}"), &url, body, &format!("stack rm {target}"), "Remove", true)
+            dialog(&format!("Remove {name}"), &url, body, &format!("image stack rm {target}"), "Remove", true)
         }
         "stack-rebuild" => rebuild_dialog(context).await?,
         _ => return Err(unknown_action()),
@@ -146,10 +153,10 @@ async fn rebuild_dialog(context: &Context) -> Result<Markup, Status> {
 
     let (title, command) = match context.field("app") {
         "" if context.identity().sees_whole_cluster() => {
-            ("outdated apps", "stack rebuild --all-tenants".to_owned())
+            ("outdated apps", "image stack rebuild --all-tenants".to_owned())
         }
-        "" => ("outdated apps", "stack rebuild".to_owned()),
-        app => (app, format!("stack rebuild -a {}", quote(app))),
+        "" => ("outdated apps", "image stack rebuild".to_owned()),
+        app => (app, format!("image stack rebuild -a {}", quote(app))),
     };
     Ok(dialog(&format!("Rebuild {title}"), &dialog_url(context), body, &command, "Rebuild", false))
 }

@@ -32,7 +32,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
                 label { "Name" input name="name" required spellcheck="false" autocomplete="off" autocapitalize="off"; }
                 (limits)
             };
-            ("Create a tenant".to_owned(), "tenant create NAME".to_owned(), body)
+            ("Create a tenant".to_owned(), "tenant add NAME".to_owned(), body)
         }
         "tenant-quota" => {
             let request = v1::ListTenantsRequest { name: name.to_owned() };
@@ -63,7 +63,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
         }
         "user-role" => {
             let (tenant, role) = (quote(context.field("tenant")), context.field("role"));
-            let command = format!("--tenant {tenant} user set-role {id} {}", quote(role));
+            let command = format!("--tenant {tenant} user set {id} {}", quote(role));
             (
                 format!("Change the role of {name}"),
                 command,

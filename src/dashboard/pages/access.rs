@@ -39,8 +39,8 @@ pub(super) async fn render(context: &Context) -> Page {
             widgets::filter("Filter users, tokens and keys", context.field("q")),
         ),
         section("Users", button("Invite", "invite", &[]), users),
-        section("Tokens", hint("nodectl token create"), tokens),
-        section("SSH keys", hint("nodectl key add"), keys),
+        section("Tokens", hint("nodectl user token add"), tokens),
+        section("SSH keys", hint("nodectl git key add"), keys),
         secrets(context).await,
     ];
 

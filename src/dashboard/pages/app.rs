@@ -43,9 +43,9 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
         "shell" => (format!("nodectl exec {quoted} sh"), super::shell::render(context, status, target)),
         "releases" => (format!("nodectl releases {app}"), Box::pin(deploys_tab(context, app)).await),
         "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
-        "routes" => (format!("nodectl route ls {app}"), routes::render(context, status).await),
+        "routes" => (format!("nodectl ingress route ls {app}"), routes::render(context, status).await),
         "jobs" => (format!("nodectl job ls -a {app}"), super::jobs::render(context, app).await),
-        "uptests" => (format!("nodectl uptest {quoted}"), super::uptests::render(context, target).await),
+        "uptests" => (format!("nodectl app uptest {quoted}"), super::uptests::render(context, target).await),
         "events" => (format!("nodectl events {quoted}"), activity::of_target(context, target)),
         _ => (format!("nodectl status {quoted}"), status_tab(context, status, target).await),
     };

@@ -31,7 +31,7 @@ pub(super) async fn render(context: &Context) -> Page {
 
     let parts =
         vec![widgets::heading("Backups", html! {}, actions), description, report(context, true).await];
-    Page::new("Backups", "nodectl backups status", parts)
+    Page::new("Backups", "nodectl backups show", parts)
 }
 
 /// Says that backups are off, and who can turn them on.

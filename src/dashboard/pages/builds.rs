@@ -43,7 +43,7 @@ pub(super) fn render(context: &Context, id: &str) -> Page {
     } };
 
     let title = format!("Build of {}", build.app);
-    Page::new(&title, "nodectl task ls", vec![widgets::heading(&title, facts, actions), summary, output])
+    Page::new(&title, "nodectl job task ls", vec![widgets::heading(&title, facts, actions), summary, output])
 }
 
 /// A line for the newest build of `app`, or of each app, while it runs or needs the viewer.

@@ -46,7 +46,7 @@ fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
 }
 
 pub(super) async fn render(context: &Context, name: &str) -> Page {
-    let command = format!("nodectl db status {}", widgets::quote(name));
+    let command = format!("nodectl db show {}", widgets::quote(name));
     let status = match context.databases(name).await {
         Ok(mut databases) => databases.pop().unwrap_or_default(),
         Err(error) if matches!(error.code(), tonic::Code::NotFound | tonic::Code::InvalidArgument) => {

@@ -44,7 +44,7 @@ pub(super) async fn render(context: &Context) -> Page {
         section("From other tenants", html! {}, incoming),
         section("To other tenants", new, outgoing),
     ];
-    Page::new("Dependencies", "nodectl dependency ls", parts)
+    Page::new("Dependencies", "nodectl network dependency ls", parts)
 }
 
 fn table(context: &Context, views: &[v1::DependencyView], is_incoming: bool) -> Markup {

@@ -101,7 +101,7 @@ pub(super) async fn render(context: &Context) -> Page {
                     h1 { "Waiting for the cluster" } p { "This page loads when a server answers." }
                 }
             };
-            Page::new("Waiting", "nodectl cluster status", vec![body])
+            Page::new("Waiting", "nodectl cluster show", vec![body])
         }
         ("", "") => overview::render(context).await,
         ("apps", "") => apps::render(context).await,

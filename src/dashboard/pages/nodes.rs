@@ -149,7 +149,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         section("If this node is lost", html! {}, simulation(context, request).await),
     ];
 
-    Page::new(name, &format!("nodectl simulate --lose {name}"), parts)
+    Page::new(name, &format!("nodectl cluster simulate --lose {name}"), parts)
 }
 
 pub(super) async fn zone(context: &Context, name: &str) -> Page {
@@ -173,7 +173,7 @@ pub(super) async fn zone(context: &Context, name: &str) -> Page {
             simulation(context, request).await,
         ),
     ];
-    Page::new(&title, &format!("nodectl simulate --lose zone:{name}"), parts)
+    Page::new(&title, &format!("nodectl cluster simulate --lose zone:{name}"), parts)
 }
 
 async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {

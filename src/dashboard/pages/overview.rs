@@ -50,7 +50,7 @@ pub(super) async fn render(context: &Context) -> Page {
         section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
     ];
 
-    Page::new("Overview", if is_administrator { "nodectl cluster status" } else { "nodectl app ls" }, parts)
+    Page::new("Overview", if is_administrator { "nodectl cluster show" } else { "nodectl app ls" }, parts)
 }
 
 fn attention(context: &Context) -> Markup {

@@ -8,7 +8,7 @@ use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
-const COMMAND: &str = "nodectl stack ls";
+const COMMAND: &str = "nodectl image stack ls";
 
 pub(super) async fn render(context: &Context) -> Page {
     let is_owner = context.identity().has_in_whole_tenant(TenantRole::Owner);

@@ -67,6 +67,6 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
     let actions = html! { @if is_running { (widgets::button("Cancel task", "task-cancel", &[("id", id)])) } };
     let title = format!("Task {id}");
     let output = section("Output", widgets::filter("Search output", context.field("q")), widgets::log_view());
-    let command = format!("nodectl task logs {}", widgets::quote(id));
+    let command = format!("nodectl job task logs {}", widgets::quote(id));
     Page::new(&title, &command, vec![widgets::heading(&title, facts, actions), output])
 }
