@@ -19,9 +19,23 @@ const KEPT_MS: u64 = 24 * 3_600_000;
 const BUILDS_MAX: usize = 10;
 /// The end of the output has the cause of a failure, and the build's task has all of it.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
-/// The fields of the forms in `pages/new_app.rs`, except those with credentials.
-const KEPT_FIELDS: [&str; 10] =
-    ["from", "app", "url", "ref", "directory", "image", "port", "env", "manifest", "replace"];
+/// The fields of the forms that deploy, except those with credentials.
+const KEPT_FIELDS: [&str; 14] = [
+    "from",
+    "app",
+    "url",
+    "ref",
+    "directory",
+    "image",
+    "port",
+    "env",
+    "manifest",
+    "replace",
+    "project",
+    "template",
+    "compose",
+    "host",
+];
 
 /// By the viewer's name and the tenant, oldest first.
 type ByOwner = BTreeMap<(String, String), Vec<Arc<Build>>>;

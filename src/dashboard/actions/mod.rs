@@ -4,6 +4,7 @@
 //! `error` a failure. A success with warnings also has `html`, which the page shows instead.
 
 mod backup_store;
+mod builds;
 mod connection;
 mod databases;
 mod dependencies;
@@ -11,6 +12,7 @@ mod deploy;
 mod dialogs;
 mod edits;
 mod jobs;
+mod projects;
 mod quota;
 mod receivers;
 mod redeploy;
@@ -44,7 +46,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
     let dialog = if edits::ACTIONS.contains(&action) {
         edits::open_dialog(action, context).await
     } else if action == "build-result" {
-        return respond(context, repository::result(context));
+        return respond(context, builds::result(context));
     } else if action == redeploy::ACTION {
         Box::pin(redeploy::open_dialog(context)).await
     } else if action == backup_store::ACTION {
@@ -78,8 +80,12 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
             Ok(stream) => return stream,
             Err(error) => Err(error),
         },
+        "plan" if projects::is_project(context) => match Box::pin(projects::plan(context)).await {
+            Ok(response) => return response,
+            Err(error) => Err(error),
+        },
         "plan" => deploy::plan(context).await,
-        "build-cancel" => repository::cancel(context),
+        "build-cancel" => builds::cancel(context),
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,
         redeploy::ACTION => Box::pin(redeploy::perform(context)).await,

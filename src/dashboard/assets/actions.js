@@ -95,6 +95,11 @@ document.addEventListener("submit", (event) => {
 
 document.addEventListener("click", async ({ target }) => {
   if (target.matches("[data-close]")) dialog.close();
+  if (target.matches("[data-confirm]")) {
+    dialog.close();
+    const form = document.querySelector("main form");
+    submit(form, new URLSearchParams([...new FormData(form), ["confirmed", "on"]]));
+  }
   if (target.matches("[data-download]")) {
     const href = URL.createObjectURL(new Blob([dialog.querySelector("pre").textContent], { type: "application/toml" }));
     Object.assign(document.createElement("a"), { href, download: target.dataset.download }).click();

@@ -7,6 +7,8 @@ export function patchParts(updates) {
   updates.forEach((update, index) => {
     if (!update) return;
     const part = main.children[index] ?? main.appendChild(document.createElement("div"));
+    // A read that fails for a moment must not replace what was typed.
+    if (part.querySelector("form[data-keep]") && !update.html.includes(" data-keep")) return;
     part.className = "part";
     part.dataset.hash = update.hash;
     const focused = document.activeElement;

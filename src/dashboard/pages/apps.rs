@@ -21,7 +21,10 @@ pub(super) async fn render(context: &Context) -> Page {
 pub(super) async fn table(context: &Context, limit: usize) -> Markup {
     let usage = super::usage::current(context, "").await;
     let mut apps: Vec<_> = context.apps().iter().collect();
-    apps.retain(|app| context.matches(&|| format!("{} {}", states::app_name(app), states::app(app).1)));
+    apps.retain(|app| {
+        let project = app.project.as_ref().map_or("", |project| project.name.as_str());
+        context.matches(&|| format!("{} {} {project}", states::app_name(app), states::app(app).1))
+    });
     if apps.len() > limit {
         apps.sort_by_key(|app| states::app(app).0);
     }
@@ -50,6 +53,7 @@ pub(super) fn first_app() -> Markup {
     html! { div class="blank" {
         h2 { "No apps yet" }
         p { "Deploy one from " a href="/ui/new" { "an image" } ", " a href="/ui/new?from=repository" { "a repository" }
+            ", " a href="/ui/new?from=template" { "a template" } ", " a href="/ui/new?from=compose" { "a Compose file" }
             ", " a href="/ui/new?from=git" { "a git push" }
             " or " a href="/ui/new?from=manifest" { "a manifest" } ", or run " code data-command { "nodectl deploy" } " in its directory." }
     } }

@@ -42,7 +42,7 @@ pub(super) fn render(context: &Context, id: &str) -> Page {
         div class="output tail" tabindex="0" role="log" aria-live="off" aria-label="Output" { pre { (progress.output) } }
     } };
 
-    let title = format!("Build of {}", build.app);
+    let title = title(&build);
     Page::new(&title, "nodectl job task ls", vec![widgets::heading(&title, facts, actions), summary, output])
 }
 
@@ -69,17 +69,21 @@ pub(super) fn list(context: &Context) -> Markup {
     let mut builds = context.builds.of(context);
     builds.retain(|build| has_output(build));
     let lines = html! { ul class="lines" { @for build in &builds { li { (line(build)) } } } };
-    html! { @if !builds.is_empty() { (widgets::section("Your builds", html! {}, lines)) } }
+    html! { @if !builds.is_empty() { (widgets::section("Your recent deploys", html! {}, lines)) } }
 }
 
 /// Other deploys are recorded only to fill their form again.
 fn has_output(build: &Build) -> bool {
-    build.form.get("from") == "repository"
+    matches!(build.form.get("from"), "repository" | "template" | "compose")
+}
+
+fn title(build: &Build) -> String {
+    format!("{} of {}", if build.form.get("from") == "repository" { "Build" } else { "Deploy" }, build.app)
 }
 
 fn line(build: &Build) -> Markup {
     html! {
-        (badge(state(build))) " " a href={ "/ui/builds/" (build.id) } { "Build of " (build.app) }
+        (badge(state(build))) " " a href={ "/ui/builds/" (build.id) } { (title(build)) }
         span class="dim" { ", started " (time(build.started_at_ms)) }
     }
 }

@@ -19,6 +19,7 @@ mod logs;
 mod new_app;
 mod nodes;
 mod overview;
+pub(crate) mod projects;
 mod releases;
 mod rollout;
 mod routes;

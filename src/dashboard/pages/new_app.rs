@@ -1,31 +1,44 @@
 //! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
 
-use super::{Context, Page, builds, git_push, tasks};
+use super::{Context, Page, builds, git_push, projects, tasks};
 use crate::http::Fields;
 use crate::widgets::{self, input};
 use maud::{Markup, html};
 use nodectl_proto::v1::TenantRole;
 
-const SOURCES: [(&str, &str); 4] =
-    [("image", "Image"), ("repository", "Repository"), ("git", "Git push"), ("manifest", "Manifest")];
-const AFTER_PLAN: &str = "Nothing is deployed until you confirm the plan.";
+const SOURCES: [(&str, &str); 6] = [
+    ("image", "Image"),
+    ("repository", "Repository"),
+    ("template", "Template"),
+    ("compose", "Compose"),
+    ("git", "Git push"),
+    ("manifest", "Manifest"),
+];
+pub(super) const AFTER_PLAN: &str = "Nothing is deployed until you confirm the plan.";
 const EXAMPLE: &str = "app = \"shop\"\nimage = \"nginx:alpine\"\n\n[process.web]\nport = 80\ncount = 2";
 
 pub(super) async fn render(context: &Context) -> Page {
     let (app, last) = (context.field("app"), last_form(context));
     let title = if app.is_empty() { "New app".to_owned() } else { format!("Deploy {app}") };
-    let known = |name: &str| SOURCES.into_iter().map(|(id, _)| id).find(|id| *id == name);
+    // These two make a project of several apps.
+    let offers_projects = app.is_empty() && context.identity().deploys_in_whole_tenant();
+    let mut sources = SOURCES.to_vec();
+    sources.retain(|(id, _)| offers_projects || !matches!(*id, "template" | "compose"));
+    let known = |name: &str| sources.iter().copied().map(|(id, _)| id).find(|id| *id == name);
     let source = known(context.field("from")).or(known(last.get("from"))).unwrap_or("image");
-    let mut tabs = SOURCES
-        .into_iter()
-        .map(|(id, label)| (label, widgets::url("new", &[("from", id), ("app", app)]), id == source));
-    let mut parts = vec![widgets::heading(&title, html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
+    let tab = |(id, label): (&'static str, &'static str)| {
+        (label, widgets::url("new", &[("from", id), ("app", app)]), id == source)
+    };
+    let tabs = widgets::tabs("Source", &mut sources.iter().copied().map(tab));
+    let mut parts = vec![widgets::heading(&title, html! {}, html! {}), tabs];
 
     let (command, body) = match source {
         _ if !context.identity().has(TenantRole::Deployer) => {
             ("nodectl deploy", html! { p class="empty" { "Deploying needs the role deployer." } })
         }
         "repository" => ("nodectl deploy --repo URL", repository(context, &last)),
+        "template" => ("nodectl template ls", Box::pin(projects::template(context, &last)).await),
+        "compose" => ("nodectl deploy -f compose.yaml", projects::compose(&last)),
         "git" => ("nodectl git remote", git_push::render(context).await),
         "manifest" => {
             let fields = textarea("nodectl.toml", "manifest", last.get("manifest"), EXAMPLE, true);
@@ -43,14 +56,13 @@ pub(super) async fn render(context: &Context) -> Page {
         }
     };
 
-    parts.push(body);
+    parts.extend([body, builds::list(context)]);
     if matches!(source, "image" | "repository" | "manifest") {
         parts.push(git_push::summary(context).await);
     }
     if source == "repository" {
         let mut tasks = tasks::list(context, "build", "").await.unwrap_or_default();
         tasks.truncate(5);
-        parts.push(builds::list(context));
         parts.push(html! { @if !tasks.is_empty() {
             (widgets::section("Recent build logs", html! {}, tasks::table(&tasks)))
         } });
@@ -138,14 +150,14 @@ fn app_fields(last: &Fields, default_name: &str) -> Markup {
     }
 }
 
-fn textarea(label: &str, name: &str, value: &str, placeholder: &str, is_file: bool) -> Markup {
+pub(super) fn textarea(label: &str, name: &str, value: &str, placeholder: &str, is_file: bool) -> Markup {
     html! { label {
         (label) textarea name=(name) rows=(if is_file { "14" } else { "3" }) required[is_file] spellcheck="false"
             placeholder=(placeholder) { (value) }
     } }
 }
 
-fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Markup) -> Markup {
+pub(super) fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Markup) -> Markup {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
         pre class="output" role="log" tabindex="0" aria-label="Output" {}
