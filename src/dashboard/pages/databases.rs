@@ -36,12 +36,14 @@ fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
             td { (it.engine) " " (it.version) }
             td { (ready) " of " (it.wanted_members) }
             td { @if let Some(lag) = lag { (Bytes(lag).to_string()) } }
+            td { @if let Some(usage) = &it.usage { (Bytes(usage.size_bytes).to_string()) } }
+            td { @if let Some(usage) = &it.usage { (usage.connections) " of " (usage.connection_limit) } }
             td { (badge(backup_state(it))) }
             td { @for attachment in &it.attachments { (link("apps", &attachment.app)) " " } }
         } }
     });
 
-    let columns = ["Database", "State", "Engine", "Members", "Lag", "Backups", "Apps"];
+    let columns = ["Database", "State", "Engine", "Members", "Lag", "Size", "Connections", "Backups", "Apps"];
     widgets::table(&columns, "No database matches the filter.", &mut rows)
 }
 
@@ -73,15 +75,19 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
             (button("Remove", "db-remove", &named))
         }
     };
-    let reason = html! { @if !status.reason.is_empty() { p class="banner" { (prose(&status.reason)) } } };
+    let reason = html! { @for text in std::iter::once(&status.reason).chain(&status.warnings) {
+        @if !text.is_empty() { p class="banner" { (prose(text)) } }
+    } };
     let attach = html! { @if may_change { (button("Attach", "db-attach", &named)) } };
 
     let parts = vec![
         widgets::heading(name, facts, actions),
         reason,
+        html! { @if let Some(it) = &status.usage { (usage(it)) } },
         section("Apps", attach, attachments(context, std::slice::from_ref(&status), "")),
         backups(context, &status),
         section("Members", html! {}, members(context, &status)),
+        users(&status),
     ];
     Page::new(name, &command, parts)
 }
@@ -100,6 +106,35 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Markup {
         }
     } };
     section("Databases", action, attachments(context, &databases, app))
+}
+
+fn usage(usage: &v1::DatabaseUsage) -> Markup {
+    let disk_used = usage.disk_bytes.saturating_sub(usage.disk_free_bytes);
+    html! { dl class="metrics" {
+        div { dt { "Connections" } dd {
+            (usage.connections) " of " (usage.connection_limit) " "
+            (widgets::meter("Connections in use", usage.connections.into(), usage.connection_limit.into()))
+        } }
+        div { dt { "Size" } dd { (Bytes(usage.size_bytes).to_string()) } }
+        div { dt { "Free disk" } dd {
+            (Bytes(usage.disk_free_bytes).to_string()) " " (widgets::meter("Disk in use", disk_used, usage.disk_bytes)) " used"
+        } }
+        div { dt { "Longest transaction" } dd { (usage.longest_transaction_seconds) " s" } }
+    } }
+}
+
+/// Empty without any.
+fn users(status: &v1::DatabaseStatus) -> Markup {
+    let mut rows = status.users.iter().map(|it| {
+        html! { tr {
+            td { (it.name) }
+            td { @if it.read_only { "read-only" } @else { "read and write" } }
+            td class="dim" { @if !it.can_log_in { "It has no password in this copy." } }
+        } }
+    });
+    let table = widgets::table(&["User", "Access", "Note"], "", &mut rows);
+    let hint = widgets::hint(&format!("nodectl db user add {} NAME --read-only", status.name));
+    html! { @if !status.users.is_empty() { (section("Users", hint, table)) } }
 }
 
 fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
