@@ -36,7 +36,7 @@ impl Browser {
             (browser.curl.get("/status").status == 200).then_some(()).ok_or(String::new())
         });
 
-        let options = json!({"goog:chromeOptions": {"args": flags.split(' ').collect::<Vec<_>>()}});
+        let options = json!({"acceptInsecureCerts": true, "goog:chromeOptions": {"args": flags.split(' ').collect::<Vec<_>>()}});
         let request = json!({"capabilities": {"alwaysMatch": options}}).to_string();
         let reply = browser.curl.post("/session", &request).expect(200, "").json();
         browser.session = format!("/session/{}", reply["value"]["sessionId"].as_str().unwrap());

@@ -1,6 +1,7 @@
 //! The dashboard on three nodes: a smoke test in a browser, its security rules, and a lost quorum.
 
 mod browser;
+mod day;
 mod repository;
 mod tenants;
 
@@ -13,7 +14,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 30] = [
+const PAGES: [&str; 32] = [
     "",
     "apps",
     "new",
@@ -39,6 +40,8 @@ const PAGES: [&str; 30] = [
     "backups",
     "databases",
     "stacks",
+    "new?from=template",
+    "new?from=compose",
     "new?from=repository",
     "apps/shop?tab=builds",
     "apps/shop?tab=jobs",

@@ -10,12 +10,15 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 const ADDRESS: &str = "127.0.0.1:3000";
-const TOKEN: &str = "t0ken-for-the-forge";
+pub const TOKEN: &str = "t0ken-for-the-forge";
 
 /// `git` serves the repository to those with the token, and `moved` redirects to another port.
+/// The build of `gated` waits until the server has the file `open`.
 const SETUP: &str = r#"
-git init -q -b main shop && cd shop && mkdir api
+git init -q -b main shop && cd shop && mkdir api gated
 printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\n' > api/Dockerfile
+printf 'FROM base:1\nRUN until busybox wget -qO- http://%s/open; do busybox sleep 1; done\n' "$ADDRESS" > gated/Dockerfile
+printf 'CMD httpd -f -p $PORT -h /www\nSTOPSIGNAL SIGKILL\n' >> gated/Dockerfile
 echo one > api/page && git add . && git -c user.name=Ada -c user.email=ada@git.test commit -qm one && git tag v1
 echo two > api/page && git -c user.name=Ada -c user.email=ada@git.test commit -qam two
 cd .. && mkdir cgi-bin
@@ -25,18 +28,19 @@ chmod +x cgi-bin/*
 echo "/cgi-bin/git:x-token-auth:$TOKEN" > httpd.conf
 "#;
 
-struct Forge(Child);
+pub struct Forge(Child);
 
 impl Forge {
-    fn start(directory: &Path) -> Self {
+    pub fn start(directory: &Path, address: &str) -> Self {
         let mut setup = Command::new("sh");
         setup.args(["-ec", SETUP]).current_dir(directory).env("HOME", directory).env("TOKEN", TOKEN);
+        setup.env("ADDRESS", address);
         assert!(setup.status().unwrap().success());
 
         let mut httpd = Command::new(crate::busybox::busybox().unwrap());
-        httpd.args(["httpd", "-f", "-p", ADDRESS, "-c", "httpd.conf"]).current_dir(directory);
+        httpd.args(["httpd", "-f", "-p", address, "-c", "httpd.conf"]).current_dir(directory);
         let forge = Self(httpd.spawn().unwrap());
-        wait_for("the forge", SOON, || TcpStream::connect(ADDRESS).map_err(|error| error.to_string()));
+        wait_for("the forge", SOON, || TcpStream::connect(address).map_err(|error| error.to_string()));
         forge
     }
 }
@@ -52,7 +56,7 @@ impl Drop for Forge {
 fn a_server_deploys_a_directory_of_a_private_repository() {
     on_own_network(|| {
         let (node, directory) = (Node::start(), tempfile::tempdir().unwrap());
-        let _forge = Forge::start(directory.path());
+        let _forge = Forge::start(directory.path(), ADDRESS);
         load(&node, "base:1", json!({}));
 
         let socket = node.data.join("api.sock");
