@@ -94,7 +94,7 @@ struct ConnectionArguments {
     /// The branch to deploy [default: the repository's default branch]
     #[arg(short, long)]
     branch: Option<String>,
-    /// The directory to deploy; only changes in it and in --watch paths deploy [default: the root]
+    /// The directory or Compose file to deploy; only changes in the directory and in --watch paths deploy [default: the root]
     #[arg(long, value_name = "DIR")]
     dir: Option<String>,
     /// Deploy when this path or pattern changes; !PATTERN excludes paths (repeatable)

@@ -59,7 +59,7 @@ pub struct RemoteArguments {
     /// The app to deploy [default: from ./nodectl.toml, else the directory's name]
     #[arg(short, long, value_parser = parse_app)]
     app: Option<String>,
-    /// The directory of the repository to deploy [default: this one if it holds an app, else the root]
+    /// The directory or Compose file to deploy [default: this directory if it holds an app, else the root]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
     /// The name of the remote
@@ -140,7 +140,9 @@ fn read_public_keys(file: &Path) -> anyhow::Result<String> {
 
 pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    if let Some(dir) = &args.dir {
+    let file = args.dir.as_deref().filter(|path| path.is_file());
+    if let Some(dir) = file.and_then(Path::parent).or(args.dir.as_deref()).filter(|dir| *dir != Path::new(""))
+    {
         std::env::set_current_dir(dir).with_context(|| format!("could not open {}", dir.display()))?;
     }
 
@@ -174,6 +176,10 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         tenant => format!("{tenant}/{app}.git"),
     };
     let path = if subdirectory.is_empty() { path } else { format!("{path}/{}", url_path(&subdirectory)) };
+    let path = match file.and_then(Path::file_name) {
+        Some(name) => format!("{path}/{}", url_path(&name.to_string_lossy())),
+        None => path,
+    };
     let url = match (args.https, address.rsplit_once(':')) {
         (true, None) => return Err(Failure::usage("a single `dev` node accepts pushes only over SSH").into()),
         (true, Some(_)) => format!("https://git@{address}/git/{path}"),
