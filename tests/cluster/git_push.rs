@@ -128,6 +128,41 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
 }
 
 #[test]
+fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
+    if !has_tools(&["git", "ssh"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let ada = Workstation::new(node.data.join("api.sock"));
+        ada.sh("nodectl key add ~/key.pub; nodectl git remote").unwrap();
+        wait_for_port("127.0.0.1:7422");
+        ada.sh("git push nodectl main").unwrap();
+
+        let commit = "git add .; git commit -qm change";
+        let push = |path: &str| format!("git push ssh://git@127.0.0.1:7422/{path} main");
+        let compose =
+            "services: { web: { build: ., ports: [80:8080], environment: [\"SEEN=$GREETING$HOME\"] } }";
+        ada.sh(&format!("rm nodectl.toml; echo '{compose}' > compose.yaml; echo two > page; {commit}"))
+            .unwrap();
+        ada.sh(&push("shop.git")).unwrap();
+        wait_for_page("shop", "two");
+
+        ada.fails(&push("store.git"), "could be one app, or a Compose project");
+        ada.sh("nodectl config set --set store GREETING=hello; nodectl git remote -a store -r store --dir compose.yaml").unwrap();
+        ada.sh("git push store main").unwrap();
+        assert_eq!(ada.sh("nodectl config get SEEN -a store-web").unwrap(), "hello\n");
+        ada.sh(&format!("echo three > page; {commit}; {}", push("store.git"))).unwrap();
+        wait_for_page("store-web", "three");
+
+        ada.sh(&format!("echo A=b > ~/private; ln -s ~/private .env; {commit}")).unwrap();
+        ada.fails(&push("store.git"), ".env leads outside the project's files");
+        ada.sh(&format!("rm .env Dockerfile; {commit}")).unwrap();
+        ada.fails(&push("shop.git"), "this is an app, but the commit has only a Compose file");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn servers_and_workers_take_pushes_over_https_and_ssh() {
     if !has_tools(&["git", "ssh"]) {

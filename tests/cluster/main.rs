@@ -73,6 +73,7 @@ mod snapshots;
 mod stage;
 mod syncs;
 mod tasks;
+mod templates;
 mod tenants;
 mod uptests;
 mod volume_rules;

@@ -3,6 +3,7 @@
 mod loading;
 mod mounts;
 mod services;
+mod templates;
 
 use super::*;
 use nodectl_model::app::{AppSpec, ProcessSpec};

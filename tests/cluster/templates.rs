@@ -1,0 +1,127 @@
+//! Templates and Compose text, which a server deploys.
+
+use crate::containers::load;
+use crate::harness::{Node, get, on_own_network, text};
+use serde_json::{Value, json};
+use std::fs;
+
+const COOLIFY: &str = "# slogan: Notes for a team
+services:
+  web:
+    image: box:1
+    command: /serve
+    ports: ['2525:25']
+    environment:
+      - SERVICE_URL_NOTES_3000
+      - PAGE=${TITLE:-Notes} at $SERVICE_URL_NOTES
+      - DATABASE=db://$SERVICE_PASSWORD_DB@db
+    volumes:
+      - type: bind
+        source: ./serve
+        target: /serve
+        read_only: true
+        content: |
+          #!/bin/sh
+          mkdir /tmp/www; echo \"${PAGE}\" > /tmp/www/index.html; exec httpd -f -p 3000 -h /tmp/www
+  db:
+    image: box:1
+    environment: [PASSWORD=$SERVICE_PASSWORD_DB]
+    volumes: ['data:/data']
+";
+
+const DOKPLOY_COMPOSE: &str = "services:
+  site: { image: 'box:1', command: httpd -f -p 80 -h /site, volumes: ['../files/site:/site:ro'] }
+  api: { image: 'box:1', command: httpd -f -p 81 -h /site, volumes: ['../files/api:/site/api:ro'] }";
+
+const DOKPLOY: &str = r#"
+variables.main = "${domain}"
+config.domains = [
+  { serviceName = "site", port = 80, host = "${main}" },
+  { serviceName = "api", port = 81, host = "${main}", path = "/api" },
+]
+config.mounts = [
+  { filePath = "site/index.html", content = "https://${main}/" },
+  { filePath = "api/index.html", content = "api" },
+]
+"#;
+
+/// Writes the files into the catalogue `local`, and stores that in the cluster.
+fn add(node: &Node, files: &[(&str, &str)]) {
+    let dir = node.data.with_file_name("local");
+    for (name, content) in files {
+        fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
+        fs::write(dir.join(name), content).unwrap();
+    }
+    node.ok(&["template", "add", dir.to_str().unwrap()]);
+}
+
+#[track_caller]
+fn deploy(node: &Node, arguments: &[&str]) -> Vec<String> {
+    let output = node.ok(&[&["deploy", "-o", "json", "--template"], arguments].concat());
+    let summary: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
+    summary["apps"].as_array().unwrap().iter().map(|app| app["result"].as_str().unwrap().to_owned()).collect()
+}
+
+#[track_caller]
+fn refused(node: &Node, arguments: &[&str], cause: &str) {
+    let output = node.run(&[&["deploy", "--template"], arguments].concat());
+    assert!(!output.status.success() && text(&output.stderr).contains(cause), "{output:?}");
+}
+
+#[test]
+fn a_template_keeps_its_passwords_for_as_long_as_its_data() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        add(&node, &[("notes.yaml", COOLIFY), ("other.yaml", COOLIFY)]);
+        let variable = |app: &str, name: &str| {
+            node.ok(&["exec", "-a", app, "--", "sh", "-c", &format!("printf %s ${name}")])
+        };
+
+        refused(&node, &["notes", "-e", "TITEL=Plans"], "no variable TITEL");
+        assert_eq!(deploy(&node, &["notes", "-e", "TITLE=Plans"]), ["deployed"; 2]);
+        let page = get("notes-web.localhost", "/").unwrap().body_text();
+        assert_eq!(page, "Plans at http://notes-web.localhost:8080\n");
+        assert!(std::net::TcpStream::connect("127.0.0.1:2525").is_err());
+
+        let password = variable("notes-db", "PASSWORD");
+        assert_eq!((password.len(), variable("notes-web", "DATABASE")), (32, format!("db://{password}@db")));
+        assert!(!node.ok(&["app", "export", "notes-web"]).contains(&password));
+        assert_eq!(deploy(&node, &["local/notes"]), ["unchanged"; 2]);
+
+        node.ok(&["project", "rm", "notes"]);
+        refused(&node, &["other", "-p", "notes"], "is from the template local/notes");
+        assert_eq!(deploy(&node, &["notes"]), ["deployed"; 2]);
+        assert_eq!(variable("notes-db", "PASSWORD"), password);
+
+        let secrets = node.ok(&["secret", "ls"]);
+        let seed = secrets.split_whitespace().find(|word| word.starts_with("notes-template-")).unwrap();
+        node.ok(&["secret", "rm", seed]);
+        refused(&node, &["notes"], "has lost the secret");
+    });
+}
+
+#[test]
+fn a_template_changes_only_when_its_catalogue_is_read_again() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        add(&node, &[("shop/docker-compose.yml", DOKPLOY_COMPOSE), ("shop/template.toml", DOKPLOY)]);
+        let page = |path: &str| get("shop-1.localhost", path).unwrap().body_text();
+
+        node.ok(&["plan", "--template", "shop"]);
+        assert!(!node.ok(&["secret", "ls"]).contains("shop-template"));
+        assert_eq!(deploy(&node, &["shop"]), ["deployed"; 2]);
+        assert_eq!([page("/"), page("/api/")], ["http://shop-1.localhost:8080/", "api"]);
+
+        let newer = DOKPLOY.replace(r#"content = "api""#, r#"content = "new""#);
+        fs::write(node.data.with_file_name("local").join("shop/template.toml"), newer).unwrap();
+        assert_eq!(deploy(&node, &["shop"]), ["unchanged"; 2]);
+        node.ok(&["template", "set", "local"]);
+        assert_eq!(deploy(&node, &["shop"]), ["deployed", "unchanged"]);
+        assert_eq!(page("/api/"), "new");
+
+        node.ok(&["template", "rm", "local"]);
+        refused(&node, &["shop"], "there is no template shop");
+    });
+}
