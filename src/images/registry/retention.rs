@@ -143,5 +143,10 @@ mod tests {
         );
         assert_eq!(plan_renewal(&state, &key(Kind::Blob, 15), now).unwrap().if_version, Some(7));
         assert_eq!(plan_renewal(&state, &key(Kind::Blob, 16), now), None);
+
+        // An unreadable manifest may need any of the blobs.
+        let unreadable = Setting { value: "?".into(), secret: None, version: 7, updated_at: old };
+        state.settings.insert(key(Kind::Manifest, 2), Arc::new(unreadable));
+        assert!(plan_removals(&state, &repository, now).is_empty());
     }
 }

@@ -3,6 +3,7 @@
 use super::super::open::open_store;
 use super::super::{Closed, Config, Error, ProposeError, open, snapshot};
 use super::support::{app_key, deploy};
+use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection, Reply};
 use std::collections::BTreeSet;
 
@@ -46,6 +47,20 @@ async fn store_with_another_raft_id_is_rejected() {
     let foreign = open(config(2)).await;
     assert!(matches!(foreign, Err(Error::Foreign { found: 3, wanted: 2, .. })));
     open(config(3)).await.expect("its own").shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_would_replace_an_unreadable_record_is_not_proposed() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let store = open(Config::new(dir.path())).await.expect("a new store");
+    store.propose("test", Action::RaiseFeatureLevel { level: 2 }).await.expect("no node holds it back");
+    let write = |value: &str| Action::ChangeSettings(vec![SettingChange::set("backup/store", value)]);
+    store.propose("test", write("?")).await.expect("the key is absent");
+
+    let refused = store.propose("test", write("{}")).await.expect_err("it is unreadable");
+    assert!(refused.to_string().contains("record backup/store cannot be read"), "{refused}");
+    assert_eq!(store.view().state.setting("backup/store").expect("kept").value, "?");
+    store.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,6 +10,7 @@ use super::*;
 use crate::testing::{World, key};
 use nodectl_model::app::job::CatchUp;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::manifest;
 use nodectl_model::resources::Resources;
@@ -455,4 +456,15 @@ fn tasks_wait_for_room_in_the_quota() {
     cluster.end("j", State::Succeeded);
     cluster.wait(2);
     assert_eq!(cluster.running(), ["j"]);
+}
+
+#[test]
+fn a_job_whose_record_is_unreadable_does_not_run_and_keeps_the_record() {
+    let mut cluster = Cluster::with_job("schedule = '* * * * *'");
+    let key = job().setting(STATE_PREFIX);
+    cluster.act(Action::ChangeSettings(vec![SettingChange::set(&key, r#"{"pause":1}"#)]));
+    cluster.outage(120);
+    cluster.wait(120);
+    assert!(cluster.runs().is_empty());
+    assert_eq!(cluster.world.state.setting(&key).unwrap().value, r#"{"pause":1}"#);
 }
