@@ -1,6 +1,8 @@
 //! Holds the code to ARCHITECTURE.md: the layers of crates, the names that pure crates may not use,
 //! the place of `unsafe` and of outgoing connections, and a summary at the top of every file.
 
+#[path = "support/skipped.rs"]
+mod skipped;
 #[path = "tidy/source.rs"]
 mod source;
 
@@ -261,6 +263,18 @@ fn settings_are_read_through_their_record_types() {
         wrong.extend(lines.map(|(index, _)| (path.clone(), index + 1, advice.to_owned())));
     }
     report(wrong);
+}
+
+/// The build uses protox, but the clients of others use protoc.
+#[test]
+fn protoc_compiles_the_proto_files() {
+    let files = fs::read_dir(root().join("proto/nodectl/v1")).expect("a readable folder");
+    let mut protoc = std::process::Command::new("protoc");
+    protoc.arg("--proto_path").arg(root().join("proto")).arg("--descriptor_set_out=/dev/null");
+    let Ok(output) = protoc.args(files.map(|file| file.expect("an entry").path())).output() else {
+        return skipped::skipped("needs protoc");
+    };
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]

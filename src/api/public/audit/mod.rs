@@ -13,6 +13,8 @@ mod origin;
 mod other_subjects;
 mod recorder;
 mod refusals;
+#[cfg(test)]
+mod released_tests;
 mod subject;
 mod template;
 #[cfg(test)]
