@@ -68,6 +68,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Instances",
                     "nodectl.v1.JobControl",
                     "nodectl.v1.Jobs",
+                    "nodectl.v1.Keys",
                     "nodectl.v1.Logs",
                     "nodectl.v1.Network",
                     "nodectl.v1.Nodes",
