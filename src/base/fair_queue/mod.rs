@@ -46,7 +46,11 @@ impl FairQueue {
     /// Takes a slot if one is free for `owner`, or else a place in the queue.
     pub fn join(&self, owner: Owner) -> Ticket {
         let mut id = 0;
-        self.0.send_modify(|slots| id = slots.join(owner));
+        // Waiting tasks are woken only when a slot comes free, since there may be thousands.
+        self.0.send_if_modified(|slots| {
+            id = slots.join(owner);
+            false
+        });
         Ticket { queue: self.clone(), id }
     }
 
@@ -67,7 +71,7 @@ impl Ticket {
     /// Completes once it has a slot.
     pub async fn admitted(&self) {
         let mut changes = self.queue.0.subscribe();
-        _ = changes.wait_for(|slots| slots.waiting.iter().all(|(id, _)| *id != self.id)).await;
+        _ = changes.wait_for(|slots| slots.running.iter().any(|(id, _)| *id == self.id)).await;
     }
 
     /// Awaits a client's next message.
@@ -92,7 +96,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.queue.0.send_modify(|slots| slots.leave(self.id));
+        self.queue.0.send_if_modified(|slots| slots.leave(self.id));
     }
 }
 
@@ -114,9 +118,10 @@ impl Slots {
         self.last_id
     }
 
-    fn leave(&mut self, id: u64) {
+    /// Returns whether a slot came free.
+    fn leave(&mut self, id: u64) -> bool {
         self.waiting.retain(|(other, _)| *other != id);
-        let Some(index) = self.running.iter().position(|(other, _)| *other == id) else { return };
+        let Some(index) = self.running.iter().position(|(other, _)| *other == id) else { return false };
 
         // Tenants take turns: a long backlog goes behind the work of the others.
         let (_, served) = self.running.remove(index);
@@ -124,6 +129,7 @@ impl Slots {
         while let Some(next) = self.waiting.iter().position(|(_, owner)| self.admit(owner, None).is_ok()) {
             self.running.push(self.waiting.remove(next));
         }
+        true
     }
 
     fn wait(&self, id: u64) -> Option<Wait> {

@@ -2,16 +2,20 @@
 
 use crate::http::pages::Problem;
 use http::HeaderValue;
+use nodectl_base::fair_queue::{FairQueue, Limits};
+use nodectl_model::ids::TenantName;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::LazyLock;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 const MAX_CACHED: usize = 4096;
 const MAX_QUEUE_TIME: Duration = Duration::from_secs(10);
 
 /// bcrypt is slow on purpose. It runs off the workers, one check at a time, so wrong passwords use at most one core.
-static VERIFIER: Semaphore = Semaphore::const_new(1);
+/// Tenants take turns, so that guesses at one's password do not lock out the users of another.
+static VERIFIER: LazyLock<FairQueue> =
+    LazyLock::new(|| FairQueue::new(Limits { per_tenant: 1, total: 1, reserve: 0 }));
 
 thread_local! {
     /// Digests of the (hash, password) pairs that were found to match.
@@ -23,6 +27,7 @@ thread_local! {
 /// # Errors
 /// The credentials are missing or wrong, or too many checks are waiting.
 pub async fn check(
+    tenant: &TenantName,
     users: &BTreeMap<String, String>,
     authorization: Option<&HeaderValue>,
 ) -> Result<(), Problem> {
@@ -36,7 +41,7 @@ pub async fn check(
         return Ok(());
     }
 
-    let permit = tokio::time::timeout(MAX_QUEUE_TIME, VERIFIER.acquire()).await;
+    let permit = tokio::time::timeout(MAX_QUEUE_TIME, VERIFIER.acquire(tenant.into())).await;
     let permit = permit.map_err(|_| Problem::RateLimited(MAX_QUEUE_TIME))?;
     // A browser sends many requests at once, and the first of them may have finished meanwhile.
     if is_cached() {

@@ -77,7 +77,9 @@ impl Route {
             rate_limit::take(self.parsed().id, origin.ip, limit).map_err(Problem::RateLimited)?;
         }
         if !options.basic_auth.is_empty() {
-            Box::pin(basic_auth::check(&options.basic_auth, request.headers.get(AUTHORIZATION))).await?;
+            let tenant = &self.service.key.app.tenant;
+            Box::pin(basic_auth::check(tenant, &options.basic_auth, request.headers.get(AUTHORIZATION)))
+                .await?;
         }
         if let Some(required) = &options.sign_in {
             check_sign_in(required)?;

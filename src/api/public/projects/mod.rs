@@ -5,6 +5,7 @@ mod run;
 
 use super::git::PushGate;
 use crate::{Api, Fault, auth};
+use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::ids::{AppKey, AppName, SecretName};
@@ -13,12 +14,14 @@ use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_project::compose::template::{self, Ingress, Record, Template};
 use nodectl_project::compose::{Deployed, Outcome, Target};
 use nodectl_proto::v1;
-use tokio::sync::{Semaphore, mpsc};
+use std::sync::LazyLock;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 /// A Compose file may expand to 64 MiB while it is read.
-static READERS: Semaphore = Semaphore::const_new(2);
+static READERS: LazyLock<FairQueue> =
+    LazyLock::new(|| FairQueue::new(Limits { per_tenant: 1, total: 2, reserve: 0 }));
 
 /// A request, with what the cluster knows about its project.
 struct Prepared {
@@ -281,7 +284,8 @@ fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, Fault> {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
-    let permit = READERS.acquire().await;
+    let owner = crate::auth::current().map_or_else(|| Owner::named(""), |call| (&call.tenant).into());
+    let permit = READERS.acquire(owner).await;
     let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
     result.map_err(|error| Fault::Internal(error.to_string()))
 }
