@@ -9,12 +9,17 @@ use crate::worker::Worker;
 use nodectl_base::clock;
 use nodectl_model::ids::NodeId;
 use nodectl_model::routes::RoutingTable;
+use nodectl_model::time::Timestamp;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
+
+/// Covers the requests that a peer sent before it was asked to close its connection.
+const DISTRUST_GRACE: Duration = Duration::from_secs(5);
 
 /// Maximum authenticated inbound connections: far more than a cluster's proxies open to one worker, far fewer
 /// than the descriptor limit.
@@ -24,6 +29,8 @@ const MAX_CONNECTIONS: usize = 2048;
 pub struct Hops {
     tls: RefCell<Option<Arc<Tls>>>,
     identified: Notify,
+    /// The end of the grace after the last retirement of a CA.
+    shut_out_at: Cell<Timestamp>,
     /// The peers in the current table.
     peers: RefCell<HashMap<NodeId, Rc<Peer>>>,
     /// Nodes that the pinger suspects, including any that the table does not list yet.
@@ -95,12 +102,27 @@ impl Hops {
 
     /// Sets the identity for future handshakes.
     pub fn take_identity(&self, tls: Arc<Tls>) {
+        let earlier = self.tls.replace(Some(Arc::clone(&tls)));
         // Peers connect again, which those with a certificate of the retired CA cannot.
-        if self.tls().is_some_and(|earlier| tls.distrusts_any_of(&earlier)) {
+        if earlier.is_some_and(|earlier| tls.distrusts_any_of(&earlier)) {
+            self.shut_out_at.set(clock::now().saturating_add(DISTRUST_GRACE));
             self.finish();
         }
-        self.tls.replace(Some(tls));
         self.identified.notify_waiters();
+    }
+
+    /// Whether a CA that `accepted_by` trusts has been retired since.
+    pub(super) fn is_outdated(&self, accepted_by: &Arc<Tls>) -> bool {
+        let current = self.tls.borrow();
+        current
+            .as_ref()
+            .is_some_and(|tls| !Arc::ptr_eq(tls, accepted_by) && tls.distrusts_any_of(accepted_by))
+    }
+
+    /// Whether to refuse a request on an outdated connection. HTTP/2 lets a peer ignore the request to close, and
+    /// aborting the connection would also end the WebSockets of an honest one.
+    pub(super) fn shuts_out(&self, accepted_by: &Arc<Tls>, now: impl FnOnce() -> Timestamp) -> bool {
+        self.is_outdated(accepted_by) && now() >= self.shut_out_at.get()
     }
 
     pub fn tls(&self) -> Option<Arc<Tls>> {
@@ -179,5 +201,34 @@ impl Drop for PeerRegistration {
     fn drop(&mut self) {
         self.worker.hops.connections.borrow_mut().remove(&self.number);
         self.worker.one_ended();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_pki::{Authority, Identity, Role, SHORT_LIVED};
+
+    #[test]
+    fn connection_from_before_the_retirement_of_a_ca_gets_no_more_requests() {
+        let [old, new] = [(); 2].map(|()| Authority::generate(7, clock::now()).unwrap());
+        let trusting = |authorities: &[&Authority]| {
+            let identity = Identity { cluster: 7, role: Role::Proxy, id: 1 };
+            let roots = authorities.iter().map(|authority| authority.certificate().clone()).collect();
+            let credentials = new.credentials(identity, clock::now(), SHORT_LIVED).unwrap();
+            Arc::new(Tls::new(credentials.with_roots(roots)).unwrap())
+        };
+        let (hops, started) = (Hops::default(), clock::now());
+        let later = || clock::now().saturating_add(Duration::from_secs(6));
+        let (during, after) = (trusting(&[&old, &new]), trusting(&[&new]));
+
+        hops.take_identity(during.clone());
+        hops.take_identity(trusting(&[&old, &new]));
+        assert!(!hops.shuts_out(&during, later), "a renewal retires nothing");
+
+        hops.take_identity(after.clone());
+        assert!(!hops.shuts_out(&during, || started), "requests may be in flight");
+        assert!(hops.shuts_out(&during, later));
+        assert!(!hops.shuts_out(&after, later));
     }
 }

@@ -4,7 +4,7 @@
 use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::hops::{self, PeerRegistration};
-use super::identity::{DEDICATED_ALPN, Met};
+use super::identity::{DEDICATED_ALPN, Met, Tls};
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, server_builder};
 use crate::http::body::{Active, Download, Reply, Source, Upload};
@@ -75,9 +75,12 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
 
 async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
     let Some(tls) = worker.hops.tls() else { return };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
+    match accepted {
         Ok(Ok((stream, met))) => {
-            if !hops::spawn(&worker, met, |registration, signals| serve(registration, stream, met, signals)) {
+            if !hops::spawn(&worker, met, |registration, signals| {
+                serve(registration, stream, met, tls, signals)
+            }) {
                 tracing::debug!(node = %met.node, "rejected a proxy whose node is not in the cluster");
             }
         }
@@ -90,17 +93,28 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
 #[derive(Debug)]
 struct Sender {
     watched: Arc<Watched>,
+    accepted_by: Arc<Tls>,
     _registration: PeerRegistration,
 }
 
 /// Serves a peer's connection until it ends, or is asked for a graceful shutdown.
-async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, signals: Rc<Signals>) {
+async fn serve(
+    registration: PeerRegistration,
+    stream: TlsStream<TcpStream>,
+    met: Met,
+    accepted_by: Arc<Tls>,
+    signals: Rc<Signals>,
+) {
+    // A CA may have been retired during the handshake.
+    if registration.worker.hops.is_outdated(&accepted_by) {
+        signals.finish();
+    }
     if stream.get_ref().1.alpn_protocol() == Some(DEDICATED_ALPN) {
         return dedicated::serve(registration, stream, signals).await;
     }
 
     let worker = Rc::clone(&registration.worker);
-    let sender = Rc::new(Sender { watched: Watched::new(), _registration: registration });
+    let sender = Rc::new(Sender { watched: Watched::new(), accepted_by, _registration: registration });
     let service =
         service_fn(move |request| Box::pin(handle(Rc::clone(&worker), Rc::clone(&sender), request)));
     let connection = pin!(server_builder().serve_connection(TokioIo::new(stream), service));
@@ -118,6 +132,10 @@ async fn handle(
 ) -> Result<Response<Reply>, Infallible> {
     sender.watched.request_begins();
     let active = Active::new(Arc::clone(&sender.watched));
+    if worker.hops.shuts_out(&sender.accepted_by, nodectl_base::clock::now) {
+        return Ok(speak(&worker, Word::Gone, active));
+    }
+
     let (mut parts, body) = request.into_parts();
     if head::is_stream(&parts.headers) {
         let taken = bytes::take(&worker, &parts, body, Rc::clone(&sender), active).await;
