@@ -253,6 +253,7 @@ fn rotation_names_an_absent_node_and_keeps_wrapped_keys_wrapped() {
         worker.stop();
         assert_contains(&server.fails("cluster rotate-keys --timeout 1s"), "the rotation goes on");
         server.wait_for("cluster rotate-keys --status", "waiting for m2: it is down");
+        server.wait_for("cluster status", "their rotation waits for m2");
         worker.start("node run");
         server.wait_for("cluster rotate-keys --status", "no node accepts the old ones");
 

@@ -164,6 +164,20 @@ pub(crate) fn unreadable_records(state: &ClusterState) -> impl Iterator<Item = v
     })
 }
 
+/// A rotation may have been started without anybody to watch it, and it keeps nodes from joining.
+pub(crate) fn stalled_key_rotation(state: &ClusterState) -> Option<v1::ClusterCondition> {
+    let (node, reason) = state.key_rotation()?.waiting.pop_first()?;
+    Some(v1::ClusterCondition {
+        kind: "key-rotation-waiting".into(),
+        severity: "warning".into(),
+        message: format!(
+            "the old keys are still accepted, because their rotation waits for {node}: {reason}"
+        ),
+        fix: format!("start or repair {node}, or remove it with `nodectl node rm {node}`"),
+        ..Default::default()
+    })
+}
+
 pub(crate) fn services(state: &ClusterState) -> Vec<v1::OutsideService> {
     let views = state.outside_services().into_iter().map(|(service, health)| {
         let status = match (&health.error, health.last_success_ms) {

@@ -135,6 +135,7 @@ impl v1::cluster_server::Cluster for Api {
             .chain(state.conditions(self.store.now()))
             .map(super::conditions::to_wire)
             .chain(super::conditions::unreadable_records(&state))
+            .chain(super::conditions::stalled_key_rotation(&state))
             .collect();
         let leader = self.store.leader();
         let named = leader.raft_id.and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)));
