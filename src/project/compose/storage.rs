@@ -161,7 +161,12 @@ impl Service<'_> {
     fn project_files(&mut self, entry: &Value, store: &Store) -> Result<Outcome, String> {
         let (source, written) = (Path::new(text(&entry["source"])?), text(&entry["written"])?);
         let (target, is_read_only) = (text(&entry["target"])?, is_true(&entry["read_only"]));
-        let is_database = is_database_file(written) && !is_read_only && entry["x-nodectl"] != "files";
+        // An empty file only keeps Docker from making a directory, and a synced volume keeps what is written to it.
+        let is_placeholder = store.is_synced
+            && store.content == Some(Content::File)
+            && source.metadata().is_ok_and(|it| it.len() == 0);
+        let is_database =
+            is_database_file(written) && !is_read_only && entry["x-nodectl"] != "files" && !is_placeholder;
         match store.content {
             Some(Content::Special) => return Ok(Refused(format!("{written} is a socket or a device"))),
             _ if is_database => {
@@ -259,6 +264,9 @@ impl Service<'_> {
             "/etc/localtime" | "/etc/timezone" => {
                 self.push("files", json!({ "source": source, "path": target, "read_only": true }));
                 Changed(format!("a copy of this machine's {source}"))
+            }
+            "/dev/random" | "/dev/urandom" if ["/dev/random", "/dev/urandom"].contains(&target) => {
+                Changed(format!("the container has its own {target}"))
             }
             "/dev/shm" if target == source => {
                 Changed("the container has its own /dev/shm; set shm_size".into())

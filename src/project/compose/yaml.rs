@@ -21,6 +21,8 @@ pub struct Reader {
     copied_bytes: usize,
     /// Variables with a number that Compose would spell differently, such as `3.10` or `022`.
     pub numbers: BTreeSet<String>,
+    /// `<<` may name a list, as in Coolify's YAML library. The mapping's own entries follow it as `KEY=VALUE`.
+    pub merges_lists: bool,
 }
 
 impl Reader {
@@ -204,7 +206,19 @@ impl Loader<'_, '_> {
             }
         }
 
-        for merged in items(&map.remove("<<").unwrap_or_default()) {
+        let merged = map.remove("<<").unwrap_or_default();
+        if self.reader.merges_lists && merged.is_array() && strings(&merged).next().is_some() {
+            let line = |(key, value): (String, Value)| {
+                value.as_str().map_or(key.clone(), |it| format!("{key}={it}"))
+            };
+            return Ok(items(&merged)
+                .iter()
+                .cloned()
+                .chain(map.into_iter().map(line).map(Value::from))
+                .collect());
+        }
+
+        for merged in items(&merged) {
             for (key, value) in merged.as_object().ok_or("<< needs a mapping, or a list of mappings")? {
                 map.entry(key).or_insert_with(|| value.clone());
             }

@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 const LENGTH_MAX: usize = 1024;
+/// Each parses the file again.
+const CORRECTIONS_MAX: usize = 200;
 const NESTING_MAX: usize = 16;
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
 
@@ -43,8 +45,7 @@ fn apply(
     generator: &mut Generator,
     draft: &mut Draft,
 ) -> Result<(), String> {
-    let table = settings.parse::<toml::Table>().map_err(|error| error.to_string().trim_end().to_owned())?;
-    let settings = serde_json::to_value(table).map_err(|error| error.to_string())?;
+    let settings = serde_json::to_value(parse(settings)?).map_err(|error| error.to_string())?;
     let (config, definitions) = (&settings["config"], &settings["variables"]);
     let mut renderer =
         Renderer { definitions, values: given.clone(), generator, open: Vec::new(), expanded_bytes: 0 };
@@ -79,6 +80,29 @@ fn apply(
     // It stands for all the variables, which then need no quoting.
     draft.files.push(File { path: Path::new(PROJECT_DIR).join(".env"), content: Some(String::new()) });
     Ok(())
+}
+
+/// Dokploy's TOML library also accepts unknown escapes in multi-line strings, which scripts have, and tables for a list
+/// that was declared empty.
+fn parse(text: &str) -> Result<toml::Table, String> {
+    let is_empty_list = |line: &str| ["mounts=[]", "domains=[]"].contains(&line.replace(' ', "").as_str());
+    let lines: Vec<&str> = text.lines().map(|line| if is_empty_list(line) { "" } else { line }).collect();
+    let (mut text, mut corrections) = (lines.join("\n"), 0);
+    loop {
+        let error = match text.parse::<toml::Table>() {
+            Ok(table) => return Ok(table),
+            Err(error) => error,
+        };
+
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let is_escape = before.ends_with('\\') && before.matches(r#"""""#).count() % 2 == 1;
+        if !is_escape || corrections == CORRECTIONS_MAX {
+            return Err(error.to_string().trim_end().to_owned());
+        }
+        let at = before.len();
+        text.insert(at, '\\');
+        corrections += 1;
+    }
 }
 
 /// `env` is a table, or a list of `NAME=VALUE` lines and tables. Written after a domain, TOML makes it part of that.
@@ -237,7 +261,8 @@ impl Renderer<'_> {
             name => self.variable(name)?.unwrap_or_else(|| name.to_owned()),
         };
 
-        let text = self.variable(claims)?.unwrap_or_else(|| "{}".to_owned());
+        let text =
+            if claims.is_empty() { "{}".to_owned() } else { self.variable(claims)?.unwrap_or_default() };
         let parsed = serde_json::from_str::<Value>(&text).ok().filter(Value::is_object);
         let mut parsed = parsed.ok_or_else(|| format!("variables.{claims}: expected a JSON object"))?;
         if parsed["iss"].is_null() {

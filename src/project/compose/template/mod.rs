@@ -240,8 +240,10 @@ impl Draft {
 
 /// The document without interpolation.
 fn parse_raw(text: &str) -> Result<Value, String> {
+    let mut reader = yaml::Reader::default();
+    reader.merges_lists = true;
     let parsed = super::load::check_spaces(text)
-        .and_then(|()| yaml::Reader::default().parse(text, &mut |text: &str| Ok(text.to_owned())));
+        .and_then(|()| reader.parse(text, &mut |text: &str| Ok(text.to_owned())));
     let mut document = serde_json::json!({});
     for part in
         parsed.map_err(|problem| format!("{COMPOSE_FILE}: {problem}"))?.into_iter().filter(|it| !it.is_null())

@@ -60,18 +60,18 @@ pub fn apply(
 
 /// Turns `ports` into `expose`.
 fn unpublish(service: &mut Value, has_url: bool) -> Option<Outcome> {
-    let mut fixed = Vec::new();
+    let mut fixed = BTreeSet::new();
     for port in items(&take(service, "ports")) {
         let target = port["target"].as_str().unwrap_or_default();
         if port["protocol"] == "tcp" {
             push(service, "expose", target.into());
         }
         if port["published"] != "" && port["host_ip"] == "0.0.0.0" {
-            fixed.push(target.to_owned());
+            fixed.insert(target.to_owned());
         }
     }
 
-    let ports = Some(fixed.join(", ")).filter(|ports| !ports.is_empty())?;
+    let ports = Some(Vec::from_iter(fixed).join(", ")).filter(|ports| !ports.is_empty())?;
     Some(match has_url {
         true => Changed(format!("a template publishes only its URLs, and not port {ports}")),
         false => Refused(format!(

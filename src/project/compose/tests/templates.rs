@@ -149,6 +149,32 @@ secrets: { stripe: { external: true } }";
     assert_eq!(project.app("web").manifest["env"]["HOST"], "shop-web.apps.test");
 }
 
+#[test]
+fn the_looser_syntax_of_each_platform_is_accepted() {
+    let compose = "
+x-common: &common [A=1]
+services:
+  web:
+    image: a
+    environment: { <<: *common, B: 2 }
+    volumes:
+      - /dev/urandom:/dev/random:ro
+      - { type: bind, source: ./notes.db, target: /notes.db, content: '' }";
+    let (project, _dir) = deploy(&request(compose, None));
+    assert!(project.losses().is_empty(), "{:?}", project.keys);
+    assert_eq!(project.app("web").manifest["env"], serde_json::json!({ "A": "1", "B": "2" }));
+    assert_eq!(project.table("web")["files"][0]["sync"], true);
+
+    let settings = r#"
+        [config]
+        mounts = []
+        [[config.mounts]]
+        filePath = "run.sh"
+        content = """echo \$A\t\{b}""""#;
+    let (_, dir) = deploy(&request("services: { web: { image: a } }", Some(settings)));
+    assert_eq!(std::fs::read_to_string(dir.path().join("files/run.sh")).unwrap(), "echo \\$A\t\\{b}");
+}
+
 /// A project that is confined to its directory, with the file `outside/private` beside that and `link` to there.
 fn confined(text: &str) -> Fixture {
     let mut fixture = Fixture::new(&[("compose.yaml", ""), ("../outside/private", "A=private\n")]);
