@@ -96,8 +96,11 @@ fn a_template_keeps_its_passwords_for_as_long_as_its_data() {
 
         let secrets = node.ok(&["secret", "ls"]);
         let seed = secrets.split_whitespace().find(|word| word.starts_with("notes-template-")).unwrap();
+        assert!(
+            text(&node.run(&["secret", "rm", seed]).stderr).contains("has the passwords of project notes")
+        );
+        node.ok(&["project", "rm", "notes", "--volumes"]);
         node.ok(&["secret", "rm", seed]);
-        refused(&node, &["notes"], "has lost the secret");
     });
 }
 

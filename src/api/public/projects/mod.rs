@@ -8,7 +8,7 @@ use crate::{Api, Fault, auth};
 use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::ids::{AppKey, AppName, SecretName};
+use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_project::compose::template::{self, Ingress, Record, Template};
@@ -178,9 +178,7 @@ fn choose_record(
     stored: Option<Record>,
     fresh: Record,
 ) -> Result<Record, Fault> {
-    let mut owners = state.apps.keys().chain(state.volumes.keys().map(|volume| &volume.app));
-    let exists = owners
-        .any(|key| key.tenant == project.tenant && state.project_of(key).as_ref() == Some(&project.app));
+    let exists = projects(state, &project.tenant).any(|name| name == project.app);
 
     let origin = match stored {
         Some(stored) if stored.template == fresh.template => return Ok(stored),
@@ -194,6 +192,22 @@ fn choose_record(
         "project {} has apps or volumes, and {origin}: choose another name",
         project.app
     )))
+}
+
+/// Refuses to remove the only copy of a project's passwords, which no release names.
+pub(crate) fn check_secret_removable(state: &ClusterState, id: &SecretId) -> Result<(), Fault> {
+    match projects(state, &id.tenant).find(|name| template::record_name(name.as_str()) == id.name.as_str()) {
+        Some(name) => Err(Fault::Conflict(format!(
+            "the secret {id} has the passwords of project {name}: remove its apps and volumes first"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The project of each of the tenant's apps and volumes.
+fn projects<'a>(state: &'a ClusterState, tenant: &'a TenantName) -> impl Iterator<Item = AppName> + 'a {
+    let owners = state.apps.keys().chain(state.volumes.keys().map(|volume| &volume.app));
+    owners.filter(move |key| key.tenant == *tenant).filter_map(move |key| state.project_of(key))
 }
 
 fn with_choices(mut record: Record, message: &v1::DeployProjectRequest) -> Record {

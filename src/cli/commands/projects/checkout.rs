@@ -5,6 +5,7 @@ use crate::client::{Client, request};
 use crate::commands::deployments::deploy::{DirectoryKind, SourceArguments, check_dir};
 use crate::failure::{Failure, from_status};
 use crate::output::{Tone, say};
+use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_project::compose::{self, Options, Source};
 use nodectl_project::dotenv::{self, Variables};
 use nodectl_project::source::confine;
@@ -90,7 +91,12 @@ async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<b
         .as_ref()
         .map_or(Compose::Absent, |it| if builds(it) { Compose::Builds } else { Compose::OnlyImages });
 
-    let apps = manage::list_apps(client).await?.apps;
+    // A server of version 0.3 would deploy the next commit as an app.
+    let v1::ListAppsReply { apps, feature_level, .. } = manage::list_apps(client).await?;
+    if feature_level < LEVEL_4 {
+        return Ok(false);
+    }
+
     let existing = if apps.iter().any(|status| manage::app_of(status) == name) {
         Existing::App
     } else if apps.iter().any(|status| manage::project_of(status) == Some(name)) {
