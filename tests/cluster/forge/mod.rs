@@ -147,6 +147,7 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
 
         forge.sh("nodectl repo disconnect").unwrap();
         forge.wait_for_output("nodectl preview ls", "no previews");
+        a_compose_file_becomes_a_project_without_previews(&forge, connect);
         assert_eq!(forge.sh("api ada GET /repos/ada/shop/hooks").unwrap().trim(), "[]");
         let token = forge.sh("cat ~/gitea/ada.token").unwrap();
         assert!(!(stage.logs() + &forge.sh("nodectl audit").unwrap()).contains(token.trim()));
@@ -292,4 +293,23 @@ fn a_failed_build_and_a_renamed_branch_are_reported() {
         forge.sh("nodectl repo disconnect").unwrap();
         assert!(!forge.sh("nodectl cluster status").unwrap().contains("shop"));
     });
+}
+
+fn a_compose_file_becomes_a_project_without_previews(forge: &Forge, connect: &str) {
+    let compose = "services: { web: { build: ., ports: [80:8080] } }";
+    forge
+        .sh(&format!(
+            "git checkout -q main; echo '{compose}' > compose.yaml; commit project; git push -q origin main"
+        ))
+        .unwrap();
+    forge.sh(&format!("{connect} --allow-http -a store --dir compose.yaml")).unwrap();
+    forge.wait_for_status("https://store-web.localhost");
+    forge.wait_for_page("store-web.localhost", "project");
+
+    forge.sh("git checkout -qb services; commit services; git push -q origin services").unwrap();
+    forge
+        .sh(r#"api ada POST /repos/ada/shop/pulls '{"title": "More", "head": "services", "base": "main"}'"#)
+        .unwrap();
+    forge.wait_for_status("Compose projects have no previews");
+    assert!(forge.sh("nodectl project rm store").unwrap().contains("disconnected from"));
 }
