@@ -26,6 +26,7 @@ services:
   db:
     image: box:1
     environment: [PASSWORD=$SERVICE_PASSWORD_DB]
+    healthcheck: { test: 'test $$PASSWORD = $SERVICE_PASSWORD_DB', interval: 1s }
     volumes: ['data:/data']
 ";
 
@@ -86,7 +87,9 @@ fn a_template_keeps_its_passwords_for_as_long_as_its_data() {
 
         let password = variable("notes-db", "PASSWORD");
         assert_eq!((password.len(), variable("notes-web", "DATABASE")), (32, format!("db://{password}@db")));
-        assert!(!node.ok(&["app", "export", "notes-web"]).contains(&password));
+        for app in ["notes-web", "notes-db"] {
+            assert!(!node.ok(&["app", "export", app]).contains(&password));
+        }
         assert_eq!(deploy(&node, &["local/notes"]), ["unchanged"; 2]);
 
         node.ok(&["project", "rm", "notes"]);

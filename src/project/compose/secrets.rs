@@ -3,7 +3,7 @@
 use super::Outcome::{self, Changed, Kept, Refused};
 use super::service::Service;
 use super::values::mode;
-use super::yaml::{entries_mut, is_true, text};
+use super::yaml::{entries_mut, is_true, strings, text};
 use super::{Secret, Target, names, relative};
 use crate::label::label_from;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
@@ -17,12 +17,50 @@ impl Service<'_> {
         let project = self.context.source;
         for (variable, value) in entries_mut(&mut variables) {
             if let Some(text) = value.as_str().filter(|text| project.has_secret(text)) {
-                let name = names::secret(&project.name, &format!("{}/{variable}", self.name));
-                self.app.secrets.push(Secret { name: name.clone(), value: text.into() });
-                *value = json!({ "secret": name });
+                *value = self.secret_variable(variable, text);
             }
         }
         self.manifest["env"] = variables;
+    }
+
+    /// Moves each script of `sh -c` that has a password into a secret variable. Other arguments cannot be hidden.
+    pub fn hide_scripts(&mut self) {
+        let project = self.context.source;
+        let places = [
+            ("entrypoint", "/entrypoint", "SCRIPT_OF_ENTRYPOINT"),
+            ("command", "/command", "SCRIPT_OF_COMMAND"),
+            ("healthcheck", "/health/command", "SCRIPT_OF_HEALTHCHECK"),
+        ];
+        for (key, pointer, variable) in places {
+            let words = self.process.pointer(pointer).cloned().unwrap_or_default();
+            let before = strings(&self.process["entrypoint"]).filter(|_| key == "command");
+            let all: Vec<&str> = before.chain(strings(&words)).collect();
+            let Some(last) = strings(&words).last() else { continue };
+            let is_script = matches!(all[..], [shell, flags, _] if is_shell(shell) && flags.starts_with('-') && flags.ends_with('c'));
+
+            if is_script && project.has_secret(last) {
+                self.manifest["env"][variable] = self.secret_variable(variable, last);
+                if let Some(script) =
+                    self.process.pointer_mut(pointer).and_then(|it| it.as_array_mut()?.last_mut())
+                {
+                    *script = format!("eval \"${variable}\"").into();
+                }
+            } else if strings(&words).any(|word| project.has_secret(word)) {
+                self.report(
+                    key,
+                    Changed(
+                        "it has a password, which is stored unencrypted and shown to the tenant's viewers"
+                            .into(),
+                    ),
+                );
+            }
+        }
+    }
+
+    fn secret_variable(&mut self, variable: &str, value: &str) -> Value {
+        let name = names::secret(&self.context.source.name, &format!("{}/{variable}", self.name));
+        self.app.secrets.push(Secret { name: name.clone(), value: value.into() });
+        json!({ "secret": name })
     }
 
     pub fn secret(&mut self, entry: &Value) -> Result<Outcome, String> {
@@ -136,6 +174,10 @@ enum Origin {
     Named(String, Outcome),
     Value(Vec<u8>),
     Invalid(String),
+}
+
+fn is_shell(program: &str) -> bool {
+    matches!(program.rsplit('/').next(), Some("sh" | "bash" | "ash"))
 }
 
 fn read(file: &Path) -> std::io::Result<Vec<u8>> {

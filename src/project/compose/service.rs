@@ -248,12 +248,7 @@ impl Service<'_> {
         self.set_resources();
         self.set_lifetime()?;
 
-        if self.context.source.has_secret(&self.process.to_string()) {
-            self.report(
-                "command",
-                Changed("it or the health check has a password, which is stored unencrypted".into()),
-            );
-        }
+        self.hide_scripts();
 
         self.manifest["project"] = json!({ "name": self.context.source.name.clone(), "names": self.names() });
         if self.is_built && self.manifest["build"]["dockerfile"].is_null() {
