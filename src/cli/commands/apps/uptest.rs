@@ -42,7 +42,7 @@ pub async fn run(args: UptestArguments, client: Client) -> anyhow::Result<ExitCo
     } else if !report.configured {
         out.line(format!("{target} has no uptests"))?;
     } else if report.runs.is_empty() {
-        out.line(format!("no results yet for the current instances: run `nodectl uptest {target}`"))?;
+        out.line(format!("no results yet for the current instances: run `nodectl app uptest {target}`"))?;
     } else {
         show(&out, &report.runs, args.last)?;
     }

@@ -101,6 +101,7 @@ impl TerminalProgress {
     fn draw(&self, progress: &DeploymentProgress) {
         let deployment = progress.deployment.clone().unwrap_or_default();
         let waiting_for = if progress.waiting_for.is_empty() { "rolling out" } else { &progress.waiting_for };
+        let waiting_for = &crate::tree::respell(waiting_for);
         self.head.set_message(match Stage::try_from(deployment.stage) {
             Ok(Stage::Preparing | Stage::Trial) => {
                 format!("{}: {}", states::stage(deployment.stage), plain(waiting_for))
@@ -175,7 +176,7 @@ impl PrintedProgress {
 
         // Print waits that need a user action. Other waits are reported only when they end.
         if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
-            lines.push(format!("  {}", plain(&progress.waiting_for)));
+            lines.push(format!("  {}", crate::tree::respell(&plain(&progress.waiting_for))));
             self.asked.clone_from(&progress.waiting_for);
         }
 
@@ -323,7 +324,10 @@ mod tests {
 
         let mut awaiting_promotion = trial(Phase::Running, true, Some(7));
         awaiting_promotion.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
-        assert_eq!(printed.new_lines(&awaiting_promotion), [format!("  {}", awaiting_promotion.waiting_for)]);
+        assert_eq!(
+            printed.new_lines(&awaiting_promotion),
+            ["  v3 is ready: `nodectl rollout promote shop` gives it all requests"]
+        );
         assert!(printed.new_lines(&awaiting_promotion).is_empty());
 
         let mut last = progress(Stage::Rollout, vec![instance(2, "web", Phase::Running, true, None)]);

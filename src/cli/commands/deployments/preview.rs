@@ -249,7 +249,9 @@ fn show_list(out: &Out, previews: &[v1::PreviewView]) -> anyhow::Result<()> {
         return out.json(&json!({ "previews": previews.iter().map(to_json).collect::<Vec<_>>() }));
     }
     if previews.is_empty() {
-        return out.line("no previews: open a pull request in a connected repository, or run `nodectl preview create NAME`");
+        return out.line(
+            "no previews: open a pull request in a connected repository, or run `nodectl preview add NAME`",
+        );
     }
 
     let mut table = Table::new(&["NAME", "APP", "PR", "COMMIT", "STATUS", "EXPIRES", "URL"]);

@@ -324,7 +324,7 @@ async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
         return out.json(&json!({ "repositories": repositories.iter().map(to_json).collect::<Vec<_>>() }));
     }
     if repositories.is_empty() {
-        return out.line("no connected apps: connect one with `nodectl repo connect URL -a APP`");
+        return out.line("no connected apps: connect one with `nodectl git repo add URL -a APP`");
     }
 
     let mut table = Table::new(&["APP", "REPOSITORY", "BRANCH", "DIRECTORY", "COMMIT", "STATUS", "UPDATES"]);

@@ -101,7 +101,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
             .try_for_each(|key| out.line(format!("key {} ({}) {outcome}", key.name, key.fingerprint)));
     }
     if list.keys.is_empty() {
-        return out.line("no keys yet: add one with `nodectl key add ~/.ssh/id_ed25519.pub`");
+        return out.line("no keys yet: add one with `nodectl git key add ~/.ssh/id_ed25519.pub`");
     }
 
     let columns = if list.keys.iter().any(|key| key.grant.is_some()) { 3 } else { 2 };

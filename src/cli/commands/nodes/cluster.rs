@@ -142,7 +142,7 @@ fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()
         "\n{}: {}\n  fix: {}",
         out.paint.paint(tone, &condition.kind),
         condition.message,
-        condition.fix
+        crate::tree::respell(&condition.fix)
     ))
 }
 

@@ -132,8 +132,8 @@ pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
     out.table(&table)?;
     out.line(format!(
         "in another terminal: export NODECTL_ADDR={address}\n  \
-         nodectl dashboard\n  nodectl cluster status\n  nodectl chaos kill leader      also pause, partition, restart, heal: \
-         nodectl help chaos"
+         nodectl dashboard\n  nodectl cluster show\n  nodectl cluster chaos kill leader      also pause, partition, restart, heal: \
+         nodectl help cluster chaos"
     ))?;
     out.line(format!(
         "ready: {} nodes; apps answer at http://APP.localhost:{}/, Ctrl-C stops the nodes",

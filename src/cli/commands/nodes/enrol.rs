@@ -389,6 +389,6 @@ pub(crate) async fn print_join_commands(
 
     let what = if is_restored { "restored the cluster from the backup" } else { "created a new cluster" };
     println!("{what}. Next steps:\n{}", lines.join("\n"));
-    println!("  (these tokens expire in 24 hours; create more with `nodectl token create`)");
+    println!("  (these tokens expire in 24 hours; create more with `nodectl user token add`)");
     Ok(())
 }

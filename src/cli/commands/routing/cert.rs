@@ -131,7 +131,9 @@ async fn list(out: Out, client: Client) -> anyhow::Result<()> {
         return out.json(&json!({ "certificates": views }));
     }
     if views.is_empty() {
-        return out.line("no certificates stored: set tls = \"auto\" on a route, or run `nodectl cert add`");
+        return out.line(
+            "no certificates stored: set tls = \"auto\" on a route, or run `nodectl ingress cert add`",
+        );
     }
 
     let mut table = Table::new(&["NAME", "SOURCE", "STATUS", "EXPIRES", "HOSTS"]);
