@@ -102,16 +102,22 @@ fn services(context: &Context) -> Markup {
     }
     services.sort_by_key(|service| Tone::of(&service.status));
 
-    let mut rows = services.iter().map(|it| {
-        html! { tr id={ "service-" (it.kind) "-" (it.name) } {
-            td { (it.kind) " " (it.name) }
-            td { (widgets::word_badge(&it.status)) }
-            td class="dim" { @if let Some(at_ms) = it.last_success_at_ms { (widgets::time(at_ms)) } }
-            td class="wrap wide" { (it.error) }
-        } }
-    });
-    let table = widgets::table(&["Service", "Status", "Last success", "Error"], "", &mut rows);
-    section("Outside services", html! {}, table)
+    // Not a table, whose last column would hide the error on a phone.
+    let list = html! { ul class="attention" { @for it in services.iter().take(widgets::ROWS_MAX) {
+        li id={ "service-" (it.kind) "-" (it.name) } {
+            (widgets::word_badge(&it.status))
+            div {
+                (it.kind.replace('-', " ")) " " (it.name)
+                @if let Some(at_ms) = it.last_success_at_ms { span class="dim" { " · last success " (widgets::time(at_ms)) } }
+                div class="dim" { (it.error) }
+            }
+        }
+    } } };
+    section(
+        "Outside services",
+        html! {},
+        html! { (list) (widgets::omitted(services.len(), widgets::ROWS_MAX)) },
+    )
 }
 
 pub(super) fn condition(condition: &v1::ClusterCondition) -> (Tone, Markup) {
