@@ -66,10 +66,29 @@ fn a_rollback_removes_the_secret_that_an_earlier_rollback_restored() {
         host.ok("config unset KEY -a shop");
 
         host.ok("rollback shop v2");
-        assert_eq!(value(), "hunter2\n");
+        assert_eq!(value(), "hunter1\n");
 
         host.ok("rollback shop v1");
         host.ok("config set MODE=plain -a shop");
         assert_eq!(value(), "unset\n");
+    });
+}
+
+#[test]
+fn a_rollback_that_keeps_an_edit_does_not_make_a_secret_plain() {
+    with_lab(|lab| {
+        let host = lab.init("");
+        host.deploy("shop", "");
+        host.ok("config set KEY=hunter1 -a shop");
+        host.shell("echo hunter1 | \"$NODECTL\" secret set KEY -a shop 2>&1");
+        host.ok("config unset KEY -a shop");
+        host.ok("app set web.env.COLOR=red -a shop");
+
+        assert_contains(&host.ok("rollback shop v2 2>&1"), "v6 is v2 with the app's present edits");
+        assert_hidden(&host);
+
+        host.ok("config unset KEY -a shop");
+        assert_hidden(&host);
+        assert!(!host.ok("plan v6 v5 -a shop --values").contains(PASSWORD));
     });
 }

@@ -69,7 +69,7 @@ impl ClusterState {
     pub fn concealed_variables(&self, release: &Release) -> BTreeSet<String> {
         let mut names = self.own_secret_variables(&release.app);
         names.extend(release.spec.secrets.keys().cloned());
-        for later in self.releases_of(&release.app).filter(|other| other.number > release.number) {
+        for later in self.releases_of(&release.app).filter(|other| other.number > release.variables_of()) {
             names.extend(later.spec.secret_variables());
         }
         names

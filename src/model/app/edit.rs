@@ -5,7 +5,7 @@
 
 use super::{App, AppSpec, DeploymentStatus, Release};
 use crate::ClusterState;
-use crate::cluster::features::LEVEL_3;
+use crate::cluster::features::{LEVEL_3, LEVEL_4};
 use crate::ids::{Digest, ProcessName, ReleaseNumber};
 use crate::manifest::edit::merge;
 use std::collections::BTreeSet;
@@ -28,6 +28,8 @@ pub struct Metadata {
     pub source: Option<Source>,
     /// The warnings of its deploy, which may have been unattended.
     pub warnings: Vec<String>,
+    /// The earlier release whose variables it has, if it is a copy that did not read the app's config.
+    pub variables_of: Option<ReleaseNumber>,
 }
 
 /// One key whose value differs from the manifest's.
@@ -126,7 +128,15 @@ impl Metadata {
 
     /// For a release that is derived from this one, and has a deploy of its own.
     pub fn inherited(&self) -> Arc<Self> {
-        Arc::new(Self { warnings: Vec::new(), ..self.clone() })
+        Arc::new(Self { warnings: Vec::new(), variables_of: None, ..self.clone() })
+    }
+}
+
+#[doc(hidden)]
+impl Release {
+    /// The release that read these variables from the config. A secret of any later one replaces a plain value.
+    pub fn variables_of(&self) -> ReleaseNumber {
+        self.spec.metadata.variables_of.map_or(self.number, |original| original.min(self.number))
     }
 }
 
@@ -138,6 +148,12 @@ impl ClusterState {
         let deploying = app.target.filter(|_| app.deployment.is_some());
         let failed = || self.deployments_of(&app.key).last().map(|deployment| deployment.release);
         self.release(&app.key, deploying.or(app.serving).or(app.target).or_else(failed)?)
+    }
+
+    /// The metadata of a new release that copies the variables of `release`.
+    pub fn metadata_for_copy(&self, release: &Release) -> Metadata {
+        let variables_of = (self.feature_level >= LEVEL_4).then(|| release.variables_of());
+        Metadata { warnings: Vec::new(), variables_of, ..Metadata::clone(&release.spec.metadata) }
     }
 
     /// The release that is being deployed, else the serving one, else a held one that has failed.

@@ -112,7 +112,7 @@ impl ClusterState {
             return spec;
         }
 
-        let later = self.releases_of(&release.app).filter(|other| other.number > release.number);
+        let later = self.releases_of(&release.app).filter(|other| other.number > release.variables_of());
         let mut secrets: BTreeMap<_, _> = later.flat_map(|other| own_secrets(&other.spec)).collect();
         if let Some(record) = self.config(&ConfigKey::of_app(&release.app)) {
             secrets.extend(record.secrets.clone());

@@ -229,7 +229,8 @@ impl ClusterState {
         app: &mut App,
         release: &Release,
     ) -> ReleaseNumber {
-        let Some(spec) = self.with_current_values(&app.key, &release.spec) else { return release.number };
+        let Some(mut spec) = self.with_current_values(&app.key, &release.spec) else { return release.number };
+        spec.metadata = Arc::new(self.metadata_for_copy(release));
         let hash = format!("{}{}", release.hash_without_values(), spec.hash_suffix());
         if let Some(same) = self.releases_of(&app.key).find(|other| other.hash == hash) {
             return same.number;

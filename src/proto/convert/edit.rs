@@ -45,6 +45,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             edits: metadata.edits.iter().map(edit).collect(),
             source: metadata.source.as_ref().map(Into::into),
             warnings: metadata.warnings.clone(),
+            variables_of: metadata.variables_of.map(|number| number.0),
         }
     }
 }
@@ -61,6 +62,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             edits: metadata.edits.into_iter().map(edit).collect(),
             source: metadata.source.map(Into::into),
             warnings: metadata.warnings,
+            variables_of: metadata.variables_of.map(ReleaseNumber),
         }
     }
 }

@@ -186,8 +186,7 @@ impl Api {
         let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {
             Fault::Conflict(format!("v{} uses the {missing}, which does not exist", old.number))
         })?;
-        spec.metadata =
-            Arc::new(Metadata { edits: merged.kept, ..Metadata::clone(&old.spec.metadata.inherited()) });
+        spec.metadata = Arc::new(Metadata { edits: merged.kept, ..state.metadata_for_copy(old) });
 
         let hash = content_hash(&old.image, &spec);
         Ok(Arc::new(Release { hash, spec: Arc::new(spec), ..Release::clone(old) }))

@@ -213,7 +213,11 @@ impl Api {
             let spec = Arc::make_mut(spec);
             spec.basis =
                 Some(Basis { release: base.number, unscaled, keeps_stopped: true, ..Basis::default() });
-            keep::record(state, spec, Metadata { edits, source, warnings: keep::warnings(&reply.notes) });
+            keep::record(
+                state,
+                spec,
+                Metadata { edits, source, warnings: keep::warnings(&reply.notes), variables_of: None },
+            );
         }
         Ok(Plan { prepared, reply, base, is_stopped })
     }

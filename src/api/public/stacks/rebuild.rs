@@ -300,7 +300,7 @@ fn deploy_action(state: &ClusterState, base: &Release, image: &Digest, spec: &Ap
         image: image.clone(),
         image_name: base.image_name.clone(),
         hash: content_hash(image, spec),
-        spec: Arc::new(AppSpec { basis, metadata: base.spec.metadata.inherited(), ..spec.clone() }),
+        spec: Arc::new(AppSpec { basis, metadata: Arc::new(state.metadata_for_copy(base)), ..spec.clone() }),
         force: false,
         reset_scale: false,
         reads: Default::default(),

@@ -239,7 +239,12 @@ impl Api {
         let basis = keep::basis(&state, &app, from);
         let mut proposed =
             AppSpec { takes_routes_from, basis, ..without_pending(&spec, &app, &request.deployed_first) };
-        let metadata = Metadata { edits: kept.edits, source: Some(source), warnings: keep::warnings(&notes) };
+        let metadata = Metadata {
+            edits: kept.edits,
+            source: Some(source),
+            warnings: keep::warnings(&notes),
+            variables_of: None,
+        };
         keep::record(&state, &mut proposed, metadata);
         let action = Action::Deploy {
             app: app.clone(),
