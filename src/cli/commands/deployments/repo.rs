@@ -293,7 +293,7 @@ fn show_connected(out: &Out, reply: v1::ConnectRepositoryReply) -> anyhow::Resul
     reply.notes.iter().for_each(|note| out.note(plain(note)));
     out.line(format!("app {} follows {} of {}", repository.app, plain(&repository.branch), repository.url))?;
     if repository.previews.is_some() {
-        out.line("each pull request gets a preview")?;
+        out.line("each pull request gets a preview, except in a Compose project")?;
     }
     if !reply.host_key.is_empty() {
         out.line(format!("the server's host key is {}", reply.host_key))?;
