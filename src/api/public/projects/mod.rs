@@ -11,6 +11,7 @@ use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::tenant::hosts::LOCALHOST;
+use nodectl_model::tenant::rights::Role;
 use nodectl_project::compose::template::{self, Ingress, Record, Template};
 use nodectl_project::compose::{Deployed, Outcome, Target};
 use nodectl_proto::v1;
@@ -106,7 +107,10 @@ impl Api {
             created_at_ms: self.store.now().unix_ms,
             ..Record::default()
         };
-        let record = with_choices(choose_record(&state, &key, stored.clone(), fresh)?, message);
+        let kept = choose_record(&state, &key, stored.clone(), fresh.clone())?;
+        // A variable can copy a password into the summary, so a viewer's is made with other passwords.
+        let may_deploy = auth::has_role(&key.tenant, None, Role::Deployer);
+        let record = with_choices(if may_deploy { kept } else { fresh }, message);
         let is_changed = view.is_some() && stored.as_ref() != Some(&record);
 
         let members =
