@@ -148,7 +148,10 @@ fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
         ada.sh(&push("shop.git")).unwrap();
         wait_for_page("shop", "two");
 
-        ada.fails(&push("store.git"), "could be one app, or a Compose project");
+        let output = ada.sh(&format!("{} 2>&1", push("other.git"))).unwrap();
+        assert!(output.contains("compose.yaml is not used"), "{output}");
+        wait_for_page("other", "two");
+
         ada.sh("nodectl config set --set store GREETING=hello; nodectl git remote -a store -r store --dir compose.yaml").unwrap();
         ada.sh("git push store main").unwrap();
         assert_eq!(ada.sh("nodectl config get SEEN -a store-web").unwrap(), "hello\n");

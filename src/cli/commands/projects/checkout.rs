@@ -7,7 +7,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Tone, say};
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_project::compose::{self, Options, Source};
-use nodectl_project::dotenv::{self, Variables};
+use nodectl_project::dotenv::Variables;
 use nodectl_project::source::confine;
 use nodectl_proto::v1;
 use std::path::{Path, PathBuf};
@@ -19,15 +19,6 @@ enum Existing {
     Nothing,
     App,
     Project,
-}
-
-/// A commit's Compose file.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Compose {
-    Absent,
-    /// Beside an app's source, this is the database of a developer's machine.
-    OnlyImages,
-    Builds,
 }
 
 /// `None` if the commit is deployed as one app. `clone` is that of `--repo`.
@@ -81,15 +72,7 @@ pub async fn find(
 
 async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<bool> {
     let (file, other) = (Options::default_file(dir), check_dir(dir, "").ok());
-    let builds = |file: &PathBuf| {
-        let text = confine(dir, file).and_then(|file| dotenv::read_text(&file)).unwrap_or_default();
-        text.lines().any(|line| {
-            line.split('#').next().unwrap_or_default().replace(['"', '\''], "").contains("build:")
-        })
-    };
-    let compose = file
-        .as_ref()
-        .map_or(Compose::Absent, |it| if builds(it) { Compose::Builds } else { Compose::OnlyImages });
+    let has_compose = file.is_some();
 
     // A server of version 0.3 would deploy the next commit as an app.
     let v1::ListAppsReply { apps, feature_level, .. } = manage::list_apps(client).await?;
@@ -106,14 +89,14 @@ async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<b
     };
 
     let file = file.as_ref().and_then(|file| file.file_name()?.to_str()).unwrap_or("compose.yaml");
-    let is_project = decide(existing, compose, other).map_err(|problem| {
+    let is_project = decide(existing, has_compose, other).map_err(|problem| {
         let app_file = if other == Some(DirectoryKind::Manifest) { "nodectl.toml" } else { "Dockerfile" };
         Failure::new(format!("{name}: {problem}")).hint(format!(
             "nothing was changed; name the file to deploy, {file} for a project or {app_file} for one app:\n\
              `git push` to a URL that ends in /{name}.git/{file}, or `nodectl git repo set --dir {file} -a {name}`"
         ))
     })?;
-    if !is_project && compose != Compose::Absent && existing == Existing::Nothing {
+    if !is_project && has_compose && existing == Existing::Nothing {
         say(
             Tone::Dim,
             &format!(
@@ -126,23 +109,19 @@ async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<b
 
 /// Whether the commit is a project. A name never changes between an app and a project by itself.
 /// `other` is what the directory would be without its Compose file.
-fn decide(existing: Existing, compose: Compose, other: Option<DirectoryKind>) -> Result<bool, &'static str> {
+fn decide(existing: Existing, has_compose: bool, other: Option<DirectoryKind>) -> Result<bool, &'static str> {
     use DirectoryKind::Manifest;
-    match (existing, compose, other) {
-        (Existing::Project, Compose::Absent, Some(Manifest)) => Ok(false),
-        (Existing::Project, Compose::Absent, _) => {
-            Err("this is a project, but the commit has no Compose file")
-        }
+    match (existing, has_compose, other) {
+        (Existing::Project, false, Some(Manifest)) => Ok(false),
+        (Existing::Project, false, _) => Err("this is a project, but the commit has no Compose file"),
         (Existing::Project, _, Some(Manifest)) => {
             Err("this is a project, but the commit also has a nodectl.toml")
         }
         (Existing::Project, ..) => Ok(true),
-        (_, Compose::Absent, _) | (_, _, Some(Manifest)) => Ok(false),
+        (_, false, _) | (_, _, Some(Manifest)) => Ok(false),
         (Existing::App, _, None) => Err("this is an app, but the commit has only a Compose file"),
         (Existing::Nothing, _, None) => Ok(true),
-        (Existing::Nothing, Compose::Builds, Some(_)) => {
-            Err("the commit could be one app, or a Compose project")
-        }
+        // As for `deploy` in a directory: beside an app's source, the file is for a developer's machine.
         (_, _, Some(_)) => Ok(false),
     }
 }
@@ -166,28 +145,26 @@ async fn config_set(name: &str, client: &Client) -> anyhow::Result<Variables> {
 
 #[cfg(test)]
 mod tests {
-    use super::Compose::{Absent, Builds, OnlyImages};
     use super::DirectoryKind::{Code, Manifest};
     use super::Existing::{App, Nothing, Project};
     use super::decide;
 
     #[test]
     fn a_name_never_changes_between_an_app_and_a_project_by_itself() {
-        for (existing, compose, other, is_project) in [
-            (Nothing, OnlyImages, None, Some(true)),
-            (Nothing, OnlyImages, Some(Code), Some(false)),
-            (Nothing, Builds, Some(Manifest), Some(false)),
-            (Nothing, Builds, Some(Code), None),
-            (App, Builds, Some(Code), Some(false)),
-            (App, Builds, None, None),
-            (Project, Builds, Some(Code), Some(true)),
-            (Project, Builds, Some(Manifest), None),
-            (Project, Absent, Some(Code), None),
+        for (existing, has_compose, other, is_project) in [
+            (Nothing, true, None, Some(true)),
+            (Nothing, true, Some(Code), Some(false)),
+            (Nothing, true, Some(Manifest), Some(false)),
+            (App, true, Some(Code), Some(false)),
+            (App, true, None, None),
+            (Project, true, Some(Code), Some(true)),
+            (Project, true, Some(Manifest), None),
+            (Project, false, Some(Code), None),
         ] {
             assert_eq!(
-                decide(existing, compose, other).ok(),
+                decide(existing, has_compose, other).ok(),
                 is_project,
-                "{existing:?} {compose:?} {other:?}"
+                "{existing:?} {has_compose} {other:?}"
             );
         }
     }
