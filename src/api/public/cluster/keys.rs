@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_4;
-use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey};
+use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey, Phase};
 use nodectl_model::cluster::members::Operator;
 use nodectl_model::command::Action;
 use nodectl_pki::{Identity, RENEWABLE, Role, ServerKeys};
@@ -129,4 +129,24 @@ impl Api {
         self.store.propose(by, Action::Maintain(Maintenance::ChangeKeys(change))).await?;
         Ok(())
     }
+}
+
+/// While the new CA issues and the old one is still trusted, a renewal would turn a forged certificate into a
+/// lasting one. Servers issue their own, and a login has a registered key. Only workers have no other proof.
+pub(super) fn check_renewal_in_rotation(
+    state: &ClusterState,
+    member: &Identity,
+    request: &[u8],
+) -> Result<(), Fault> {
+    let phase = state.key_rotation().map(|rotation| rotation.phase);
+    if member.role == Role::Worker || matches!(phase, None | Some(Phase::Trust | Phase::Done)) {
+        return Ok(());
+    }
+
+    let login = state.operators.get(&member.id).filter(|_| member.role.is_login());
+    let registered = login.and_then(|login| login.key).map(|key| key.hash);
+    if registered.is_some() && registered == nodectl_pki::Request::key_hash(request).ok() {
+        return Ok(());
+    }
+    Err(Fault::Denied("the cluster's keys are being replaced, and this certificate cannot be renewed".into()))
 }

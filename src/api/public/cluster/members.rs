@@ -216,6 +216,7 @@ impl Api {
         let state = self.view(false).await?.state;
         let member = peer.identity;
         check_may_renew(&state, &member, self.store.now())?;
+        super::keys::check_renewal_in_rotation(&state, &member, &message.certificate_request)?;
 
         let (role, lifetime) = match member.role {
             Role::Operator | Role::User if message.proxy => {
