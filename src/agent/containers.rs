@@ -36,6 +36,7 @@ use nodectl_model::app::{ContainerOptions, Health, StopPolicy, UserNamespace};
 use nodectl_model::ids::{Digest, InstanceId, SecretName};
 use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
+use nodectl_model::reason::Reason;
 use nodectl_model::tenant::network::caller_of;
 use nodectl_runtime::volumes::Volumes;
 use nodectl_runtime::{Container, Launch, Runtime, State};
@@ -447,13 +448,14 @@ async fn remove(container: &Container) {
 
 /// Follows `killed: `.
 const UNCONFIRMED: &str = "its exclusive lease expired: no server renewed it for 15 s";
-const MEMORY_PRESSURE: &str = "memory pressure on its node; it was below its own limit";
 
 fn exit_of(exit: nodectl_runtime::Exit) -> Exit {
     match exit {
         nodectl_runtime::Exit::Code(code) => Exit::Code(code),
         nodectl_runtime::Exit::Signal { number } => Exit::Signal(number),
-        nodectl_runtime::Exit::OutOfMemory { limit_bytes: 0 } => Exit::Unhealthy(MEMORY_PRESSURE.into()),
+        nodectl_runtime::Exit::OutOfMemory { limit_bytes: 0 } => {
+            Exit::Unhealthy(format!("{}; it was below its own limit", Reason::MemoryPressure))
+        }
         nodectl_runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
         nodectl_runtime::Exit::ShimLost => Exit::ShimLost,
         nodectl_runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),

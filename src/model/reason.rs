@@ -9,6 +9,8 @@ use std::fmt;
 pub enum Reason {
     /// A change was not rolled out to a stopped app.
     AppStopped,
+    /// The kernel killed an instance that was below its own limit.
+    MemoryPressure,
     /// An instance did not pass its health check within the grace period.
     NotHealthyInTime,
     /// A health check failed after one of the instance's processes was killed. This ends the message.
@@ -30,6 +32,7 @@ impl Reason {
     fn words(self) -> &'static str {
         match self {
             Reason::AppStopped => "is stopped",
+            Reason::MemoryPressure => "memory pressure on its node",
             Reason::NotHealthyInTime => "not healthy within",
             Reason::OutOfMemory => "out of memory",
             Reason::Superseded => "superseded",

@@ -108,7 +108,12 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
 /// It ended three times in a row, or was killed because it failed its health checks or uptests.
 pub(crate) fn is_failing(instance: &Instance) -> bool {
     let seen = &instance.observed;
-    !seen.ready && (seen.failures >= CRASHES_TO_FAIL || matches!(seen.last_exit, Some(Exit::Unhealthy(_))))
+    !seen.ready && (seen.failures >= CRASHES_TO_FAIL || has_failed_a_check(instance))
+}
+
+/// A kill for a neighbour's use of memory counts as one crash.
+fn has_failed_a_check(instance: &Instance) -> bool {
+    matches!(&instance.observed.last_exit, Some(Exit::Unhealthy(reason)) if !Reason::MemoryPressure.is_in(reason))
 }
 
 /// Whether the instance has crashed often enough to fail a deployment.
@@ -126,7 +131,7 @@ pub(crate) fn has_used_its_retries(state: &ClusterState, instance: &Instance) ->
 /// Whether a new instance fails its deployment.
 fn fails_deployment(state: &ClusterState, instance: &Instance) -> bool {
     let seen = &instance.observed;
-    let is_unhealthy = matches!(seen.last_exit, Some(Exit::Unhealthy(_)));
+    let is_unhealthy = has_failed_a_check(instance);
     match seen.has_exited() {
         true => !seen.has_completed(),
         false => !seen.ready && (is_unhealthy || has_used_its_retries(state, instance)),

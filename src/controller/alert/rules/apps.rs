@@ -10,6 +10,7 @@ use nodectl_model::app::alert::{
 use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::Reason;
 use nodectl_model::syntax::quantity::Span;
 use std::time::Duration;
 
@@ -144,8 +145,11 @@ impl AppRules<'_> {
         });
 
         let killed = restarted().find(|instance| {
-            matches!(instance.observed.last_exit, Some(Exit::OutOfMemory { .. }))
-                && uptime(instance) < OOM_KEPT
+            let is_oom = match &instance.observed.last_exit {
+                Some(Exit::Unhealthy(reason)) => Reason::MemoryPressure.is_in(reason),
+                exit => matches!(exit, Some(Exit::OutOfMemory { .. })),
+            };
+            is_oom && uptime(instance) < OOM_KEPT
         });
         [
             looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
