@@ -218,7 +218,7 @@ impl Runtime {
     /// Caps the memory of all containers together, and protects that of the node and the proxy.
     #[doc(hidden)]
     pub fn protect_memory(&self) {
-        cgroup::protection::apply(&self.inner.base);
+        cgroup::protection::apply(&self.inner.base, true);
     }
 
     /// Whether the host, or the containers' common cap, leaves little memory.
@@ -334,7 +334,7 @@ impl Inner {
         let mut shim_ended = None;
         let started = self.clone().run(&mut order, &mut remains, &launch, is_offline, &mut shim_ended).await;
         // The first container creates the cgroup that has the cap.
-        cgroup::protection::apply(&self.base);
+        cgroup::protection::apply(&self.base, false);
         if started.is_err() {
             let _ = self.wiring.detach(&key).await;
             let cgroup = remains.cgroup.clone();

@@ -39,13 +39,16 @@ fn host_bytes(layout: Layout) -> Option<u64> {
 
 /// Applies the cap and the protection. `base` holds the node's containers. Best effort and idempotent: groups
 /// appear with the first container, and systemd resets its own on a reload.
-pub(crate) fn apply(base: &CgroupPath) {
+/// With `may_raise`, the cap also follows memory that the machine has gained.
+pub(crate) fn apply(base: &CgroupPath, may_raise: bool) {
     let Some(total_bytes) = host_bytes(base.layout) else { return };
     let cap_bytes = cap_bytes(total_bytes, base.layout);
 
+    // The kernel rounds down to a page.
+    let is_wrong = |limit: u64| limit > cap_bytes || (may_raise && cap_bytes - limit >= 1 << 20);
+    let is_outdated = base.memory_limit_bytes().is_none_or(is_wrong);
     // Adopted containers may be above the cap, and an upgrade must not kill one.
-    let is_uncapped = base.memory_limit_bytes().is_none_or(|limit| limit > cap_bytes);
-    if is_uncapped && base.unreclaimable_bytes().is_some_and(|used| used < cap_bytes) {
+    if is_outdated && base.unreclaimable_bytes().is_some_and(|used| used < cap_bytes) {
         let _ = fs::write(base.memory_limit_file(), cap_bytes.to_string());
     }
 
