@@ -34,16 +34,20 @@ impl Lessor {
     /// A server whose own port is blocked receives no log, so it cannot confirm anything itself. It then asks
     /// the other servers, as a worker does.
     async fn confirm(&self) -> Result<BTreeSet<InstanceId>, String> {
-        let own = self.state_source.confirm(self.node);
+        let mut own = self.state_source.confirm(self.node).boxed();
         let Some((raft, dialer)) = self.state_source.store().zip(self.dialer.as_ref()) else {
             return own.await;
         };
-        if let Ok(Ok(instances)) = tokio::time::timeout(ANSWER_WITHIN / 2, own).await {
-            return Ok(instances);
+        let early = tokio::time::timeout(ANSWER_WITHIN / 2, &mut own).await;
+        match early {
+            Ok(Ok(instances)) => return Ok(instances),
+            Ok(Err(_)) => own = self.state_source.confirm(self.node).boxed(),
+            // A slow leader may still answer.
+            Err(_) => {}
         }
 
         let state = raft.view().state;
-        let mut calls = vec![self.state_source.confirm(self.node).boxed()];
+        let mut calls = vec![own];
         let others = state.servers().filter(|server| server.id != self.node);
         calls.extend(others.map(|server| confirm_at(dialer.channel(server.id)).boxed()));
         select_ok(calls).await.map(|(instances, _)| instances)
