@@ -128,6 +128,11 @@ pub fn to_visible(words: &[OsString]) -> Vec<OsString> {
 /// Gives the commands in a message their visible spelling. Nodes suggest the declared one, because clients of
 /// every release know it, and because some messages are stored in the cluster's state.
 pub fn respell(text: &str) -> String {
+    // The rest is an app's own output.
+    if let Some((message, log)) = text.split_once("its last lines:") {
+        return format!("{}its last lines:{log}", respell(message));
+    }
+
     let mut parts = text.split("nodectl ");
     let mut respelled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -244,6 +249,7 @@ mod tests {
             ("  nodectl backup x.nodectl-backup   # x", "  nodectl backups export x.nodectl-backup   # x"),
             ("`nodectl app stop`, `nodectl status top`", "`nodectl app stop`, `nodectl status top`"),
             ("this file is not a nodectl backup", "this file is not a nodectl backup"),
+            ("its last lines:\nnodectl backup failed", "its last lines:\nnodectl backup failed"),
         ] {
             assert_eq!(respell(text), expected);
         }
