@@ -1,4 +1,4 @@
-//! Who may call each method and what the audit log records of it, compiled from the options in `proto/`.
+//! Each method's permitted callers and audit entry, compiled from the options in `proto/`.
 //!
 //! The types mirror `options.proto`, which describes them. `build/policy.rs` generates the tables.
 

@@ -1,4 +1,4 @@
-//! Who can connect to a Postgres database, and what its status says about them: TLS, users, further databases and
+//! The logins of a Postgres database, and their figures in its status: TLS, users, further databases and
 //! the use of connections.
 
 use crate::harness::{Node, on_own_network, wait_for};

@@ -13,7 +13,7 @@ use nodectl_proto::v1;
 use std::path::{Path, PathBuf};
 use tonic::Code;
 
-/// What has the name that a commit is pushed to.
+/// The owner of the name that a commit is pushed to.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Existing {
     Nothing,
