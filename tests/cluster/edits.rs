@@ -177,3 +177,20 @@ fn a_renamed_app_keeps_its_data_and_backups_from_a_later_app_of_the_old_name() {
         });
     });
 }
+
+#[test]
+fn a_rollback_gives_no_domain_that_only_a_later_manifest_had() {
+    crate::operations::lab::with_lab(|lab| {
+        let host = lab.init("");
+        host.deploy("shop", "env.VERSION = 'one'");
+        host.deploy("shop", "env.VERSION = 'two'\n[[route]]\nhost = 'one.test'");
+        host.ok("domain rm one.test -a shop");
+        host.ok("rollback shop v1");
+
+        host.deploy("shop", "env.VERSION = 'three'");
+        host.ok("rollback shop");
+
+        let manifest = host.ok("app export shop");
+        assert!(manifest.contains("\"one\"") && !manifest.contains("one.test"), "{manifest}");
+    });
+}

@@ -31,7 +31,8 @@ impl AppSpec {
         }
 
         // An edit repeats the value, alone or in the table of an added process.
-        for edit in &mut std::sync::Arc::make_mut(&mut self.metadata).edits {
+        let metadata = std::sync::Arc::make_mut(&mut self.metadata);
+        for edit in metadata.edits.iter_mut().chain(&mut metadata.rebased_edits) {
             let is_variable = edit.path.last().is_some_and(|name| variables.contains(name));
             for text in edit.original.iter_mut().chain(&mut edit.value) {
                 if is_variable

@@ -30,6 +30,8 @@ pub struct Metadata {
     pub warnings: Vec<String>,
     /// The earlier release whose variables it has, if it is a copy that did not read the app's config.
     pub variables_of: Option<ReleaseNumber>,
+    /// After a rollback, `edits` have the originals of the last manifest. These have those of the release's own.
+    pub rebased_edits: Vec<Edit>,
 }
 
 /// One key whose value differs from the manifest's.

@@ -43,6 +43,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
         };
         Self {
             edits: metadata.edits.iter().map(edit).collect(),
+            rebased_edits: metadata.rebased_edits.iter().map(edit).collect(),
             source: metadata.source.as_ref().map(Into::into),
             warnings: metadata.warnings.clone(),
             variables_of: metadata.variables_of.map(|number| number.0),
@@ -60,6 +61,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
         };
         Self {
             edits: metadata.edits.into_iter().map(edit).collect(),
+            rebased_edits: metadata.rebased_edits.into_iter().map(edit).collect(),
             source: metadata.source.map(Into::into),
             warnings: metadata.warnings,
             variables_of: metadata.variables_of.map(ReleaseNumber),

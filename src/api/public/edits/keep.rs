@@ -177,16 +177,19 @@ impl Api {
 
         let stored = self.host.image(&old.image).await?;
         let image = Image { facts: &stored.facts(), labels: &stored.labels };
-        let unedited = merge::without_edits(&key.app, &old.spec, &own, image)?;
+        let rebased = Some(&old.spec.metadata.rebased_edits).filter(|edits| !edits.is_empty());
+        let unedited = merge::without_edits(&key.app, &old.spec, rebased.unwrap_or(&own), image)?;
         let merged = merge::merge(base, &present, &unedited, image, Winner::Edit);
         let mut merged = merged.map_err(|error| conflict(key, &error))?;
+        let rebased_edits = merge::rebase(&key.app, &unedited, &merged.kept, image);
         merged.kept.extend(of_image);
 
         state.resolve_shared_volumes(key, &mut merged.spec)?;
         let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {
             Fault::Conflict(format!("v{} uses the {missing}, which does not exist", old.number))
         })?;
-        spec.metadata = Arc::new(Metadata { edits: merged.kept, ..state.metadata_for_copy(old) });
+        spec.metadata =
+            Arc::new(Metadata { edits: merged.kept, rebased_edits, ..state.metadata_for_copy(old) });
 
         let hash = content_hash(&old.image, &spec);
         Ok(Arc::new(Release { hash, spec: Arc::new(spec), ..Release::clone(old) }))

@@ -216,7 +216,7 @@ impl Api {
             keep::record(
                 state,
                 spec,
-                Metadata { edits, source, warnings: keep::warnings(&reply.notes), variables_of: None },
+                Metadata { edits, source, warnings: keep::warnings(&reply.notes), ..Metadata::default() },
             );
         }
         Ok(Plan { prepared, reply, base, is_stopped })

@@ -243,7 +243,7 @@ impl Api {
             edits: kept.edits,
             source: Some(source),
             warnings: keep::warnings(&notes),
-            variables_of: None,
+            ..Metadata::default()
         };
         keep::record(&state, &mut proposed, metadata);
         let action = Action::Deploy {

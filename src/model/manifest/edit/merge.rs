@@ -122,6 +122,12 @@ pub fn without_edits(
     read(revert(Keyed::new(app, spec, image.facts.is_static_site), edits), spec, image)
 }
 
+/// `edits`, with the values of `manifest` as their originals.
+pub fn rebase(app: &AppName, manifest: &AppSpec, edits: &[Edit], image: Image<'_>) -> Vec<Edit> {
+    let manifest = Keyed::new(app, manifest, image.facts.is_static_site);
+    edits.iter().map(|edit| Edit { original: manifest.get(&edit.path), ..edit.clone() }).collect()
+}
+
 /// The edits that `spec` still contains, other than one of the image.
 pub fn edits_in(app: &AppName, spec: &AppSpec, edits: &[Edit]) -> Vec<Edit> {
     if edits.is_empty() {
