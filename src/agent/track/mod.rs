@@ -436,8 +436,8 @@ impl Track {
 
     /// Handles an attempt's exit or failed start.
     fn end(&mut self, exit: Exit, log_tail: Vec<String>, process: Option<&ProcessSpec>, now: Timestamp) {
-        if self.state == State::Stopping {
-            // `Seen::Stopped` is still to come.
+        if matches!(self.state, State::Stopping | State::Gone) {
+            // `Seen::Stopped` ends it. The two arrive on different channels, in either order.
             self.last_exit = Some(exit);
             return;
         }
@@ -533,4 +533,25 @@ impl Track {
 /// How long to wait after the `failures`-th failure in a row.
 pub fn backoff(failures: u32) -> Duration {
     RESTART.delay(failures.saturating_sub(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exit_that_arrives_after_the_stop_keeps_the_failure_of_pre_stop() {
+        let now = Timestamp { unix_ms: 0 };
+        let mut track = Track::absent(InstanceId(1), &Observed::default(), now);
+        track.begin_attempt();
+        track.see(Seen::Started { address: None }, None, now);
+        track.begin_stop();
+
+        track.note("pre_stop exited with status 3".into());
+        track.see(Seen::Stopped, None, now);
+        track.see(Seen::Exited { exit: Exit::Code(0), log_tail: Vec::new() }, None, now);
+
+        let Observed { phase, message, .. } = track.observed();
+        assert_eq!((phase, message.as_str()), (Phase::Stopped, "pre_stop exited with status 3"));
+    }
 }
