@@ -2,9 +2,11 @@
 
 use super::{World, soon};
 use crate::LogSource;
+use crate::public::workloads::restarting::restart_wait;
 use futures_util::StreamExt;
 use nodectl_model::ids::{InstanceId, ProcessName};
 use nodectl_model::instance::Phase;
+use nodectl_model::syntax::target::Target;
 use nodectl_proto::v1;
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
@@ -280,4 +282,33 @@ async fn exec_response_names_the_instance_for_an_ambiguous_target() {
             response.metadata().get(nodectl_proto::INSTANCE_KEY).map(|name| name.to_str().expect("text"));
         assert_eq!(said, named, "{target}");
     }
+}
+
+#[tokio::test]
+async fn exec_waits_in_every_state_of_a_restart_that_stops_first() {
+    let world = World::new().await;
+    world.deployed("app = \"shop\"\n[process.web]\nexclusive = true\n[process.idle]\ncount = 0").await;
+    let instances = || world.store.state().instances().cloned().collect::<Vec<_>>();
+    let wait_s = |target: &str| {
+        let state = world.store.state();
+        let app = state.apps.values().next().expect("the app");
+        restart_wait(&state, app, &Target::parse(target).expect("a target")).map(|wait| wait.as_secs())
+    };
+    assert_eq!(wait_s("shop"), None);
+
+    let request = v1::RestartRequest { target: "shop".into(), ..Default::default() };
+    world.apps().restart(request).await.expect("restarts");
+    assert_eq!(wait_s("shop"), Some(5));
+    world.plan();
+    assert_eq!(wait_s("shop"), Some(20));
+
+    world.report(&instances()[0], Phase::Stopped, false, "");
+    assert_eq!(instances().len(), 0);
+    assert_eq!((wait_s("shop"), wait_s("shop/web.1")), (Some(5), Some(5)));
+    assert_eq!((wait_s("shop/idle"), wait_s("shop/web.2")), (None, None));
+
+    world.plan();
+    assert_eq!(wait_s("shop"), Some(20));
+    world.all_ready();
+    assert_eq!(wait_s("shop"), None);
 }

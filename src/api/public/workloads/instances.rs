@@ -1,12 +1,12 @@
 //! The Instances service: exec here, logs in `logs.rs`.
 
+use super::restarting::{is_replaced, is_running};
 use super::target;
 use crate::host::{ExecRequest, ExecSession, HostError};
 use crate::stream::Reply;
 use crate::{Api, Fault, View, exec, tenant};
 use futures_util::StreamExt;
 use nodectl_model::ClusterState;
-use nodectl_model::app::App;
 use nodectl_model::ids::TenantName;
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::manifest::command_line_words;
@@ -53,10 +53,6 @@ impl v1::instances_server::Instances for Api {
 
 /// Timeout for the first message, which a working client sends with the call.
 pub(crate) const START_WITHIN: Duration = Duration::from_secs(10);
-/// After this, a command runs in the instance that a restart is replacing.
-const RESTART_WAIT: Duration = Duration::from_secs(5);
-/// Covers the default grace period of an instance that has to stop before the next one starts.
-const STOP_FIRST_WAIT: Duration = Duration::from_secs(20);
 const NOT_FOUND_STATUS: u8 = 127;
 /// The kernel rejects a longer name with another error than a missing one.
 const FILE_NAME_BYTES_MAX: usize = 255;
@@ -68,41 +64,6 @@ impl Api {
         match self.view(false).await {
             Err(Fault::Unavailable(_)) if !self.stopping.is_cancelled() => Ok(self.store.view()),
             other => other,
-        }
-    }
-
-    /// Returns the state once the target has an instance that no restart is about to stop, or after a timeout.
-    pub(crate) async fn await_restart(
-        &self,
-        tenant: &TenantName,
-        target: &Target,
-    ) -> Result<ClusterState, Fault> {
-        let mut watch = self.store.watch();
-        let (mut state, start) = (self.view_of_here().await?.state, tokio::time::Instant::now());
-        let mut is_restarting = false;
-        loop {
-            let app = target::app(&state, tenant, &target.app)?;
-            let all = state.instances_of(&app.key).filter(|it| target::matches(target, it));
-            let all: Vec<_> = all.collect();
-            // Without a process, the command goes to `web`, even if another process restarts sooner.
-            let has_web = all.iter().any(|it| it.process.as_str() == "web");
-            let all = all.into_iter().filter(|it| !has_web || it.process.as_str() == "web");
-            let (old, new): (Vec<_>, Vec<_>) = all.partition(|it| is_replaced(app, it));
-            let is_placed =
-                |it: &&Arc<Instance>| matches!(it.observed.phase, Phase::Pending | Phase::Preparing);
-            is_restarting |= !old.is_empty() || (app.deployment.is_none() && new.iter().any(is_placed));
-
-            let has_started = new.iter().any(|it| is_running(it) || it.observed.phase == Phase::Backoff);
-            if !is_restarting || has_started || app.stopped {
-                return Ok(state);
-            }
-
-            let has_fallback = old.iter().any(|it| is_running(it) && it.desired == Desired::Run);
-            let deadline = start + if has_fallback { RESTART_WAIT } else { STOP_FIRST_WAIT };
-            match tokio::time::timeout_at(deadline, watch.changed()).await {
-                Ok(Some(view)) => state = view.state,
-                _ => return Ok(state),
-            }
         }
     }
 
@@ -179,15 +140,6 @@ pub(crate) fn choose(
         }
         _ => format!("no instance of {target} is running: see `nodectl status {}`", target.app),
     }))
-}
-
-fn is_running(instance: &Instance) -> bool {
-    matches!(instance.observed.phase, Phase::Starting | Phase::Running)
-}
-
-/// Whether `restart` has asked for another instance in its place.
-fn is_replaced(app: &App, instance: &Instance) -> bool {
-    instance.superseded || instance.generation < app.generation
 }
 
 fn phase(instance: &Instance) -> &'static str {

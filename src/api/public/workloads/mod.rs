@@ -17,6 +17,7 @@ pub(crate) mod redact;
 pub(crate) mod redeploy;
 pub(crate) mod release_changes;
 pub(crate) mod releases;
+pub(crate) mod restarting;
 pub mod secrets;
 pub(crate) mod show;
 mod superseded;
