@@ -1,8 +1,8 @@
 //! `nodectl plan`: previews a deploy's changes and placements.
 
 use super::deploy::SourceArguments;
-use super::deploy::request_of;
 use super::deploy_plan::{headline, show_differences};
+use super::deploy_request::request_of;
 use super::releases::parse_release;
 use crate::client::{Client, request};
 use crate::commands::projects::{self, ComposeOptions};

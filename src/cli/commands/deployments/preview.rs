@@ -1,6 +1,7 @@
 //! `nodectl preview`: temporary copies of an app, from a pull request or a directory.
 
 use super::deploy::{self, DeployArguments, SourceArguments};
+use super::deploy_source::{DirectoryKind, check_dir, default_dir};
 use super::repo::{
     FORGE_WITHIN, ListArguments, PreviewArguments, optional, short_commit, show_message, status_cell,
 };
@@ -136,11 +137,9 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
         Failure::usage(format!("invalid preview name {given:?}"))
             .hint("the name comes first: preview create NAME DIR")
     })?;
-    let dir = &args.dir.clone().unwrap_or_else(deploy::default_dir);
+    let dir = &args.dir.clone().unwrap_or_else(default_dir);
     let mut manifest = String::new();
-    if args.image.is_none()
-        && deploy::check_dir(dir, "specify a directory or --image")? == deploy::DirectoryKind::Manifest
-    {
+    if args.image.is_none() && check_dir(dir, "specify a directory or --image")? == DirectoryKind::Manifest {
         manifest = read_manifest(&dir.join(MANIFEST))?;
     }
     let app = choose_app(args.app.or_else(|| app_of(&manifest)).as_ref())?.target.app;

@@ -2,7 +2,8 @@
 
 use crate::client::Client;
 use crate::client::address::Address;
-use crate::commands::deployments::deploy::{SourceArguments, request_of};
+use crate::commands::deployments::deploy::SourceArguments;
+use crate::commands::deployments::deploy_request::request_of;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use clap::FromArgMatches;

@@ -2,7 +2,8 @@
 
 use super::{ComposeOptions, check_flags, manage};
 use crate::client::{Client, request};
-use crate::commands::deployments::deploy::{DirectoryKind, SourceArguments, check_dir};
+use crate::commands::deployments::deploy::SourceArguments;
+use crate::commands::deployments::deploy_source::{DirectoryKind, check_dir};
 use crate::failure::{Failure, from_status};
 use crate::output::{Tone, say};
 use nodectl_model::cluster::features::LEVEL_4;

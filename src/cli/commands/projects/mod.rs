@@ -14,7 +14,8 @@ mod secrets;
 mod step;
 pub(crate) mod template;
 
-use super::deployments::deploy::{SourceArguments, check_dir, check_out};
+use super::deployments::deploy::SourceArguments;
+use super::deployments::deploy_source::{check_dir, check_out};
 use crate::client::Client;
 use crate::commands::images::build::Checkout;
 use crate::failure::Failure;

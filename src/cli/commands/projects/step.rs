@@ -5,6 +5,7 @@ use crate::client::{Client, request, request_within};
 use crate::commands::deployments::apply::step::{Action, choose_action};
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::deploy_request::request_of_manifest;
 use crate::commands::deployments::deploy_watch::Rollout;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
@@ -143,8 +144,7 @@ impl Step {
         }
 
         let mut notes = Vec::new();
-        let request =
-            deploy::request_of_manifest(&args, source_of(&app)?, app.dir.clone(), client, out, &mut notes);
+        let request = request_of_manifest(&args, source_of(&app)?, app.dir.clone(), client, out, &mut notes);
         let request = DeployRequest { force: base.force, values: base.values, ..request.await? };
 
         let image = request.image_override.as_deref().or(app.image()).unwrap_or_default().to_owned();

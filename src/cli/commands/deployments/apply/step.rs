@@ -5,6 +5,7 @@ use super::order::ManifestFile;
 use crate::client::{Client, request, request_within};
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::deploy_request::request_of;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
@@ -94,7 +95,7 @@ impl Step {
         source.build.reuse_unchanged = true;
 
         let mut notes = Vec::new();
-        let request = deploy::request_of(&source, client, out, &mut notes).await?;
+        let request = request_of(&source, client, out, &mut notes).await?;
         let (file, request) = (file.clone(), DeployRequest { force: args.force, ..request });
         Ok(Self { file, request, plan: PlanReply::default(), action: Action::Keep, is_stopped: false, notes })
     }

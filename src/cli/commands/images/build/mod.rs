@@ -147,7 +147,7 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
     args.options.dockerfile = args.options.dockerfile.or(args.file);
     let _checkout = Checkout::apply(&mut args.options, &mut args.dir)?;
     if args.dir.is_none() && !args.options.selects_method() {
-        args.dir = Some(crate::commands::deployments::deploy::default_dir());
+        args.dir = Some(crate::commands::deployments::deploy_source::default_dir());
     }
     let directory = args.dir.as_deref().unwrap_or(Path::new("."));
     if !directory.is_dir() {
