@@ -123,7 +123,11 @@ fn revoked_password_stays_revoked_and_a_new_one_reaches_the_apps() {
             assert_eq!(from_shop(&node, url, "SELECT session_user").as_deref(), Ok("app"));
         }
         assert_eq!(superuser(&node, "main", &["SELECT count(*) FROM pg_roles WHERE rolname ~ '^app'"]), "1");
-        assert!(refusal(&node, &["rollback", "shop", "v1"]).contains("an earlier password"));
+        assert!(refusal(&node, &["rollback", "shop", "v1"]).contains("only in edits or databases"));
+
+        node.ok(&["config", "set", "LATER=1", "-a", "shop"]);
+        node.ok(&["rollback", "shop", "v1"]);
+        assert_eq!(from_shop(&node, "$DATABASE_URL$LATER", "SELECT session_user").as_deref(), Ok("app"));
     });
 }
 

@@ -6,7 +6,7 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::database::Credential;
 use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
@@ -184,6 +184,40 @@ async fn manifest_names_databases_and_their_variables() {
     assert!(variable(&world, "STATS_URL").unwrap().contains("@stats.internal"));
     assert_eq!(variable(&world, "DATABASE_URL"), None);
     assert_refused(databases(&world).attach(attaching("main", "OWN")).await, "from [env]");
+}
+
+#[tokio::test]
+async fn rollback_keeps_the_present_attachments() {
+    let world = world().await;
+    world.store.change(|state| state.feature_level = LEVEL_4);
+    let roll_back = async |release| {
+        let request = v1::RollbackRequest { app: "shop".into(), release, ..Default::default() };
+        let reply = world.apps().rollback(request).await;
+        world.settle();
+        reply
+    };
+    create(&world, "postgres", "main").await;
+    create(&world, "postgres", "restored").await;
+    world.deployed("app = 'shop'\nenv.CODE = '1'").await;
+    databases(&world).attach(attaching("main", "")).await.unwrap();
+    world.settle();
+    assert_refused(roll_back(None).await, "only in edits or databases");
+    world.deployed("app = 'shop'\nenv.CODE = '2'").await;
+
+    roll_back(Some(1)).await.unwrap();
+    assert_eq!(spec(&world, "shop").env["CODE"], "1");
+    assert!(variable(&world, "DATABASE_URL").unwrap().contains("@main.internal"));
+    assert!(caller_of(&key("shop"), &spec(&world, "shop").network).depends_on.contains(&key("main")));
+
+    databases(&world).detach(attaching("main", "")).await.unwrap();
+    world.settle();
+    databases(&world).attach(attaching("restored", "OTHER_URL")).await.unwrap();
+    world.settle();
+    roll_back(Some(3)).await.unwrap();
+    assert_eq!(spec(&world, "shop").env["CODE"], "2");
+    assert_eq!(variable(&world, "DATABASE_URL"), None);
+    assert!(variable(&world, "OTHER_URL").unwrap().contains("@restored.internal"));
+    assert!(!caller_of(&key("shop"), &spec(&world, "shop").network).depends_on.contains(&key("main")));
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ pub mod parameters;
 pub mod protocol;
 pub mod rehearsal;
 pub mod roles;
+mod rollback;
 mod settings;
 pub mod usage;
 pub mod users;

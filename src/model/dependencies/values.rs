@@ -96,7 +96,7 @@ impl AppSpec {
         blake3::hash(lines.as_bytes()).to_hex()[..HASH_SUFFIX_DIGITS].to_owned()
     }
 
-    fn remove_variable(&mut self, variable: &str) {
+    pub(crate) fn remove_variable(&mut self, variable: &str) {
         self.env.remove(variable);
         self.secrets.remove(variable);
         if let Some(config) = &mut self.config {

@@ -6,7 +6,7 @@ use crate::public::workloads::{config, target};
 use crate::{Api, Fault, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
-use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::config::{ConfigKey, Origin};
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::{App, Release};
 use nodectl_model::command::Reply;
@@ -59,7 +59,8 @@ impl Api {
 }
 
 /// Refuses to return to a release that would write to a detached database, or has a password that was replaced.
-/// Returns a warning for each attached database that the release lacks.
+/// From feature level 4, a rollback has corrected both. Returns a warning for each attached database whose URL
+/// the release does not get.
 pub(crate) fn check_rollback(
     state: &ClusterState,
     app: &App,
@@ -90,7 +91,9 @@ pub(crate) fn check_rollback(
         }
     }
 
-    let lacking = wanted.iter().filter(|(variable, _)| !had.contains_key(*variable));
+    let lacking = wanted.iter().filter(|(variable, _)| {
+        !had.contains_key(*variable) || !matches!(release.spec.origin(variable), Origin::Dependency(_))
+    });
     let warning = |(variable, database): (&String, &&Database)| {
         format!("warning: v{number} does not get {variable} from database {}; {remedy} with it", database.key)
     };

@@ -6,7 +6,7 @@ use super::{privileges, redact, release_changes, show, target};
 use crate::public::edits::keep;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::edit::Basis;
+use nodectl_model::app::edit::{Basis, Metadata};
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::{Action, Command, Reply};
@@ -41,10 +41,13 @@ impl Api {
         privileges::check_confinement(&state, &app.key, &release.spec)?;
 
         // Check the target too: while a failed release is held, rolling back to the serving one is valid.
-        if is_current(&state, app, release) && app.serving != Some(number) {
+        let is_same =
+            is_current(&state, app, release) || is_edited && is_current_except_for_hash(&state, app, release);
+        if is_same && app.serving != Some(number) {
             return Err(Fault::Conflict(format!(
-                "v{number} differs from the current release only in edits, which a rollback keeps (`nodectl status \
-                 {}` lists them): undo one with `nodectl app set` or `app unset`, or drop all with --discard-edits",
+                "v{number} differs from the current release only in edits or databases, which a rollback keeps \
+                 (`nodectl status {}` lists them): undo one with `nodectl app set`, `app unset` or `db detach`, or \
+                 drop all edits with --discard-edits",
                 app.key
             )));
         }
@@ -87,6 +90,9 @@ impl Api {
             deployed.filter(|it| it.number != number && after.next_deployment > state.next_deployment);
         let difference = match (is_edited, request.discard_edits) {
             (true, true) => "without edits",
+            (true, false) if release.spec.metadata.edits == state.edits_of(&old) => {
+                "with the app's present databases"
+            }
             (true, false) => "with the app's present edits",
             (false, _) => "with the current values from its dependencies",
         };
@@ -109,7 +115,8 @@ impl Api {
         }
     }
 
-    /// The release that a rollback names, and the form in which it would run: with the app's present edits.
+    /// The release that a rollback names, and the form in which it would run: with the app's present edits
+    /// and databases.
     pub(super) async fn rollback_target(
         &self,
         state: &ClusterState,
@@ -121,11 +128,12 @@ impl Api {
             None => state.rollback_targets(&app.key),
         };
 
-        // A release that differs only in edits is not the previous one, since a rollback would keep them.
+        // A release that differs only in those is not the previous one, since a rollback would keep them.
         let mut first = None;
         for number in numbers {
             let old = release(state, app, number)?;
             let edited = self.with_present_edits(state, old, request.discard_edits).await?;
+            let edited = with_present_databases(state, app, old, edited);
             if !is_current(state, app, &edited) && !is_current_except_for_hash(state, app, &edited) {
                 return Ok((old.clone(), edited));
             }
@@ -162,6 +170,23 @@ impl Api {
             ),
         })
     }
+}
+
+/// `edited` is `old` with the app's present edits. Returning to the serving release only ends a rollout.
+fn with_present_databases(
+    state: &ClusterState,
+    app: &App,
+    old: &Arc<Release>,
+    edited: Arc<Release>,
+) -> Arc<Release> {
+    let applies = state.feature_level >= LEVEL_4 && app.serving != Some(old.number);
+    let Some(mut spec) = state.with_present_databases(&edited).filter(|_| applies) else { return edited };
+    if Arc::ptr_eq(old, &edited) {
+        spec.metadata = Arc::new(Metadata { edits: state.edits_of(old), ..state.metadata_for_copy(old) });
+    }
+
+    let hash = content_hash(&old.image, &spec);
+    Arc::new(Release { hash, spec: Arc::new(spec), ..Release::clone(old) })
 }
 
 /// Whether the app runs the content of `release`, and nothing else.

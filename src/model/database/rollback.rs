@@ -1,0 +1,71 @@
+//! Gives an earlier release the app's present databases. Like domains, attachments belong to the app, and an
+//! earlier password no longer works.
+
+use super::{APP_USER, Credential};
+use crate::app::config::{Config, Origin};
+use crate::app::network::Dependency;
+use crate::app::secret::{SecretId, SecretRef};
+use crate::app::{AppSpec, Release};
+use crate::ids::AppKey;
+use crate::state::ClusterState;
+
+impl ClusterState {
+    /// The spec of `release` with today's attachments and passwords. `None` if that changes nothing, or if its
+    /// manifest names a database that is gone.
+    #[doc(hidden)]
+    pub fn with_present_databases(&self, release: &Release) -> Option<AppSpec> {
+        let (app, old) = (&release.app, &*release.spec);
+        let present = self.resolve_databases(app, old).ok()?;
+        let mut spec = old.clone();
+
+        // A variable from the manifest or a config overrides a database's, and stays.
+        let is_overridden = |variable: &str| {
+            let is_set = old.env.contains_key(variable) || old.secrets.contains_key(variable);
+            is_set && !matches!(old.origin(variable), Origin::Dependency(_))
+        };
+        for variable in old.network.attached.keys().filter(|variable| !is_overridden(variable)) {
+            spec.remove_variable(variable);
+        }
+
+        for (variable, database) in present.iter().filter(|(variable, _)| !is_overridden(variable)) {
+            let origin = Origin::Dependency(Dependency { tenant: None, app: database.key.app.clone() });
+            let config = spec.config.get_or_insert_with(|| config_of_manifest(old));
+            config.origins.insert(variable.clone(), origin);
+            spec.env.remove(variable);
+            spec.secrets.insert(variable.clone(), SecretRef::newest(database.secret(Credential::Url)));
+        }
+        spec.network.attached =
+            present.into_iter().map(|(variable, database)| (variable, database.key.app.clone())).collect();
+
+        // `db password` gives apps a temporary role, and then drops it.
+        for dependency in &old.network.depends_on {
+            let tenant = dependency.tenant.as_ref().unwrap_or(&app.tenant).clone();
+            let Some(database) = self.database(&AppKey { tenant, app: dependency.app.clone() }) else {
+                continue;
+            };
+            let variable = format!("{}USER", dependency.variable_prefix());
+            if let Some(user) = spec.env.get_mut(&variable).filter(|_| !is_overridden(&variable)) {
+                self.temporary_user(database).unwrap_or(APP_USER).clone_into(user);
+            }
+        }
+
+        for pinned in spec.secrets_mut() {
+            let id = SecretId { tenant: app.tenant.clone(), name: pinned.name.clone() };
+            if self.database_with_secret(&id).is_some() {
+                pinned.version = self.secret(&id)?.newest();
+            }
+        }
+        (spec != *old).then_some(spec)
+    }
+}
+
+/// The sources of a spec whose only source is its manifest.
+fn config_of_manifest(spec: &AppSpec) -> Config {
+    let variables = spec.env.keys().chain(spec.secrets.keys());
+    Config {
+        sets: Vec::new(),
+        manifest: spec.env.clone(),
+        manifest_secrets: spec.manifest_secrets(),
+        origins: variables.map(|variable| (variable.clone(), Origin::Manifest)).collect(),
+    }
+}
