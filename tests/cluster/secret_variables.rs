@@ -56,7 +56,7 @@ fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
 }
 
 #[test]
-fn a_rollback_removes_the_secret_that_an_earlier_rollback_restored() {
+fn a_rollback_keeps_the_secret_that_an_earlier_rollback_restored_for_the_next_release() {
     with_lab(|lab| {
         let host = lab.init("");
         let value = || host.ok("exec shop -- sh -c 'echo \"${KEY-unset}\"'");
@@ -69,8 +69,9 @@ fn a_rollback_removes_the_secret_that_an_earlier_rollback_restored() {
         assert_eq!(value(), "hunter1\n");
 
         host.ok("rollback shop v1");
-        host.ok("config set MODE=plain -a shop");
         assert_eq!(value(), "unset\n");
+        host.ok("config set MODE=plain -a shop");
+        assert_eq!(value(), "hunter2\n");
     });
 }
 

@@ -26,7 +26,7 @@ from steps import FEATURES, VERBS, Step, parse
 
 ROOT = Path(__file__).resolve().parents[2]
 # Together they use every verb, and take about two minutes on two cores.
-FIXED_SEEDS = [3, 96, 259, 284, 285]
+FIXED_SEEDS = [7, 96, 259, 284, 285]
 STEPS = 35
 
 

@@ -135,12 +135,13 @@ class Rules:
         app.release = app.history[self.step.number] = release
 
     def rollback(self, name: str, number: str) -> None:
-        """The code and the variables go back, and the edits stay."""
+        """The code and the variables go back, and the edits and later secrets stay."""
         app = self.app(name)
         release = app.history.get(int(number), app.release)
         require(release != app.release)
 
-        restored = dict(release.variables)
+        restored = {key: it for key, it in app.variables.items() if it.is_secret}
+        restored |= release.variables
         for key, variable in release.variables.items():
             # The old release gets its plain value, but the next one has the secret again.
             if not variable.is_secret and variable.value in self.state.secrets:

@@ -296,7 +296,7 @@ async fn rollback_restores_own_variables_and_names_shared_ones() {
 
     let back = v1::RollbackRequest { app: "shop".into(), ..Default::default() };
     let notes = world.apps().rollback(back).await.expect("rolls back").into_inner().notes;
-    assert!(notes[1].starts_with("config rolled back too: MODE;"), "{notes:?}");
+    assert!(notes[1].starts_with("warning: config rolled back too: MODE;"), "{notes:?}");
     assert_eq!(notes[2], "warning: the next release will change SHARED (set common)");
     world.settle();
 

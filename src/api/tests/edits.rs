@@ -221,14 +221,21 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 }
 
 #[tokio::test]
-async fn a_rollback_names_the_secrets_that_it_removes_beside_plain_variables() {
-    let world = shop().await;
+async fn a_rollback_keeps_a_later_secret_for_the_next_release() {
+    let world = shop_at_level(LEVEL_4).await;
     set_secret(&world, "shop", "later").await;
+    let later = spec(&world, "shop").secrets;
     change_config(&world, &[("TITLE", "later")], &[]).await;
 
     let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
     let notes = world.apps().rollback(back).await.unwrap().into_inner().notes;
-    assert!(notes.iter().any(|note| note.starts_with("config rolled back too: KEY, TITLE;")), "{notes:?}");
+    for start in ["warning: config rolled back too: TITLE;", "warning: the next release will change KEY"] {
+        assert!(notes.iter().any(|note| note.starts_with(start)), "{notes:?}");
+    }
+
+    world.settle();
+    world.deployed("app = 'shop'").await;
+    assert_eq!(spec(&world, "shop").secrets, later);
 }
 
 #[tokio::test]

@@ -38,7 +38,10 @@ impl ClusterState {
         // An earlier rollback to one of them has given the config the later secrets.
         let as_restored: Vec<AppSpec> = left.iter().map(|release| self.with_later_secrets(release)).collect();
         let specs = left.iter().map(|release| &*release.spec).chain(&as_restored);
-        let secrets = Self::secrets_to_restore(specs, spec);
+        let mut secrets = Self::secrets_to_restore(specs, spec);
+        // Nobody can read a secret back, so the app keeps a later one for its next release.
+        secrets.retain(|_, secret| secret.is_some() || self.feature_level < LEVEL_4);
+
         let restored = own_variables(spec);
         let mut wanted: BTreeMap<String, Option<String>> = BTreeMap::new();
         for release in &left {

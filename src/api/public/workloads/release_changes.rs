@@ -40,7 +40,7 @@ pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, releas
     let names: BTreeSet<&String> = changes.flat_map(|change| change.changes.keys()).collect();
     let restored = (!names.is_empty()).then(|| {
         let names = limited(names.into_iter().cloned().collect()).join(", ");
-        format!("config rolled back too: {names}; see `nodectl config history -a {}`", release.app)
+        format!("warning: config rolled back too: {names}; see `nodectl config history -a {}`", release.app)
     });
 
     let pending = pending(after, release, &[]);
