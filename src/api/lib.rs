@@ -52,7 +52,7 @@ pub use nodectl_forge::git;
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
 #[doc(hidden)]
-pub use peer::identity::SESSION_KEY;
+pub use peer::identity::{RENEWAL_PROOF_KEY, SESSION_KEY};
 pub use peer::machine::{Machine, Remote};
 pub use public::cluster::backup::write_backup;
 #[doc(hidden)]

@@ -164,6 +164,7 @@ impl Leader {
                 phase: v1::KeyRotationPhase::from(rotation.phase).into(),
                 authority: rotation.successor.as_ref().map(|it| it.authority.0.clone()).unwrap_or_default(),
                 keys: new_keys.as_ref().filter(|_| is_for_keys).map(set_to_wire),
+                renewal_proof: new_keys.iter().flat_map(|keys| keys.renewal_proof(node.id.0)).collect(),
             };
             let call = self.keyrings.sync(node.id, request);
             let (id, is_down) = (node.id, node.status == NodeStatus::Down);

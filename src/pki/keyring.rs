@@ -43,6 +43,8 @@ const AUTHORITY: &str = "authority.pem";
 const AUTHORITY_KEY: &str = "authority-key.pem";
 const CLUSTER_KEY: &str = "cluster-key";
 const SEALING_KEY: &str = "sealing-key";
+/// On a worker: see `KeySet::renewal_proof`. It is worthless once its rotation has ended.
+const RENEWAL_PROOF: &str = "renewal-proof";
 const RECIPIENT: &str = "recovery.pub";
 /// Exists during a rotation, and then outranks the CA key and the cluster key, which cannot be replaced at once.
 const ROTATION: &str = "rotation-keys";
@@ -98,6 +100,19 @@ impl Keyring {
         let roots: String = credentials.roots().iter().map(|root| armour("CERTIFICATE", root)).collect();
         self.write(AUTHORITY, roots.as_bytes())?;
         self.write(NODE, text.as_bytes())
+    }
+
+    /// The proof that the latest key rotation gave this worker, if any.
+    #[doc(hidden)]
+    pub fn renewal_proof(&self) -> Option<Vec<u8>> {
+        self.read(RENEWAL_PROOF).ok()
+    }
+
+    /// # Errors
+    /// The file cannot be written.
+    #[doc(hidden)]
+    pub fn put_renewal_proof(&self, proof: &[u8]) -> Result<(), Error> {
+        self.write(RENEWAL_PROOF, proof)
     }
 
     /// The certificates of the cluster's CA. They are never wrapped.

@@ -14,6 +14,8 @@ use tonic::Request;
 
 /// The gRPC metadata key under which a worker sends its session, in decimal.
 pub const SESSION_KEY: &str = "nodectl-session";
+/// The metadata in which a worker sends its `KeySet::renewal_proof`.
+pub const RENEWAL_PROOF_KEY: &str = "nodectl-renewal-proof-bin";
 
 /// `None` for servers and for workers older than feature level 2.
 pub(crate) fn session_of<T>(request: &Request<T>) -> Option<Session> {

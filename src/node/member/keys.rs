@@ -142,6 +142,10 @@ impl NodeKeys {
     }
 
     async fn reach_as_worker(&self, request: &v1::SyncKeysRequest) -> anyhow::Result<()> {
+        if !request.renewal_proof.is_empty() {
+            self.cluster.keyring.put_renewal_proof(&request.renewal_proof)?;
+        }
+
         let mut credentials = self.cluster.credentials.current();
         let mut roots = credentials.roots().to_vec();
         if !roots.iter().any(|root| root[..] == request.authority[..]) {

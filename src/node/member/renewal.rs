@@ -2,6 +2,7 @@
 
 use super::{Cluster, RETRY_EVERY};
 use anyhow::Context;
+use nodectl_api::RENEWAL_PROOF_KEY;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_pki::{Credentials, Request, Role};
@@ -9,6 +10,7 @@ use nodectl_proto::v1;
 use nodectl_proxy::Supervisor;
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::metadata::MetadataValue;
 
 impl Cluster {
     pub(crate) async fn keep_renewed(&self) -> anyhow::Result<()> {
@@ -99,6 +101,11 @@ impl Cluster {
             let mut client = v1::access_client::AccessClient::new(self.dialer.channel(server));
             let message =
                 v1::RenewRequest { certificate_request: bytes::Bytes::copy_from_slice(request), proxy };
+            let mut message = tonic::Request::new(message);
+            if let Some(proof) = self.keyring.renewal_proof() {
+                message.metadata_mut().insert_bin(RENEWAL_PROOF_KEY, MetadataValue::from_bytes(&proof));
+            }
+
             match tokio::time::timeout(Duration::from_secs(10), client.renew(message)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),

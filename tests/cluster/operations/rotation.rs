@@ -6,7 +6,8 @@ use crate::stage::SOON;
 use crate::workers::holders;
 use nodectl::backup::{RecoveryKey, Sealed};
 use nodectl::model::ClusterState;
-use nodectl::pki::{Credentials, Expect, Identity, Keyring, Role, SHORT_LIVED, client_config};
+use nodectl::pki::{Credentials, Expect, Identity, Keyring, Request, Role, SHORT_LIVED, client_config, mesh};
+use nodectl::proto::v1;
 use nodectl::vault::Vault;
 use std::fs;
 use std::io::{self, Read, Write};
@@ -43,6 +44,17 @@ fn connect(number: u8, port: u16, credentials: &Credentials) -> io::Result<Conne
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
     stream.read_exact(&mut [0])?;
     Ok(stream)
+}
+
+/// Asks the server on host `number` to renew a certificate.
+fn renew(number: u8, credentials: &Credentials) -> Result<(), String> {
+    let certificate_request = Request::generate().expect("a request").der().to_vec().into();
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let channel = mesh::channel_to_any(vec![format!("10.77.0.{number}:7400")], credentials).await;
+        let mut client = v1::access_client::AccessClient::new(channel.expect("the old CA is trusted"));
+        let reply = client.renew(v1::RenewRequest { certificate_request, proxy: false }).await;
+        reply.map(drop).map_err(|status| status.message().to_owned())
+    })
 }
 
 fn state_in(lab: &Lab, backup: &str) -> ClusterState {
@@ -166,6 +178,12 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
                 let name = format!("m{}", blocked + 1);
                 wait_until_only_blocked_by(&servers[0], &name, phase);
                 servers[0].ok(&format!("backup during-{phase}"));
+                if phase == "reissue" {
+                    for identity in [worker_id, server_id, Identity { role: Role::Worker, ..server_id }] {
+                        let refusal = renew(1, &signed_by_disk(lab, 5, identity)).unwrap_err();
+                        assert_contains(&refusal, "this certificate cannot be renewed");
+                    }
+                }
                 kill_leader(&mut servers);
 
                 for (index, server) in servers.iter().enumerate() {

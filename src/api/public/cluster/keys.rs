@@ -125,28 +125,38 @@ impl Api {
         })
     }
 
+    /// While the new CA issues and the old one is still trusted, a renewal would turn a forged certificate into a
+    /// lasting one. Servers issue their own, a login has a registered key, and a worker has its `proof`.
+    pub(super) fn check_renewal_in_rotation(
+        &self,
+        state: &ClusterState,
+        member: &Identity,
+        request: &[u8],
+        proof: &[u8],
+    ) -> Result<(), Fault> {
+        let rotation = state.key_rotation().filter(|it| !matches!(it.phase, Phase::Trust | Phase::Done));
+        let Some(rotation) = rotation else { return Ok(()) };
+
+        let is_genuine = if member.role.is_login() {
+            let registered = state.operators.get(&member.id).and_then(|login| login.key);
+            registered
+                .is_some_and(|key| nodectl_pki::Request::key_hash(request).is_ok_and(|hash| hash == key.hash))
+        } else {
+            let (keys, successor) = (self.server_keys(), rotation.successor);
+            let new = keys.as_ref().zip(successor).and_then(|(keys, it)| keys.find(&it.authority.0));
+            // A `Hash` is compared in constant time.
+            new.is_some_and(|new| blake3::Hash::from(new.renewal_proof(member.id)) == *proof)
+        };
+        match is_genuine {
+            true => Ok(()),
+            false => Err(Fault::Denied(
+                "the cluster's keys are being replaced, and this certificate cannot be renewed".into(),
+            )),
+        }
+    }
+
     async fn change_keys(&self, by: &str, change: KeyChange) -> Result<(), Fault> {
         self.store.propose(by, Action::Maintain(Maintenance::ChangeKeys(change))).await?;
         Ok(())
     }
-}
-
-/// While the new CA issues and the old one is still trusted, a renewal would turn a forged certificate into a
-/// lasting one. Servers issue their own, and a login has a registered key. Only workers have no other proof.
-pub(super) fn check_renewal_in_rotation(
-    state: &ClusterState,
-    member: &Identity,
-    request: &[u8],
-) -> Result<(), Fault> {
-    let phase = state.key_rotation().map(|rotation| rotation.phase);
-    if member.role == Role::Worker || matches!(phase, None | Some(Phase::Trust | Phase::Done)) {
-        return Ok(());
-    }
-
-    let login = state.operators.get(&member.id).filter(|_| member.role.is_login());
-    let registered = login.and_then(|login| login.key).map(|key| key.hash);
-    if registered.is_some() && registered == nodectl_pki::Request::key_hash(request).ok() {
-        return Ok(());
-    }
-    Err(Fault::Denied("the cluster's keys are being replaced, and this certificate cannot be renewed".into()))
 }

@@ -207,7 +207,14 @@ impl Api {
         })
     }
 
-    async fn renew_for(&self, caller: Caller, message: v1::RenewRequest) -> Result<v1::RenewReply, Fault> {
+    async fn renew_for(
+        &self,
+        caller: Caller,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<v1::RenewReply, Fault> {
+        let proof =
+            request.metadata().get_bin(crate::RENEWAL_PROOF_KEY).and_then(|proof| proof.to_bytes().ok());
+        let message = request.into_inner();
         let gate = self.gatekeeper()?;
         let Caller::Member(peer) = caller else {
             return Err(Fault::Denied("only members have certificates".into()));
@@ -216,7 +223,12 @@ impl Api {
         let state = self.view(false).await?.state;
         let member = peer.identity;
         check_may_renew(&state, &member, self.store.now())?;
-        super::keys::check_renewal_in_rotation(&state, &member, &message.certificate_request)?;
+        self.check_renewal_in_rotation(
+            &state,
+            &member,
+            &message.certificate_request,
+            &proof.unwrap_or_default(),
+        )?;
 
         let (role, lifetime) = match member.role {
             Role::Operator | Role::User if message.proxy => {
@@ -296,6 +308,6 @@ impl v1::access_server::Access for Api {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
         let caller = caller(&request);
-        Ok(Response::new(self.renew_for(caller, request.into_inner()).await?))
+        Ok(Response::new(self.renew_for(caller, request).await?))
     }
 }
