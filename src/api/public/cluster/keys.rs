@@ -62,8 +62,9 @@ impl Api {
         let rotation = rotation.unwrap_or_default();
 
         // A user of the identity provider signs in again at the end of each session anyway.
+        let lacks_key = |login: &Operator| login.key.is_none_or(|key| key.expires_at <= self.store.now());
         let unrenewable =
-            state.operators.values().filter(|login| login.key.is_none() && login.external.is_none());
+            state.operators.values().filter(|login| lacks_key(login) && login.external.is_none());
         let host_key = crate::git::ssh::host_key(self.vault()?);
         Ok(v1::KeyRotationView {
             phase: phase.unwrap_or_default().into(),
@@ -86,12 +87,16 @@ impl Api {
         };
         let state = self.store.view().state;
         let Some(login) = state.operators.get(&operator) else { return };
-        if state.feature_level < LEVEL_4 || login.key.is_some_and(|known| known.hash != hash) {
+        if state.feature_level < LEVEL_4 {
             return;
         }
 
-        let key =
-            LoginKey { hash, expires_at: self.store.now().saturating_add(gate.operator_life + RENEWABLE) };
+        let now = self.store.now();
+        let key = match login.key {
+            // Version 0.3 makes a new key for each renewal. Accepting it would let a forger register one too.
+            Some(known) if known.hash != hash => LoginKey { expires_at: known.expires_at.min(now), ..known },
+            _ => LoginKey { hash, expires_at: now.saturating_add(gate.operator_life + RENEWABLE) },
+        };
         if let Err(error) = self.change_keys(&login.label(), KeyChange::RegisterLogin { operator, key }).await
         {
             tracing::warn!(%error, "could not record the key of a login");

@@ -39,6 +39,14 @@ pub async fn run(args: RotateKeysArguments, client: Client) -> anyhow::Result<()
     };
     let mut view = reply.map_err(explain)?.into_inner();
 
+    // The caller's login may be among them, and then never sees the result.
+    if !args.status && !view.unrenewable_logins.is_empty() {
+        out.note(format!(
+            "warning: these logins will need a new token: {}",
+            view.unrenewable_logins.join(", ")
+        ));
+    }
+
     let follows = !args.status && !args.detach;
     if follows {
         view = follow(view, args.timeout, &client, &out).await?;
