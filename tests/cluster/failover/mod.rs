@@ -5,7 +5,7 @@ mod checker;
 mod cluster;
 mod faults;
 
-use crate::harness::{Disk, signal, wait_for};
+use crate::harness::{Disk, signal, text, wait_for};
 use crate::postgres_image;
 use crate::stage::with_nodes_on;
 use cluster::{Cluster, RECOVERED, member_processes};
@@ -76,6 +76,7 @@ fn operations_keep_a_database_serving() {
         primary_with_a_full_disk_is_replaced(&cluster, disks);
         cluster.verify();
         unsafe_promotion_needs_an_operator(&cluster);
+        new_password_ends_a_session_on_a_standby(&cluster);
     });
 }
 
@@ -215,4 +216,27 @@ fn unsafe_promotion_needs_an_operator(cluster: &Cluster<'_>) {
     Fault::Crash.inject(cluster, &standby);
     Fault::Crash.inject(cluster, &primary);
     assert_eq!(cluster.wait_until_whole(), survivor);
+}
+
+/// Comes last, because the checker has the old password.
+fn new_password_ends_a_session_on_a_standby(cluster: &Cluster<'_>) {
+    let url = cluster.run(&["db", "url", "main", "--host", "standby.main.internal"]);
+    let psql = |words: &[&str]| {
+        cluster
+            .stage
+            .at("node-1", &[&["exec", "main/postgres.1", "--", "psql", url.trim(), "-Atc"], words].concat())
+    };
+    let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+
+    std::thread::scope(|scope| {
+        let session = scope.spawn(|| psql(&["SELECT pg_sleep(120)"]));
+        wait_for("the session", RECOVERED, || match text(&psql(&[sleepers]).stdout).trim() {
+            "1" => Ok(()),
+            other => Err(other.to_owned()),
+        });
+
+        cluster.run(&["db", "password", "main", "--now"]);
+        let said = text(&session.join().expect("no panic").stderr);
+        assert!(said.contains("terminating connection due to administrator command"), "{said}");
+    });
 }

@@ -52,9 +52,15 @@ pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<Exi
 
     let changed_at =
         execute(client, name, format!("{} SELECT now();", login::apply(APP_USER, &new.password))).await?;
+    if args.now {
+        end_sessions(&out, client, name, &opened_before(&changed_at)).await?;
+    }
+
     out.note("moving the apps to the new password");
     roll_out(&out, client, name, &new, "the old password no longer works").await?;
-    execute(client, name, end_old_logins(&changed_at)).await?;
+    let old = format!("usename ~ '^{TEMPORARY_USER_PREFIX}' OR {}", opened_before(&changed_at));
+    end_sessions(&out, client, name, &old).await?;
+    execute(client, name, drop_temporary_roles()).await?;
 
     match out.is_json() {
         true => out.json_line(&serde_json::json!({ "name": name, "changed": true }))?,
@@ -108,12 +114,20 @@ pub(super) fn create_app_alias(role: &str) -> String {
     )
 }
 
-/// Ends the sessions that the old password opened, and drops the temporary roles of all runs.
-fn end_old_logins(changed_at: &str) -> String {
+/// The condition for the sessions that the old password has opened.
+fn opened_before(changed_at: &str) -> String {
+    format!("usename = '{APP_USER}' AND client_port > 0 AND backend_start < '{changed_at}'")
+}
+
+async fn end_sessions(out: &Out, client: &Client, name: &str, condition: &str) -> anyhow::Result<()> {
+    let ended = users::end_sessions(out, client, &Primary::find(client, name).await?, condition).await;
+    ended.with_context(|| format!("could not end the old sessions; run `nodectl db password {name}` again"))
+}
+
+/// Includes those of interrupted runs.
+fn drop_temporary_roles() -> String {
     format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename ~ '^{TEMPORARY_USER_PREFIX}'
-             OR usename = '{APP_USER}' AND client_port > 0 AND backend_start < '{changed_at}';
-         SELECT format('ALTER ROLE %I NOLOGIN', rolname),
+        "SELECT format('ALTER ROLE %I NOLOGIN', rolname),
              format('REASSIGN OWNED BY %1$I TO {APP_USER}; DROP OWNED BY %1$I; DROP ROLE %1$I', rolname)
              FROM pg_roles WHERE rolname ~ '^{TEMPORARY_USER_PREFIX}' \\gexec"
     )

@@ -248,17 +248,7 @@ impl Server {
     }
 
     async fn end_sessions(&self, out: &Out, client: &Client, user: &str) -> anyhow::Result<()> {
-        let script =
-            format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}';");
-        self.primary.script(client, MAINTENANCE, &script).await?;
-
-        // One that is unreachable must not keep a user from being revoked.
-        for standby in self.primary.standbys() {
-            if let Err(error) = standby.script(client, MAINTENANCE, &script).await {
-                out.note(format!("warning: sessions of {user} on a standby may still be open: {error}"));
-            }
-        }
-        Ok(())
+        end_sessions(out, client, &self.primary, &format!("usename = '{user}'")).await
     }
 
     fn print_url(&self, out: &Out, user: &str, password: &str) -> anyhow::Result<()> {
@@ -276,4 +266,23 @@ impl Server {
         ));
         Ok(())
     }
+}
+
+/// Ends the sessions on all members that meet a condition on `pg_stat_activity`.
+pub(super) async fn end_sessions(
+    out: &Out,
+    client: &Client,
+    primary: &Primary,
+    condition: &str,
+) -> anyhow::Result<()> {
+    let script = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {condition};");
+    primary.script(client, MAINTENANCE, &script).await?;
+
+    // One that is unreachable must not keep a password from being revoked.
+    for standby in primary.standbys() {
+        if let Err(error) = standby.script(client, MAINTENANCE, &script).await {
+            out.note(format!("warning: old sessions on a standby may still be open: {error}"));
+        }
+    }
+    Ok(())
 }
