@@ -270,7 +270,11 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
 }
 
 async fn add_variables(context: &Context) -> Result<Outcome, Status> {
-    let (variables, roll) = (deploy::variables(context.field("variables"))?, roll(context));
+    let (mut variables, roll) = (deploy::variables(context.field("variables"))?, roll(context));
+    // Alone, it is refused with the reason.
+    let port = if variables.len() > 1 { variables.remove("PORT") } else { None };
+    let skipped =
+        Vec::from_iter(port.map(|_| "Skipped PORT: nodectl sets it to the process's port.".to_owned()));
     if variables.is_empty() {
         return Err(Status::invalid_argument("the text has no KEY=value line"));
     }
@@ -291,5 +295,5 @@ async fn add_variables(context: &Context) -> Result<Outcome, Status> {
     } else {
         format!("Set {}.", changed.join(", "))
     };
-    Ok(Outcome::Done([vec![headline], rolled(&apps), notes].concat().join("\n")))
+    Ok(Outcome::Done([vec![headline], skipped, rolled(&apps), notes].concat().join("\n")))
 }

@@ -29,7 +29,7 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             td { code { (it.variable) } }
             // For a secret, the API sends only its name and version.
             td class="wrap" { @if it.is_secret { span class="dim" { (it.value) } } @else { code { (it.value) } } }
-            td { (it.origin) @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
+            td { @if it.origin == "config set" { "set on the app" } @else { (it.origin) } @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
             td class="end" {
                 // The app that publishes a variable, or the database, decides its value.
                 @if !it.origin.starts_with("dependency ") {

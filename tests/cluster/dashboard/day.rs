@@ -155,7 +155,7 @@ impl Day<'_> {
         self.browser.until("return document.querySelectorAll('.tabs a').length === 6");
         self.act(
             "variables",
-            &[("variables", &format!("# keys\r\nexport KEY=\"{SECRET}\"\nEMPTY="))],
+            &[("variables", &format!("# keys\r\nexport KEY=\"{SECRET}\"\nPORT=3000\nEMPTY="))],
             "Set EMPTY, KEY.",
         );
         self.serves_with("shop", SECRET);
