@@ -12,8 +12,8 @@ use nodectl_model::syntax::quantity::parse_bytes;
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 6] =
-    ["db-create", "db-attach", "db-detach", "db-fork", "db-restore", "db-remove"];
+pub(super) const ACTIONS: [&str; 7] =
+    ["db-create", "db-attach", "db-detach", "db-backup", "db-fork", "db-restore", "db-remove"];
 
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
     let (name, app) = (context.field("name"), context.field("app"));
@@ -33,6 +33,11 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                 (checkbox("deploy", "Deploy the change now", true))
             };
             ("Detach", format!("Detach {name} from {app}"), format!("detach {database} {of_app}"), body)
+        }
+        "db-backup" => {
+            let body =
+                html! { p { (name) " is backed up continuously. Its newest commits are uploaded now." } };
+            ("Back up", format!("Back up {name}"), format!("backups {database}"), body)
         }
         "db-fork" => {
             let body = html! {
@@ -159,6 +164,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 reply.notes,
             )
         }
+        "db-backup" => return back_up(context, name).await,
         "db-attach" | "db-detach" => return change_attachment(context, action == "db-attach").await,
         "db-remove" if field("confirm") != name => {
             return Err(Status::invalid_argument(format!("type {name} to confirm")));
@@ -172,6 +178,20 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         _ => return Err(unknown_action()),
     };
     Ok(Outcome::Moved([vec![headline], notes].concat().join("\n"), format!("/ui/databases/{new_name}")))
+}
+
+/// Listing a database's backups first uploads its newest WAL.
+async fn back_up(context: &Context, name: String) -> Result<Outcome, Status> {
+    let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
+    let archives = context.client.write(rpc::database_archives::LIST, request).await?;
+    if !archives.problem.is_empty() {
+        return Err(Status::failed_precondition(format!("{name} is not backed up: {}", archives.problem)));
+    }
+
+    let unfinished =
+        || Status::failed_precondition(format!("the first full backup of {name} has not finished"));
+    let until_ms = archives.windows.last().ok_or_else(unfinished)?.until_ms;
+    Ok(Outcome::Done(format!("{name} is backed up until {}.", widgets::rfc_3339(until_ms))))
 }
 
 fn create_request(context: &Context) -> Result<v1::CreateDatabaseRequest, Status> {

@@ -158,6 +158,7 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
     let actions = html! {
         @if is_postgres {
             @if backups.latest_restore_ms > 0 && context.identity().deploys_in_whole_tenant() {
+                @if backups.enabled { (button("Back up", "db-backup", &[("name", status.name.as_str())])) }
                 (button("Restore", "db-restore", &[("name", status.name.as_str())]))
             }
         } @else {

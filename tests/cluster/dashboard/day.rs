@@ -181,6 +181,7 @@ impl Day<'_> {
         self.open("databases/main");
         self.browser
             .until(&format!("return new Date($('time[data-local]:last-of-type').dateTime) > {written_ms}"));
+        self.act("db-backup", &[], "main is backed up until");
         self.act("db-restore", &[("new", "earlier")], "into earlier.");
         self.database_is_ready("earlier");
         assert_eq!(orders("earlier"), "42\n");
