@@ -4,7 +4,10 @@
 Five apps write a line a second and get two requests a second. Every half minute one of them gets a new release,
 and an operator reads its status and logs. A job runs each minute.
 
-  cargo build --release && bench/soak.py [--binary FILE] [--minutes 120]"""
+The histories of releases, events and audit entries are bounded, but take days to fill at this pace. They are filled
+first, so that only a leak shows as growth.
+
+  cargo build --release && bench/soak.py [--binary FILE] [--minutes 120] [--empty-histories]"""
 
 import argparse
 import itertools
@@ -29,6 +32,8 @@ memory = "32MB"
 stop = {{ signal = "KILL" }}
 """
 JOB = '[[job]]\nname = "tick"\nschedule = "* * * * *"\ncommand = ["true"]\nmemory = "32MB"\n'
+RELEASES_KEPT = 50
+AUDIT_ENTRIES_KEPT = 10_000
 
 
 def deploy(nodes: Stage) -> None:
@@ -37,6 +42,13 @@ def deploy(nodes: Stage) -> None:
         manifest = Path(nodes.data, f"{app}.toml")
         manifest.write_text(MANIFEST.format(app) + (JOB if app == APPS[0] else ""))
         nodes.at("node-1", "deploy", "-f", str(manifest))
+
+
+def fill_histories(nodes: Stage) -> None:
+    for number, app in itertools.product(range(RELEASES_KEPT), APPS):
+        nodes.at("node-1", "config", "set", f"FILL={number}", "-a", app)
+    for number in range(AUDIT_ENTRIES_KEPT):
+        nodes.at("node-1", "config", "set", f"FILL={number}", "-a", APPS[0], "--no-deploy")
 
 
 def operate(nodes: Stage, turn: int) -> None:
@@ -63,6 +75,7 @@ def memory(one: dict) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=120)
+    parser.add_argument("--empty-histories", action="store_true", help="measure a new cluster")
     options = parser.parse_args()
     own_network()
     need("busybox")
@@ -71,6 +84,9 @@ def main() -> None:
 
     with stage(3) as nodes:
         deploy(nodes)
+        if not options.empty_histories:
+            fill_histories(nodes)
+
         start, failures = time.monotonic(), 0
         for turn in itertools.count():
             if turn % 2 == 0:
