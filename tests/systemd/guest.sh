@@ -105,6 +105,27 @@ commands_and_builds_die_before_apps() {
     [ "$(recorder_pids)" = "$before" ] || fail "the app was restarted"
 }
 
+node_outlasts_a_program_that_fills_the_memory() {
+    local before group
+    before=$(recorder_pids)
+    expect '^[89][0-9]{8}$' sh -c 'cat /sys/fs/cgroup/nodectl-*/memory.max'
+    for group in /sys/fs/cgroup/{system.slice{,/nodectl.service},nodectl-*{,/proxy}}; do
+        expect '^[0-9]{8,9}$' cat "$group/memory.min"
+    done
+
+    # Leaves 20 MB, which is less than a quarter of the reserve.
+    mount -t tmpfs -o size=1G ballast /mnt
+    for _ in $(seq 30); do
+        awk '/^MemAvailable/ && $2 > 20000 { print $2 - 20000 }' /proc/meminfo |
+            xargs -r -I KB fallocate -l KBK "$(mktemp -p /mnt)"
+        nodectl events | grep 'low on memory' >/dev/null && break
+        sleep 1
+    done
+    expect 'node guest is low on memory' nodectl events
+    umount /mnt
+    [ "$(recorder_pids)" = "$before" ] || fail "the app was restarted"
+}
+
 restart_keeps_containers_and_waits_for_the_node() {
     local before
     before=$(recorder_pids)
@@ -184,6 +205,7 @@ boot_1() {
     check install_node
     check limits_hold_with_swap
     check commands_and_builds_die_before_apps
+    check node_outlasts_a_program_that_fills_the_memory
     check restart_keeps_containers_and_waits_for_the_node
     check failure_is_explained_and_logged_as_an_error
 
