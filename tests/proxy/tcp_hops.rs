@@ -185,7 +185,6 @@ async fn either_node_resets_its_streams_when_the_other_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: just test-full"]
 async fn stream_outlasts_a_stalled_reader_but_not_a_frozen_peer() {
     let (frozen, alive) = (Service::start(limits()).await, Service::start(limits()).await);
     let (mut client, mut app) = alive.connect().await;
