@@ -13,6 +13,8 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 NOTICE_NAME = re.compile(r"(UN)?LICEN[CS]E|COPYING|COPYRIGHT|NOTICE", re.IGNORECASE)
 NOT_COMPILED = {"tests", "test", "examples", "benches", "testdata"}
+# Our own code under another crate's name.
+REPLACED = {"rust-criu"}
 # Linked statically on Linux. Debian's copyright file refers to the second one.
 GLIBC = [Path("/usr/share/doc/libc6/copyright"), Path("/usr/share/common-licenses/LGPL-2.1")]
 
@@ -25,7 +27,7 @@ def output(*command: str) -> str:
 
 def linked_packages() -> list[Package]:
     tree = output("cargo", "tree", "--locked", "-p", "nodectl", "-e", "normal", "--prefix", "none")
-    linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
+    linked = {tuple(line.split()[:2]) for line in tree.splitlines() if line.split()[0] not in REPLACED}
     host = output("rustc", "--print", "host-tuple")
     metadata = json.loads(output("cargo", "metadata", "--locked", "--format-version=1", "--filter-platform", host))
     return [
