@@ -64,7 +64,6 @@ pub use public::logs::settings::log_config;
 pub use public::workloads::deploy::content_hash;
 
 use auth::tenant;
-use futures_util::TryStreamExt;
 use middleware::access::AccessLayer;
 use nodectl_base::background::Tasks;
 use nodectl_controller::leader;
@@ -426,39 +425,22 @@ async fn serve_at(
     api_listener: ApiListener,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let server = || {
-        // No keepalive: the kernel reports a closed Unix socket at once, and pings would disconnect `logs -f
-        // | less` while its reader pauses. Cluster members send their own pings.
-        Server::builder()
-            // Registry clients, git and curl speak HTTP/1.1.
-            .accept_http1(true)
-            .max_concurrent_streams(STREAMS_MAX)
-            .http2_max_pending_accept_reset_streams(Some(64))
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(2 * WINDOW_BYTES)
-    };
+    // No keepalive: the kernel reports a closed Unix socket at once, and pings would disconnect `logs -f
+    // | less` while its reader pauses. Cluster members send their own pings.
+    let settings = Server::builder()
+        // Registry clients, git and curl speak HTTP/1.1.
+        .accept_http1(true)
+        .max_concurrent_streams(STREAMS_MAX)
+        .http2_max_pending_accept_reset_streams(Some(64))
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(2 * WINDOW_BYTES);
 
-    match api_listener {
-        ApiListener::Unix(listener) => {
-            server()
-                .layer(middleware::panics::CatchLayer)
-                .layer(AccessLayer::new(authorizer, Some(listen::Origin::LOCAL)))
-                .add_routes(routes)
-                .serve_with_incoming_shutdown(listen::connections(listener), stopping.cancelled_owned())
-                .await
-        }
-        ApiListener::Mesh(connections) => {
-            server()
-                .layer(middleware::panics::CatchLayer)
-                .layer(AccessLayer::new(authorizer, None))
-                .add_routes(routes)
-                .serve_with_incoming_shutdown(
-                    connections.map_ok(listen::Connection::new),
-                    stopping.cancelled_owned(),
-                )
-                .await
-        }
-    }
+    let (origin, connections) = match api_listener {
+        ApiListener::Unix(listener) => (Some(listen::Origin::LOCAL), listen::connections(listener)),
+        ApiListener::Mesh(accepted) => (None, listen::mesh_connections(accepted)),
+    };
+    let service = AccessLayer::new(authorizer, origin).protect(routes);
+    nodectl_proto::server::serve(settings, service, connections, Box::pin(stopping.cancelled_owned())).await
 }
 
 /// Serves the API on a Unix socket alone; see [`serve`].

@@ -1,15 +1,17 @@
 //! Incoming connections and their origin.
 
+use futures_util::TryStreamExt;
 use nodectl_dashboard::Takeover;
 use nodectl_pki::mesh::{Accepted, Caller};
+use nodectl_proto::server::{Connections, connection};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{UnixListener, UnixStream};
-use tokio_stream::Stream;
+use tokio::net::UnixListener;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 /// Long enough not to spin while file descriptors are exhausted, short enough not to be noticed.
@@ -17,18 +19,23 @@ const RETRY: Duration = Duration::from_millis(50);
 
 /// Accepts connections forever. A failed accept (no descriptors left, a client that disconnected) is retried,
 /// since tonic would stop serving at the first error.
-pub(super) fn connections(listener: UnixListener) -> impl Stream<Item = io::Result<UnixStream>> {
-    futures_util::stream::unfold(listener, |listener| async move {
+pub(super) fn connections(listener: UnixListener) -> Connections {
+    Box::pin(futures_util::stream::unfold(listener, |listener| async move {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => return Some((Ok(stream), listener)),
+                Ok((stream, _)) => return Some((Ok(connection(stream)), listener)),
                 Err(error) => {
                     tracing::warn!(%error, "could not accept a connection to the API; trying again");
                     tokio::time::sleep(RETRY).await;
                 }
             }
         }
-    })
+    }))
+}
+
+/// Gives the requests of each connection their [`Origin`].
+pub(super) fn mesh_connections(accepted: ReceiverStream<io::Result<Accepted>>) -> Connections {
+    Box::pin(accepted.map_ok(|stream| connection(Connection::new(stream))))
 }
 
 /// The other end of a connection. Every request has it as an extension.

@@ -12,6 +12,8 @@ pub mod policy;
 pub mod raw;
 #[doc(hidden)]
 pub mod rpc;
+#[doc(hidden)]
+pub mod server;
 mod unary;
 
 /// `nodectl.v1`: the public API, and the records of the store.

@@ -1,6 +1,7 @@
 //! Checks every call against its rule before the handler runs, passes it to the audit log, and hides
 //! the sensitive fields of replies to viewers.
 
+use super::panics::CatchLayer;
 use super::revocation::{Lease, revoked};
 use crate::auth::authorizer::{Authorizer, Principal};
 use crate::auth::table::{self, CallerKind, allowed};
@@ -13,6 +14,7 @@ use http::{Request, Response};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::UNAUTHENTICATED_KEY;
 use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
+use nodectl_proto::server;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -63,6 +65,11 @@ impl AccessLayer {
     pub fn acting_as(authorizer: Authorizer, principal: Principal, source: Option<IpAddr>) -> Self {
         let origin = Origin { caller: principal.caller(authorizer.store.view().state.cluster_id), source };
         Self { authorizer: Some(authorizer), origin: Some(origin), principal: Some(principal) }
+    }
+
+    /// `routes` behind this layer. A panic fails only its call.
+    pub fn protect(&self, routes: Routes) -> server::Service {
+        server::Service::new(CatchLayer.layer(self.layer(routes.prepare())))
     }
 }
 

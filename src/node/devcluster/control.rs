@@ -1,13 +1,16 @@
 //! The gRPC service behind `nodectl chaos`. Actions run one at a time.
 
 use super::machines::Machines;
-use nodectl_proto::v1;
+use futures_util::TryStreamExt;
 use nodectl_proto::v1::chaos_server::{Chaos, ChaosServer};
+use nodectl_proto::{server, v1};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
+use tonic::service::Routes;
+use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 /// Binds the socket, which its owner alone may open.
@@ -36,7 +39,9 @@ pub fn bind(directory: &Path, name: &str) -> std::io::Result<UnixListener> {
 pub async fn serve(listeners: Vec<UnixListener>, machines: Machines) -> anyhow::Result<()> {
     let service = ChaosServer::new(Control { machines, turn: tokio::sync::Mutex::new(()) });
     let incoming = futures_util::stream::select_all(listeners.into_iter().map(UnixListenerStream::new));
-    Ok(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await?)
+    let connections = Box::pin(incoming.map_ok(server::connection));
+    let service = server::Service::new(Routes::new(service));
+    Ok(server::serve(Server::builder(), service, connections, Box::pin(std::future::pending())).await?)
 }
 
 struct Control {

@@ -6,13 +6,14 @@ use crate::auth::{Call, Credential, Requirement, Rule};
 use crate::git::{self, Error, Gate, Mode, Push};
 use crate::listen::{self, Origin};
 use crate::middleware::access::AccessLayer;
-use crate::middleware::panics::CatchLayer;
 use crate::{Api, Store};
 use futures_util::FutureExt;
 use nodectl_forge::{Author, Deployer};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::{Rights, Role};
 use nodectl_pki::mesh::Caller;
+use nodectl_proto::server;
+use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,14 +164,15 @@ async fn serve_hook(
 ) {
     let source = call.source;
     let access = AccessLayer::acting_as(api.authorizer(), Principal::Delegate(Arc::new(call)), source);
-    let server = Server::builder().layer(CatchLayer).layer(access).add_routes(services);
+    let connections = listen::connections(listener);
+    let serving = server::serve(Server::builder(), access.protect(services), connections, pending().boxed());
     let revoked = async move {
         while is_valid(&*api.store) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     };
     tokio::select! {
-        _ = server.serve_with_incoming(listen::connections(listener)) => {}
+        _ = serving => {}
         () = revoked => {}
     }
 }

@@ -1,0 +1,69 @@
+//! One HTTP server for every gRPC listener.
+//!
+//! tonic instantiates hyper and h2 for each pair of connection and service types, at the optimisation level of
+//! the calling crate. [`serve`] takes both boxed, so that code exists once, and is optimised for speed.
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use http::{Extensions, Request, Response};
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::body::Body;
+use tonic::transport::server::Connected;
+use tonic::transport::{Error, Server};
+use tower::ServiceExt;
+use tower::util::BoxCloneService;
+
+pub type Service = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
+
+pub type Connections = BoxStream<'static, io::Result<Box<dyn Connection>>>;
+
+/// Serves until `shutdown` completes, and then waits for the open calls. Dropping the future also closes each
+/// connection after its open calls.
+#[inline(never)]
+pub fn serve(
+    settings: Server,
+    service: Service,
+    connections: Connections,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), Error>> {
+    let service = service.map_request(|mut request: Request<Body>| {
+        if let Some(InsertConnectInfo(insert)) = request.extensions_mut().remove() {
+            insert(request.extensions_mut());
+        }
+        request
+    });
+    settings.serve_with_incoming_shutdown(service, connections, shutdown).boxed()
+}
+
+/// Boxes a connection for [`serve`]. Its requests get its `ConnectInfo` as an extension, as they do in tonic.
+pub fn connection(stream: impl Connection + 'static) -> Box<dyn Connection> {
+    Box::new(stream)
+}
+
+/// Any connection that tonic can serve.
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {
+    fn erased_connect_info(&self) -> InsertConnectInfo;
+}
+
+impl<T: AsyncRead + AsyncWrite + Connected + Send + Unpin> Connection for T {
+    fn erased_connect_info(&self) -> InsertConnectInfo {
+        let info = self.connect_info();
+        InsertConnectInfo(Arc::new(move |extensions| drop(extensions.insert(info.clone()))))
+    }
+}
+
+impl Connected for Box<dyn Connection> {
+    type ConnectInfo = InsertConnectInfo;
+
+    fn connect_info(&self) -> InsertConnectInfo {
+        (**self).erased_connect_info()
+    }
+}
+
+/// Adds a connection's `ConnectInfo`, of any type, to the extensions of a request.
+#[derive(Clone)]
+pub struct InsertConnectInfo(Arc<dyn Fn(&mut Extensions) + Send + Sync>);
