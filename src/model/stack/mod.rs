@@ -14,7 +14,7 @@ pub use provenance::{Provenance, SOURCE_BYTES_MAX, StackUse};
 pub use rebuild::{Obstacle, Standing};
 
 use crate::ClusterState;
-use crate::cluster::records::STACK;
+use crate::cluster::records::{Record, STACK, Unreadable};
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Rejection};
 use crate::event::{EventKind, Notice};
@@ -65,6 +65,20 @@ pub struct Version {
     pub built_at: Timestamp,
     pub built_by: String,
 }
+
+/// The fields of a [`Stack`] that keep its image from being collected.
+#[derive(Deserialize)]
+struct ImageUse {
+    id: StackId,
+    current: Option<VersionImage>,
+}
+
+#[derive(Deserialize)]
+struct VersionImage {
+    image: Digest,
+}
+
+static IMAGE_USE: Record<ImageUse> = Record::new(RECORDS);
 
 impl StackId {
     /// # Errors
@@ -135,6 +149,10 @@ impl ClusterState {
         self.readable(&STACK, &id.key(RECORDS))
     }
 
+    pub fn read_stack(&self, id: &StackId) -> Result<Option<Stack>, Unreadable> {
+        self.read(&STACK, &id.key(RECORDS))
+    }
+
     pub fn stack_script(&self, id: &StackId) -> &str {
         self.setting(&id.key(SCRIPTS)).map_or("", |setting| setting.value.as_str())
     }
@@ -151,22 +169,42 @@ impl ClusterState {
             .collect()
     }
 
-    /// The stack that `name` means in a tenant: its own, or else the cluster's.
+    /// The stack that `name` means in a tenant: its own, readable or not, or else the cluster's.
+    pub fn resolve_stack(&self, tenant: &TenantName, name: &str) -> Option<StackId> {
+        let ids = [Some(tenant.clone()), None].map(|tenant| StackId { tenant, name: name.to_owned() });
+        ids.into_iter().find(|id| self.has_stack(id))
+    }
+
     pub fn find_stack(&self, tenant: &TenantName, name: &str) -> Option<Stack> {
-        let find = |tenant| self.stack(&StackId { tenant, name: name.to_owned() });
-        find(Some(tenant.clone())).or_else(|| find(None))
+        self.stack(&self.resolve_stack(tenant, name)?)
+    }
+
+    pub fn read_named_stack(&self, tenant: &TenantName, name: &str) -> Result<Option<Stack>, Unreadable> {
+        self.resolve_stack(tenant, name).map_or(Ok(None), |id| self.read_stack(&id))
     }
 
     /// The stack that `stack` is built on. A stack is never its own base, and a cluster stack depends on no
     /// tenant's.
-    pub fn base_stack(&self, stack: &Stack) -> Option<Stack> {
+    pub fn resolve_base_stack(&self, stack: &Stack) -> Option<StackId> {
         let ids = [stack.id.tenant.clone(), None].map(|tenant| StackId { tenant, name: stack.base.clone() });
-        ids.iter().filter(|id| **id != stack.id).find_map(|id| self.stack(id))
+        ids.into_iter().find(|id| *id != stack.id && self.has_stack(id))
     }
 
-    /// The image of each stack's current version.
+    pub fn base_stack(&self, stack: &Stack) -> Option<Stack> {
+        self.stack(&self.resolve_base_stack(stack)?)
+    }
+
+    pub fn has_stack(&self, id: &StackId) -> bool {
+        self.setting(&id.key(RECORDS)).is_some()
+    }
+
+    /// The image of each stack's current version, even if the rest of its record is unreadable.
     pub fn stack_images(&self) -> impl Iterator<Item = (StackId, Digest)> {
-        self.stacks().filter_map(|stack| Some((stack.id, stack.current?.image)))
+        let records = self.settings_under(RECORDS).map(|(_, record)| record);
+        records
+            .filter(|record| self.restricts_unreadable() || record.readable(&STACK).is_some())
+            .filter_map(|record| record.readable(&IMAGE_USE))
+            .filter_map(|stack| Some((stack.id, stack.current?.image)))
     }
 
     /// The size of the images of a tenant's stacks.
@@ -189,7 +227,7 @@ impl ClusterState {
     /// The command that creates a stack.
     pub fn plan_new_stack(&self, stack: &Stack, script: &str) -> Result<Action, Rejection> {
         let id = &stack.id;
-        if self.stack(id).is_some() {
+        if self.read_stack(id)?.is_some() {
             return Err(Rejection::Conflict(format!(
                 "{id} already exists: change it with `nodectl stack build {} --base IMAGE --script FILE`",
                 id.name
@@ -251,8 +289,7 @@ impl ClusterState {
             self.apps_on_stack(id).iter().map(|(app, _)| format!("app {}", app.qualified())).collect();
         users.dedup();
 
-        let children =
-            self.stacks().filter(|stack| self.base_stack(stack).is_some_and(|base| base.id == *id));
+        let children = self.stacks().filter(|stack| self.resolve_base_stack(stack).as_ref() == Some(id));
         users.extend(children.map(|child| match &child.id.tenant {
             Some(tenant) if !tenant.is_default() => format!("stack {tenant}/{}", child.id.name),
             _ => child.id.to_string(),

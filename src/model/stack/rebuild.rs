@@ -3,6 +3,7 @@
 use super::{Stack, StackId, StackUse};
 use crate::ClusterState;
 use crate::app::{App, Release};
+use crate::cluster::records::Unreadable;
 use crate::ids::{AppKey, Digest, ReleaseNumber, TenantName};
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use std::sync::Arc;
 pub struct Standing {
     pub release: ReleaseNumber,
     pub used: StackUse,
-    /// `None` if it was removed.
+    /// `None` if it was removed, or is unreadable.
     pub stack: Option<Stack>,
 }
 
@@ -22,6 +23,8 @@ pub enum Obstacle {
     NoStack,
     #[error("its stack {0} was removed, or has no version")]
     StackRemoved(String),
+    #[error(transparent)]
+    StackUnreadable(#[from] Unreadable),
     #[error("{0}")]
     NoSource(String),
     #[error("it gets stack {stack} through the image {image}: build that image again first")]
@@ -65,6 +68,7 @@ impl ClusterState {
         for standing in self.stack_standings(app) {
             let StackUse { name, via, .. } = standing.used.clone();
             if via.is_empty() && standing.latest().is_none() {
+                self.read_named_stack(&app.key.tenant, &name)?;
                 return Err(Obstacle::StackRemoved(name));
             }
             if standing.is_outdated() && self.is_image_outdated(&app.key.tenant, &via) {
@@ -90,7 +94,10 @@ impl ClusterState {
             let (release, name, version) = (standing.release, &standing.used.name, standing.used.version);
             let built = format!("v{release} was built on stack {name} v{version}");
             let Some(latest) = standing.latest() else {
-                return Some(format!("{built}, which was removed and gets no updates"));
+                return Some(match self.read_named_stack(&app.key.tenant, name) {
+                    Ok(_) => format!("{built}, which was removed and gets no updates"),
+                    Err(unreadable) => format!("{built}, but {unreadable}"),
+                });
             };
 
             let advice = match self.plan_rebuild(app) {
@@ -108,7 +115,8 @@ impl ClusterState {
         let mut found = Vec::new();
         for app in apps {
             let standings = self.stack_standings(app).into_iter();
-            let on_stack = standings.filter(|it| it.stack.as_ref().is_some_and(|stack| stack.id == *id));
+            let on_stack = standings
+                .filter(|it| self.resolve_stack(&app.key.tenant, &it.used.name).as_ref() == Some(id));
             found.extend(on_stack.map(|standing| (app.key.clone(), standing.used)));
         }
         found

@@ -208,6 +208,24 @@ fn a_tenant_s_stack_hides_the_cluster_s_and_may_extend_it() {
 }
 
 #[test]
+fn an_unreadable_stack_keeps_its_image_and_still_hides_the_cluster_s() {
+    let mut world = World::with_app(provenance(""));
+    world.0.feature_level = crate::cluster::features::LEVEL_4;
+    world.create(&own("base"), "debian:13");
+    world.build(&own("base"), 3);
+
+    let key = "stack/tenant/default/base";
+    let newer = world.0.setting(key).unwrap().value.replace(r#""debian:13""#, r#"{"image":"debian:13"}"#);
+    world.apply(Action::ChangeSettings(vec![SettingChange::set(key, newer)])).unwrap();
+
+    assert_eq!(world.0.read_stack(&own("base")).unwrap_err().key, key);
+    assert_eq!(world.0.resolve_stack(&TenantName::default_tenant(), "base"), Some(own("base")));
+    assert!(world.0.is_image_needed(&digest(3)));
+    assert_eq!(world.0.stack_users(&own("base")), ["app shop"]);
+    assert!(matches!(world.source(), Err(Obstacle::StackUnreadable(_))));
+}
+
+#[test]
 fn a_stack_cannot_take_the_name_of_an_image_that_builds_may_use() {
     let mut world = World::default();
     world.name_image("python:latest", None);

@@ -1,6 +1,6 @@
 //! The build of a stack: refreshes its base, runs its script, and records the next version.
 
-use super::{check_manages, check_not_building, no_stack};
+use super::{check_manages, check_not_building, existing};
 use crate::public::images::ImageScope;
 use crate::public::registry::{PullPolicy, in_own_registry};
 use crate::{Api, Fault, Progress, StoreError};
@@ -52,7 +52,7 @@ impl StackJob {
             return Err(Fault::Invalid(format!("{id} is built in the default tenant")));
         }
 
-        let stack = state.stack(&id).ok_or_else(|| no_stack(&id.name))?;
+        let stack = existing(state, &id)?;
         check_not_building(state, &stack)?;
         Ok(Self { script: state.stack_script(&id).to_owned(), stack, scope: scope.clone(), may_pull })
     }
@@ -116,7 +116,8 @@ impl Api {
 
     async fn stack_base(&self, job: &StackJob, session: &Session) -> Result<Base, Fault> {
         let (state, name) = (self.store.view().state, &job.stack.base);
-        if let Some(base) = state.base_stack(&job.stack) {
+        if let Some(id) = state.resolve_base_stack(&job.stack) {
+            let base = existing(&state, &id)?;
             let (version, fetched) = self.fetch_stack(&base).await?;
             session.log(&format!("-----> Building on {} v{}", base.id, version.number)).await;
             return Ok(Base { fetched, is_pulled: false });
@@ -157,7 +158,7 @@ impl Api {
         let mut tries = 1;
         let (previous, number) = loop {
             let state = self.view(false).await?.state;
-            let stack = state.stack(&built.id).filter(|stack| stack.created_at == built.created_at);
+            let stack = state.read_stack(&built.id)?.filter(|stack| stack.created_at == built.created_at);
             let stack =
                 stack.ok_or_else(|| Fault::Conflict(format!("{} was removed during its build", built.id)))?;
 

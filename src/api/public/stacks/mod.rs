@@ -81,10 +81,10 @@ impl v1::stacks_server::Stacks for Api {
         request: Request<v1::RemoveStackRequest>,
     ) -> Result<Response<v1::RemoveStackReply>, Status> {
         let request = request.into_inner();
-        let (state, stack) = self.managed_stack(request.stack.unwrap_or_default()).await?;
-        let warnings = check_removal(&state, &stack, request.force)?;
+        let (state, id) = self.managed_stack_id(&request.stack.unwrap_or_default()).await?;
+        let warnings = check_removal(&state, &id, request.force)?;
 
-        self.store.propose(&self.by(), state.plan_stack_removal(&stack.id)).await.map_err(Fault::from)?;
+        self.store.propose(&self.by(), state.plan_stack_removal(&id)).await.map_err(Fault::from)?;
         Ok(Response::new(v1::RemoveStackReply { warnings }))
     }
 
@@ -97,18 +97,24 @@ impl v1::stacks_server::Stacks for Api {
 }
 
 impl Api {
-    /// Finds a stack that the caller may manage, after a linearizable read.
     async fn managed_stack(&self, request: v1::StackRequest) -> Result<(ClusterState, Stack), Fault> {
+        let (state, id) = self.managed_stack_id(&request).await?;
+        let stack = existing(&state, &id)?;
+        Ok((state, stack))
+    }
+
+    /// Finds a stack that the caller may manage, after a linearizable read. Its record may be unreadable.
+    async fn managed_stack_id(&self, request: &v1::StackRequest) -> Result<(ClusterState, StackId), Fault> {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let found = match request.cluster {
-            true => state.stack(&StackId::new(None, &request.name)?),
-            false => state.find_stack(&tenant, &request.name),
+            true => Some(StackId::new(None, &request.name)?).filter(|id| state.has_stack(id)),
+            false => state.resolve_stack(&tenant, &request.name),
         };
 
-        let stack = found.ok_or_else(|| no_stack(&request.name))?;
-        check_manages(&stack.id)?;
-        Ok((state, stack))
+        let id = found.ok_or_else(|| no_stack(&request.name))?;
+        check_manages(&id)?;
+        Ok((state, id))
     }
 
     async fn set_stack(&self, request: v1::SetStackRequest) -> Result<v1::StackView, Fault> {
@@ -177,9 +183,12 @@ fn check_manages(id: &StackId) -> Result<(), Fault> {
 }
 
 /// Returns the warnings of a removal that may proceed.
-fn check_removal(state: &ClusterState, stack: &Stack, force: bool) -> Result<Vec<String>, Fault> {
-    check_not_building(state, stack)?;
-    let users = state.stack_users(&stack.id);
+fn check_removal(state: &ClusterState, id: &StackId, force: bool) -> Result<Vec<String>, Fault> {
+    if let Some(stack) = state.stack(id) {
+        check_not_building(state, &stack)?;
+    }
+
+    let users = state.stack_users(id);
     if users.is_empty() {
         return Ok(Vec::new());
     }
@@ -191,8 +200,7 @@ fn check_removal(state: &ClusterState, stack: &Stack, force: bool) -> Result<Vec
     match force {
         true => Ok(vec![format!("these keep running, but get no more updates from it: {named}")]),
         false => Err(Fault::Conflict(format!(
-            "{} is used by {named}: build them on another stack first, or remove it with --force",
-            stack.id
+            "{id} is used by {named}: build them on another stack first, or remove it with --force"
         ))),
     }
 }
@@ -207,6 +215,10 @@ fn check_not_building(state: &ClusterState, stack: &Stack) -> Result<(), Fault> 
         ))),
         None => Ok(()),
     }
+}
+
+fn existing(state: &ClusterState, id: &StackId) -> Result<Stack, Fault> {
+    state.read_stack(id)?.ok_or_else(|| no_stack(&id.name))
 }
 
 fn no_stack(name: &str) -> Fault {

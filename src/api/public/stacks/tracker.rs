@@ -131,7 +131,7 @@ impl Tracker {
             return Ok(known);
         }
 
-        let stack = self.api.store.view().state.find_stack(&self.scope.tenant, name);
+        let stack = self.api.store.view().state.read_named_stack(&self.scope.tenant, name)?;
         if let Some(stack) = stack {
             let (version, fetched) = self.api.fetch_stack(&stack).await?;
             let image = (version.image.clone(), fetched.pin);
