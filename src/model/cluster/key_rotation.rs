@@ -10,6 +10,7 @@
 //! only certificates: the leader sends the private keys to each server directly.
 
 use super::members::TokenKind;
+use super::records::{KEY_ROTATION, Unreadable};
 use super::settings::SettingChange;
 use crate::apply::Effects;
 use crate::command::{Rejection, Reply};
@@ -136,7 +137,12 @@ pub enum Step {
 impl ClusterState {
     #[doc(hidden)]
     pub fn key_rotation(&self) -> Option<KeyRotation> {
-        self.readable(&super::records::KEY_ROTATION, RECORD)
+        self.readable(&KEY_ROTATION, RECORD)
+    }
+
+    #[doc(hidden)]
+    pub fn read_key_rotation(&self) -> Result<Option<KeyRotation>, Unreadable> {
+        self.read(&KEY_ROTATION, RECORD)
     }
 
     #[doc(hidden)]

@@ -64,6 +64,7 @@ records! {
         // Finished runs have the same type, under another prefix.
         pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
         pub JOB_STATE: job::JobState = job::STATE_PREFIX;
+        pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
@@ -89,7 +90,6 @@ records! {
         pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES;
         pub DRILL: drill::DrillRecord = drill::KEY_PREFIX;
         pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX;
-        pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
         pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX;
         pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
         pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;

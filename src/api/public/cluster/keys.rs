@@ -51,13 +51,14 @@ impl Api {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_4, "replacing the keys")?;
         state.check_outside_effect("replace its keys")?;
+        state.read_key_rotation()?;
 
         self.change_keys(&self.by(), KeyChange::Start).await?;
         self.rotation_view(&self.store.view().state)
     }
 
     fn rotation_view(&self, state: &ClusterState) -> Result<v1::KeyRotationView, Fault> {
-        let rotation = state.key_rotation();
+        let rotation = state.read_key_rotation()?;
         let phase = rotation.as_ref().map(|rotation| v1::KeyRotationPhase::from(rotation.phase));
         let rotation = rotation.unwrap_or_default();
 
@@ -139,6 +140,7 @@ impl Api {
         request: &[u8],
         proof: &[u8],
     ) -> Result<(), Fault> {
+        self.check_rotation_readable(state)?;
         let rotation = state.key_rotation().filter(|it| !matches!(it.phase, Phase::Trust | Phase::Done));
         let Some(rotation) = rotation else { return Ok(()) };
 
@@ -158,6 +160,14 @@ impl Api {
                 "the cluster's keys are being replaced, and this certificate cannot be renewed".into(),
             )),
         }
+    }
+
+    /// With one set of keys no rotation is under way, so an unreadable record need not stop renewals or joins.
+    pub(super) fn check_rotation_readable(&self, state: &ClusterState) -> Result<(), Fault> {
+        if self.server_keys().is_some_and(|keys| !keys.others.is_empty()) {
+            state.read_key_rotation()?;
+        }
+        Ok(())
     }
 
     async fn change_keys(&self, by: &str, change: KeyChange) -> Result<(), Fault> {

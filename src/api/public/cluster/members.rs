@@ -122,6 +122,9 @@ impl Api {
             crate::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
 
         let is_retry = state.nodes.contains_key(&id);
+        if !is_retry {
+            self.check_rotation_readable(&state)?;
+        }
         let requested_role = if message.wraps_keys || is_retry {
             requested_role
         } else {
