@@ -164,7 +164,12 @@ impl FloatingAddress {
 
     /// The key of the setting that stores the record.
     pub fn key(&self) -> String {
-        format!("{RECORDS}{}", self.address)
+        Self::key_of(self.address)
+    }
+
+    #[doc(hidden)]
+    pub fn key_of(address: IpAddr) -> String {
+        format!("{RECORDS}{address}")
     }
 }
 

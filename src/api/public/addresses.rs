@@ -43,13 +43,17 @@ impl v1::addresses_server::Addresses for Api {
     ) -> Result<Response<v1::FloatingAddress>, Status> {
         let address = parse_ip(&request.get_ref().address).map_err(Fault::Invalid)?;
         let state = self.view(false).await?.state;
-        let record = state.floating_addresses().into_iter().find(|record| record.address == address);
-        let record = record.ok_or_else(|| {
+        let key = FloatingAddress::key_of(address);
+        let setting = state.setting(&key).ok_or_else(|| {
             Fault::NotFound(format!("there is no floating address {address}: see `nodectl address ls`"))
         })?;
+        let removed = match setting.readable(&ADDRESS) {
+            Some(record) => to_wire(&state, FloatingAddress::new(record.target())),
+            None => v1::FloatingAddress { address: address.to_string(), ..Default::default() },
+        };
 
-        self.write_settings(vec![SettingWrite::remove(record.key())]).await?;
-        Ok(Response::new(to_wire(&state, FloatingAddress::new(record.target()))))
+        self.write_settings(vec![SettingWrite::remove(key)]).await?;
+        Ok(Response::new(removed))
     }
 }
 

@@ -10,6 +10,7 @@ use nodectl_model::backup::{Credentials, STORE_KEY, Store};
 use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
@@ -80,6 +81,8 @@ impl Api {
     /// Returns whether backups were on.
     pub(super) async fn turn_backups_off(&self) -> Result<bool, Fault> {
         let state = self.view(false).await?.state;
+        // Backups would resume as soon as an unreadable record can be read again.
+        state.read(&BACKUP_STORE, STORE_KEY)?;
         let Some(store) = state.backup_store().filter(|store| store.is_on) else { return Ok(false) };
         let credentials = self.open_backup_store(&state)?.credentials;
 

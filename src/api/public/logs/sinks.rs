@@ -45,14 +45,14 @@ impl Api {
         }
         sink.tenant = (sink.app.is_some() || !scope.tenant.is_default()).then(|| scope.tenant.to_string());
 
-        let known = stored(&state);
-        let old = known.iter().find(|old| old.name == sink.name);
-        if old.is_none() && known.len() >= SINKS_MAX {
+        let key = format!("{SINKS}{}", sink.name);
+        let old = state.read(&SINK, &key)?;
+        if old.is_none() && state.settings_under(SINKS).count() >= SINKS_MAX {
             return Err(Fault::Invalid(format!("the limit is {SINKS_MAX} log sinks: remove one first")));
         }
 
         // A corrected address or password must deliver the lines that are waiting.
-        let continued = old.filter(|old| !is_orphaned(&state, old));
+        let continued = old.as_ref().filter(|old| !is_orphaned(&state, old));
         if continued.is_some_and(|old| old.tenant != sink.tenant || old.app != sink.app) {
             return Err(Fault::Conflict(format!(
                 "the log sink {0} ships other apps: choose another name, or run `nodectl log-sink rm {0}` first",
@@ -62,23 +62,22 @@ impl Api {
         sink.created_ms = continued.map_or(self.store.now().unix_ms, |old| old.created_ms);
 
         let secret = serde_json::to_vec(&endpoint).map_err(|error| Fault::Internal(error.to_string()))?;
-        let write =
-            SettingWrite::json(format!("{SINKS}{}", sink.name), &sink).with_secret(SecretValue::new(secret));
+        let write = SettingWrite::json(key, &sink).with_secret(SecretValue::new(secret));
         self.write_settings(vec![write]).await?;
         Ok(to_wire(sink, Vec::new()))
     }
 
     pub(super) async fn delete_log_sink(&self, name: &str) -> Result<(), Fault> {
-        let known = stored(&self.view(false).await?.state);
-        if !known.iter().any(|sink| sink.name == name) {
-            let hint = match nearest(name, known.iter().map(|sink| sink.name.as_str())) {
+        let (state, key) = (self.view(false).await?.state, format!("{SINKS}{name}"));
+        if state.setting(&key).is_none() {
+            let hint = match nearest(name, state.settings_under(SINKS).map(|(known, _)| known)) {
                 Some(suggestion) => format!("did you mean {suggestion}?"),
                 None => "see `nodectl log-sink ls`".to_owned(),
             };
             return Err(Fault::NotFound(format!("there is no log sink {name}: {hint}")));
         }
 
-        self.write_settings(vec![SettingWrite::remove(format!("{SINKS}{name}"))]).await
+        self.write_settings(vec![SettingWrite::remove(key)]).await
     }
 
     pub(super) async fn list_log_sinks(&self) -> Result<Vec<v1::LogSink>, Fault> {

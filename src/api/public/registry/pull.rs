@@ -265,7 +265,7 @@ impl Api {
         };
 
         let _slot = nodectl_base::fair_queue::TRANSFERS.acquire((&scope.tenant).into()).await;
-        for mirror in self.mirror_endpoints(state, &scope.tenant, name)? {
+        for mirror in self.mirror_endpoints(state, &scope.tenant, name, notes)? {
             let host = mirror.host.clone();
             match self.download_from(mirror, name, machines, options.clone(), progress).await {
                 Ok(pulled) => return Ok(pulled),

@@ -8,6 +8,7 @@ use nodectl_base::outbound::tls;
 use nodectl_images::name::{DOCKER_HUB, ImageName, normalise_registry};
 use nodectl_images::pull::{self, Endpoint, EndpointLookup};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_proto::v1;
@@ -36,8 +37,8 @@ struct Settings {
 }
 
 impl Settings {
-    fn of(state: &ClusterState, host: &str) -> Self {
-        state.readable(&UPSTREAM, &format!("{SETTINGS}{host}")).unwrap_or_default()
+    fn of(state: &ClusterState, host: &str) -> Result<Self, Unreadable> {
+        Ok(state.read(&UPSTREAM, &format!("{SETTINGS}{host}"))?.unwrap_or_default())
     }
 }
 
@@ -87,7 +88,8 @@ pub(super) fn list(state: &ClusterState, tenant: &TenantName) -> Vec<v1::Registr
 
 /// `scope` is a host, with the prefix of a login if it has one.
 pub(super) fn view(state: &ClusterState, tenant: &TenantName, scope: &str) -> v1::RegistryView {
-    let settings = Settings::of(state, logins::host_of(scope));
+    // `cluster status` names an unreadable record, which must not hide the other registries.
+    let settings = Settings::of(state, logins::host_of(scope)).unwrap_or_default();
     let login = state.setting(&(logins::key_prefix(tenant) + scope)).map(|login| login.value.as_str());
     let helper = login.and_then(logins::helper_in);
 
@@ -107,7 +109,7 @@ pub(super) fn anonymous_endpoint(state: &ClusterState, host: &str) -> Result<End
     {
         return Err(Fault::Conflict(format!("{DOCKER_HUB} is disabled on this node by {NO_DOCKER_HUB}")));
     }
-    let Settings { ca_pem, plain_http, .. } = Settings::of(state, host);
+    let Settings { ca_pem, plain_http, .. } = Settings::of(state, host)?;
     Ok(Endpoint { host: host.to_owned(), ca_pem, plain_http, ..Endpoint::default() })
 }
 
@@ -135,23 +137,26 @@ impl Api {
         })
     }
 
-    /// A mirror uses its own login and CA, never those of the registry that it mirrors.
+    /// A mirror uses its own login and CA, never those of the registry that it mirrors. One whose own settings
+    /// are unusable is left out, with a note.
     pub(super) fn mirror_endpoints(
         &self,
         state: &ClusterState,
         tenant: &TenantName,
         name: &ImageName,
+        notes: &mut Vec<String>,
     ) -> Result<Vec<Endpoint>, Fault> {
-        let endpoint = |mirror: Mirror| {
-            let repository = format!("{}{}", mirror.path_prefix, name.remote_path());
-            let own = self.registry_endpoint(state, tenant, &mirror.host, &repository)?;
-            Ok(Endpoint {
-                path_prefix: mirror.path_prefix,
-                plain_http: own.plain_http || mirror.plain_http,
-                ..own
-            })
-        };
-        Settings::of(state, name.registry()).mirrors.into_iter().map(endpoint).collect()
+        let mut endpoints = Vec::new();
+        for Mirror { host, path_prefix, plain_http } in Settings::of(state, name.registry())?.mirrors {
+            let repository = format!("{path_prefix}{}", name.remote_path());
+            match self.registry_endpoint(state, tenant, &host, &repository) {
+                Ok(own) => {
+                    endpoints.push(Endpoint { path_prefix, plain_http: own.plain_http || plain_http, ..own })
+                }
+                Err(error) => notes.push(format!("mirror {host} failed: {error}")),
+            }
+        }
+        Ok(endpoints)
     }
 
     pub(super) async fn configure_registry(
@@ -195,6 +200,21 @@ impl Api {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreadable_settings_refuse_a_pull_instead_of_bypassing_the_mirrors() {
+        use nodectl_model::cluster::settings::SettingChange;
+        use nodectl_model::command::{Action, Command};
+
+        let mut state = ClusterState::default();
+        state.feature_level = nodectl_model::cluster::features::LEVEL_4;
+        let change = SettingChange::set("registry/upstream/quay.test", r#"{"mirrors":7}"#);
+        let command = Command::new(state.now, "test", Action::ChangeSettings(vec![change]));
+        state.apply(1, &command).0.into_result().unwrap();
+
+        let error = anonymous_endpoint(&state, "quay.test").err().unwrap().to_string();
+        assert!(error.contains("the stored record registry/upstream/quay.test cannot be read"), "{error}");
+    }
 
     #[test]
     fn mirrors_are_accepted_as_docker_and_containerd_write_them() {
