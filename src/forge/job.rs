@@ -113,6 +113,8 @@ impl Follower {
         attempt: &Attempt,
     ) -> Result<(), Fault> {
         self.record(target, attempt).await?;
+        let (app, status) = (self.access.app.qualified(), attempt.status);
+        tracing::info!(app, subject = ?target, commit = attempt.commit, ?status, "a repository deploy ended");
 
         let error = match (target, attempt.status) {
             (Target::Branch, Status::Failed) => {

@@ -14,7 +14,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Warnings, and the transitions of the node. It reports the errors of openraft and sled itself.
 const DEFAULT_FILTER: &str = "warn,nodectl_node=info,nodectl_node::upgrade=warn,nodectl_node::devcluster=warn,\
-    nodectl_agent=info,nodectl_api=info,nodectl_controller=info,nodectl_forge=info,\
+    nodectl_agent=info,nodectl_api=info,nodectl_controller=info,nodectl_forge=info,nodectl_proxy::control=info,\
     nodectl_base=info,nodectl_raft=info,openraft=off,sled=off";
 
 /// The modules that a filter may name as `nodectl::MODULE`, and the crates that contain them.

@@ -119,6 +119,9 @@ impl Archiver {
         for (path, forget) in expired {
             let kept = bases.iter().find(|(other, base)| *other == path && !forget.contains(&base.id));
             let earliest_ms = kept.map(|(_, base)| base.time_ms);
+            if !forget.is_empty() {
+                tracing::info!(database = %key, path, count = forget.len(), "deleting expired base backups");
+            }
             self.write_job(&path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await?;
 
             if let Some((id, _)) = &live {

@@ -92,8 +92,9 @@ impl Archiver {
         let action = Action::ChangeSettings(vec![archive.write(state, database)]);
         if let Err(error) = self.store.propose(AUTHOR, action).await {
             tracing::warn!(%error, database = %database.key, "could not begin an archive");
-            sleep(RETRY_INTERVAL).await;
+            return sleep(RETRY_INTERVAL).await;
         }
+        tracing::info!(database = %database.key, "began a WAL archive");
     }
 
     async fn upload(

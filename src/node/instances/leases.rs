@@ -86,19 +86,24 @@ pub fn spawn(
 }
 
 async fn run(lessor: Lessor, host: Host, leases: Leases, mut assignments: watch::Receiver<Assignments>) {
+    let mut was_failing = false;
     loop {
         let is_asked = has_exclusive(&assignments.borrow_and_update());
         if is_asked {
             // Read the clock before the request, so that delays in transit cannot extend the lease.
             let asked_at = BootTime::now();
-            match tokio::time::timeout(ANSWER_WITHIN, lessor.confirm()).await {
-                Ok(Ok(instances)) => {
-                    let confirmed = Confirmed { asked_at, instances };
-                    host.renew(&confirmed).await;
-                    leases.put(confirmed);
-                }
-                Ok(Err(error)) => tracing::debug!(error, "could not renew exclusive leases"),
-                Err(_) => tracing::debug!("timed out renewing exclusive leases"),
+            let reply = tokio::time::timeout(ANSWER_WITHIN, lessor.confirm()).await;
+            let reply = reply.unwrap_or_else(|_| Err("timed out".into()));
+            match (&reply, std::mem::replace(&mut was_failing, reply.is_err())) {
+                (Err(error), false) => tracing::warn!(error, "cannot renew exclusive leases"),
+                (Ok(_), true) => tracing::info!("renewed exclusive leases again"),
+                _ => {}
+            }
+
+            if let Ok(instances) = reply {
+                let confirmed = Confirmed { asked_at, instances };
+                host.renew(&confirmed).await;
+                leases.put(confirmed);
             }
         }
 

@@ -32,7 +32,7 @@ const ASKS: usize = 1024;
 /// An event that the supervisor broadcasts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A backend refused a connection or broke it: a hint for a probe, not a verdict.
+    /// The proxy avoids a backend for a while, because it refused a connection or fails more than the others.
     BackendTrouble { instance: InstanceId, attempt: u32, reason: String },
     /// Requests wait for a process that may be asleep. Repeated while they do.
     RequestsWaiting(ProcessKey),
@@ -125,6 +125,7 @@ impl Supervisor {
             waiting_gates: BTreeMap::new(),
             waiting_stats: BTreeMap::new(),
             waiting_logs: BTreeMap::new(),
+            logged_trouble: BTreeMap::new(),
             next_request: 1,
         };
         tokio::spawn(task.run(process));

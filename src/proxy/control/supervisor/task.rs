@@ -30,6 +30,9 @@ const PING_EVERY: Duration = Duration::from_secs(2);
 /// clients should get a response rather than keep waiting.
 const TABLE_WITHIN: Duration = Duration::from_secs(10);
 
+/// Every worker reports a failing backend again after each pause, several times a second at first.
+const TROUBLE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 pub(super) struct Task {
     pub(super) config: Arc<Config>,
     /// `None` once they were closed for shutdown.
@@ -53,6 +56,8 @@ pub(super) struct Task {
     pub(super) waiting_gates: BTreeMap<u64, (wire::CloseGate, oneshot::Sender<GateClosed>)>,
     pub(super) waiting_stats: BTreeMap<u64, oneshot::Sender<Stats>>,
     pub(super) waiting_logs: BTreeMap<u64, oneshot::Sender<AccessPage>>,
+    /// The time of the last log line about each instance and attempt.
+    pub(super) logged_trouble: BTreeMap<(u64, u32), Instant>,
     pub(super) next_request: u64,
 }
 
@@ -294,11 +299,14 @@ impl Task {
                     let _ = reply.send(page);
                 }
             }
-            Some(wire::Body::Trouble(trouble)) => self.emit(Event::BackendTrouble {
-                instance: InstanceId(trouble.instance),
-                attempt: trouble.attempt,
-                reason: trouble.reason,
-            }),
+            Some(wire::Body::Trouble(wire::Trouble { instance, attempt, reason })) => {
+                self.logged_trouble.retain(|_, logged_at| logged_at.elapsed() < TROUBLE_LOG_INTERVAL);
+                self.logged_trouble.entry((instance, attempt)).or_insert_with(|| {
+                    tracing::info!(instance, attempt, reason, "the proxy took an instance out of rotation");
+                    Instant::now()
+                });
+                self.emit(Event::BackendTrouble { instance: InstanceId(instance), attempt, reason });
+            }
             Some(wire::Body::RequestsWaiting(process)) => {
                 if let Ok(key) = convert::key_from_wire(&process) {
                     self.emit(Event::RequestsWaiting(key));
