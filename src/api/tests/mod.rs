@@ -17,6 +17,7 @@ mod releases;
 mod roles;
 mod secrets;
 mod server;
+mod unreadable;
 
 use super::{Deps, serve_unix};
 use host::TestHost;

@@ -122,23 +122,6 @@ async fn handler_panic_fails_only_its_own_call() {
 }
 
 #[tokio::test]
-async fn an_unreadable_record_is_named_and_not_changed() {
-    let world = World::new().await;
-    let change = nodectl_model::cluster::settings::SettingChange::set("scheduler/rebalance", "?");
-    world.store.apply("test", nodectl_model::command::Action::ChangeSettings(vec![change])).expect("stored");
-
-    let mut cluster = v1::cluster_client::ClusterClient::new(world.channel.clone());
-    let status = cluster.status(v1::ClusterStatusRequest {}).await.expect("answered").into_inner();
-    let condition = status.conditions.iter().find(|it| it.kind == "record-unreadable").expect("named");
-    assert_eq!(condition.message, "the stored record scheduler/rebalance cannot be read (at column 1)");
-
-    let mut rebalancer = v1::rebalancer_client::RebalancerClient::new(world.channel.clone());
-    let policy = v1::RebalancePolicy { parallel: Some(3), ..Default::default() };
-    assert_eq!(rebalancer.configure(policy).await.expect_err("refused").code(), Code::FailedPrecondition);
-    assert_eq!(world.store.state().setting("scheduler/rebalance").expect("kept").value, "?");
-}
-
-#[tokio::test]
 async fn without_a_leader_changes_are_refused_and_stale_reads_are_answered() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
