@@ -14,7 +14,7 @@ use crate::placement::pool::Pool;
 use crate::placement::refusal::Refusal;
 use crate::placement::unplaced::Unplaced;
 use nodectl_model::cluster::node::{Node, NodeStatus};
-use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
 use nodectl_model::instance::Instance;
 use nodectl_model::planted::{VolumeBug, is_volume_bug_planted};
 use nodectl_model::resources::Resources;
@@ -46,13 +46,15 @@ impl Succession {
         let successors = Successor::all_of(ctx, processes);
         let recreates = processes.iter().any(|process| process.recreate);
         let mut forecast = Forecast::new(ctx);
+        let mut refills = Vec::new();
         if recreates {
+            refills = forecast_refills(ctx, processes, &successors, pool, &mut forecast);
             forecast.stop_together(processes.iter().flat_map(|p| &p.old).map(|(instance, _)| *instance));
         }
 
         let mut succession = Self::default();
         for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
-            succession.find_places(ctx, of_process, pool, &mut forecast);
+            succession.find_places(ctx, of_process, &refills, pool, &mut forecast);
         }
 
         let outdated = processes.iter().flat_map(|process| &process.old).map(|(instance, _)| *instance);
@@ -73,6 +75,7 @@ impl Succession {
         &mut self,
         ctx: &Context<'a>,
         successors: &[Successor<'_, 'a>],
+        refills: &[(&ProcessName, NodeId)],
         pool: &Pool<'a>,
         forecast: &mut Forecast<'_, 'a>,
     ) {
@@ -87,8 +90,9 @@ impl Succession {
 
         // Slots that are already vacant start first, and count against the limits.
         let (vacant, occupied): (Vec<_>, Vec<_>) = successors.iter().partition(|s| s.predecessors.is_empty());
-        let homes = vacant.iter().filter_map(|successor| ctx.state.nodes.get(&successor.home()?));
-        homes.for_each(|node| requirements.count(node));
+        let refilled = refills.iter().filter(|(name, _)| *name == process.name).map(|(_, node)| *node);
+        let nodes = vacant.iter().filter_map(|successor| successor.home()).chain(refilled);
+        nodes.filter_map(|node| ctx.state.nodes.get(&node)).for_each(|node| requirements.count(node));
 
         for successor in occupied {
             let ids = || successor.predecessors.iter().map(|instance| instance.id);
@@ -207,4 +211,33 @@ impl Succession {
             }
         }
     }
+}
+
+/// Finds nodes for the vacant slots that no volume pins. Otherwise each plan of a drain or restart would offer the
+/// room for one instance to the next, and stop them all. While another release runs, vacant slots do not start first.
+fn forecast_refills<'a>(
+    ctx: &Context<'a>,
+    processes: &[Process<'a>],
+    successors: &[Successor<'_, 'a>],
+    pool: &Pool<'a>,
+    forecast: &mut Forecast<'_, 'a>,
+) -> Vec<(&'a ProcessName, NodeId)> {
+    let mut old = processes.iter().flat_map(|process| &process.old);
+    if old.any(|(_, why)| matches!(why, Why::Release)) {
+        return Vec::new();
+    }
+
+    let mut refills = Vec::new();
+    for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
+        let process = of_process[0].process;
+        let restarting = process.old.iter().filter(|(_, why)| matches!(why, Why::Restart)).map(|(it, _)| it);
+        let staying: Vec<&Instance> = process.current.iter().chain(restarting).copied().collect();
+        let Some(mut requirements) = process.requirements(ctx, &staying, &pool.placed) else { continue };
+
+        for vacant in of_process.iter().filter(|it| it.predecessors.is_empty() && it.home().is_none()) {
+            let place = forecast.place(pool, &mut requirements, &vacant.with_stopping_of_slot());
+            refills.extend(place.map(|(node, _)| (process.name, node)));
+        }
+    }
+    refills
 }

@@ -54,6 +54,15 @@ impl<'p, 'a> Successor<'p, 'a> {
         self.blocker.or_else(|| self.stopping.iter().chain(&self.predecessors).next().copied())
     }
 
+    /// The same vacant slot, with the instances that are stopping in it, whose capacity it may use.
+    pub fn with_stopping_of_slot(&self) -> Self {
+        let stopping = self.process.stopping.iter().copied().filter(|instance| instance.slot == self.slot);
+        Self {
+            stopping: stopping.collect(),
+            ..Self::new(self.process, self.slot, self.data.clone(), Vec::new())
+        }
+    }
+
     fn new(process: &'p Process<'a>, slot: u32, data: BTreeSet<NodeId>, old: Vec<&'a Instance>) -> Self {
         Self { process, slot, data, node: None, predecessors: old, stopping: Vec::new(), blocker: None }
     }
