@@ -129,7 +129,11 @@ pub(super) fn delete_unfinished(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "new") {
-            std::fs::remove_file(path)?;
+            match std::fs::remove_file(path) {
+                // The writer of a store that this process has just closed may still remove its own file.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
         }
     }
     Ok(())
