@@ -173,7 +173,7 @@ mod tests {
         // The command that raises the level cannot itself wait for it.
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_1), 1), ["Command.raise_feature_level"]);
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_2), 2), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_3), 3), [""; 0], "needs `// since level 4`");
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_3), 3), [""; 0], "needs `// since level 5`");
     }
 
     #[test]
