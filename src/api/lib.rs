@@ -61,6 +61,8 @@ pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
 #[doc(hidden)]
 pub use public::logs::settings::log_config;
+#[doc(hidden)]
+pub use public::operations::Restarter;
 pub use public::workloads::deploy::content_hash;
 
 use auth::tenant;
@@ -145,6 +147,8 @@ struct Api {
     projections: peer::projection::Projections,
     node: Option<NodeId>,
     dialer: Option<Dialer>,
+    /// Absent in a program that embeds the API.
+    restarter: Option<Arc<dyn Restarter>>,
     audit: public::audit::Recorder,
     /// Limits concurrent join and login requests from unauthenticated clients.
     unauthenticated: Arc<Semaphore>,
@@ -162,6 +166,7 @@ impl Api {
         }
         leader::spawn_address_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_database_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+        leader::spawn_operation_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_volume_size_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_service_loop(tasks, self.store.clone(), Arc::new(self.clone()));
@@ -210,7 +215,7 @@ fn routes_and_authorizer(
 ) -> Result<(Routes, Authorizer), ServeError> {
     let (mut tasks, _) = Tasks::new();
     tasks.shutdown = stopping.clone();
-    let routes = supervised_routes(deps, stopping, &mut tasks);
+    let routes = supervised_routes(deps, None, stopping, &mut tasks);
     tasks.detach();
     routes
 }
@@ -219,15 +224,13 @@ fn routes_and_authorizer(
 #[doc(hidden)]
 pub fn supervised_routes(
     deps: Deps,
+    restarter: Option<Arc<dyn Restarter>>,
     stopping: CancellationToken,
     tasks: &mut Tasks,
 ) -> Result<(Routes, Authorizer), ServeError> {
     let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
-    let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
-    let database_members = peer::database_members::DatabaseMembers::server(deps_host.clone());
-    let node_drills = peer::drills::NodeDrills::server(deps_host.clone());
     let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
@@ -244,11 +247,27 @@ pub fn supervised_routes(
         projections: peer::projection::Projections::default(),
         node: deps.node,
         dialer: deps.dialer,
+        restarter,
         unauthenticated: public::cluster::members::unauthenticated_limit(),
         stopping,
     };
 
     api.spawn_loops(tasks);
+
+    let routes = services(&api, deps_host);
+    let routes = public::distribution::with_registry(routes, api.clone());
+    let routes = public::git::with_git(routes, api.clone(), tasks);
+    let routes = http::with_binary(routes, api.clone());
+    let routes = http::with_web(routes, api.clone());
+    let authorizer = api.authorizer();
+    Ok((public::cluster::metrics::with_page(routes, api), authorizer))
+}
+
+/// The gRPC services of a server. `deps_host` is limited to this node.
+fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
+    let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
+    let database_members = peer::database_members::DatabaseMembers::server(deps_host.clone());
+    let node_drills = peer::drills::NodeDrills::server(deps_host.clone());
 
     macro_rules! bounded {
         ($server:ty) => {
@@ -271,6 +290,10 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::edits_server::EditsServer<Api>))
         .add_service(bounded!(v1::database_archives_server::DatabaseArchivesServer<Api>))
         .add_service(bounded!(v1::databases_server::DatabasesServer<Api>))
+        .add_service(bounded!(v1::database_admin_server::DatabaseAdminServer<Api>))
+        .add_service(bounded!(v1::operations_server::OperationsServer<Api>))
+        .add_service(bounded!(v1::node_maintenance_server::NodeMaintenanceServer<Api>))
+        .add_service(bounded!(v1::project_rollouts_server::ProjectRolloutsServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
         .add_service(bounded!(v1::logs_server::LogsServer<Api>))
@@ -331,12 +354,7 @@ pub fn supervised_routes(
         .add_service(OnFirstUse::new(|| {
             reflection().build_v1alpha().expect("the build checked the descriptors")
         }));
-    let routes = public::distribution::with_registry(routes.routes(), api.clone());
-    let routes = public::git::with_git(routes, api.clone(), tasks);
-    let routes = http::with_binary(routes, api.clone());
-    let routes = http::with_web(routes, api.clone());
-    let authorizer = api.authorizer();
-    Ok((public::cluster::metrics::with_page(routes, api), authorizer))
+    routes.routes()
 }
 
 /// The Machine service alone.

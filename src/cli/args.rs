@@ -359,6 +359,9 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
     )]
     Events(EventsArguments),
+    /// Follow or cancel upgrades, reboots and other changes of several steps
+    #[command(subcommand)]
+    Operation(super::commands::operations::Verb),
     /// Add, check, drain and remove nodes, or run one on this machine
     #[command(subcommand)]
     Node(NodeVerb),

@@ -11,7 +11,7 @@ const EVERYDAY: &str = "dev login deploy status logs why open dashboard run exec
 const GROUPS: [(&str, &str); 3] = [
     ("Everyday commands", EVERYDAY),
     ("Apps", "app rollout plan job volume template project git preview pipeline image events alert"),
-    ("Cluster", "node cluster backups ingress network tenant user audit context"),
+    ("Cluster", "node cluster operation backups ingress network tenant user audit context"),
 ];
 
 const FIRST_STEPS: &str = "\

@@ -373,6 +373,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         }
         Verb::Volume(VolumeVerb::Reset(args)) => commands::apps::volume_trash::reset(args, client).await?,
         Verb::Route(verb) => commands::routing::route::run(verb, client).await?,
+        Verb::Operation(verb) => Box::pin(commands::operations::run(verb, client)).await?,
         Verb::Events(args) => commands::apps::events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,
         Verb::Node(NodeVerb::Cordon(args)) => {

@@ -44,6 +44,8 @@ pub mod leader;
 pub mod membership;
 #[doc(hidden)]
 pub mod nodes;
+#[doc(hidden)]
+pub mod operations;
 mod rebalance;
 pub mod replicas;
 mod rewind;

@@ -16,7 +16,10 @@ const NAVIGATION: [(&str, Pages); 7] = [
     ("Databases", &[("databases", "Databases")]),
     ("Volumes", &[("volumes", "Volumes")]),
     ("Nodes", &[("nodes", "Nodes")]),
-    ("Activity", &[("activity", "Events"), ("alerts", "Alerts"), ("audit", "Audit log")]),
+    (
+        "Activity",
+        &[("activity", "Events"), ("alerts", "Alerts"), ("operations", "Operations"), ("audit", "Audit log")],
+    ),
     (
         "Settings",
         &[

@@ -31,6 +31,8 @@ pub mod ingress;
 pub mod instance;
 pub mod internal;
 pub mod manifest;
+#[doc(hidden)]
+pub mod operation;
 pub mod planted;
 pub mod project;
 #[doc(hidden)]

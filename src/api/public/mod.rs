@@ -19,6 +19,7 @@ pub(super) mod ingress;
 pub(super) mod jobs;
 pub(super) mod logs;
 pub(super) mod network;
+pub(super) mod operations;
 pub(super) mod prefetch;
 pub(super) mod projects;
 pub(super) mod registry;

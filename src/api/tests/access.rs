@@ -50,6 +50,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Priorities" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
+        "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,
         "DatabaseArchives" => operators,
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "Databases" | "Dependencies" => operators,

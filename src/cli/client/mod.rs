@@ -4,6 +4,7 @@ pub(super) mod address;
 mod channel;
 pub(super) mod follow;
 pub(super) mod login;
+pub(super) mod operation;
 pub(super) mod resolve;
 pub(super) mod shared_socket;
 pub(super) mod upload;

@@ -9,6 +9,7 @@ pub(super) mod images;
 pub(super) mod man_pages;
 pub(super) mod monitoring;
 pub(super) mod nodes;
+pub(super) mod operations;
 pub(super) mod projects;
 pub(super) mod regions;
 pub(super) mod routing;

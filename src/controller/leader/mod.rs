@@ -16,6 +16,7 @@ use crate::drills::{self, Driller};
 use crate::jobs::{self, Executors};
 use crate::keys::{self, Keyrings};
 use crate::nodes::{self, Peers};
+use crate::operations::{self, Performer};
 use crate::replicas::{self, ImageStores};
 use crate::services::{self, LogSinks};
 use crate::store::Store;
@@ -26,7 +27,7 @@ use crate::vault::Vault;
 use crate::volume_sizes::{self, VolumeMeter};
 use crate::{acme, alert, autoscale, dns, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
+use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3, LEVEL_5};
 use nodectl_raft::Handle;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -167,6 +168,13 @@ pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Ar
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| databases::run(store.clone(), members.clone());
     spawn_while_leader(tasks, "database roles", Policy::Essential, leader.also_in_rehearsal(), start);
+}
+
+/// Starts the loop that advances stored operations. Those that a rehearsal has restored do not continue.
+pub fn spawn_operation_loop(tasks: &mut Tasks, store: Arc<dyn Store>, performer: Arc<dyn Performer>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_5).across_rewinds();
+    let start = move |term| operations::run(store.clone(), performer.clone(), term);
+    spawn_while_leader(tasks, "operations", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that runs the periodic restore drills.

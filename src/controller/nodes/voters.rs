@@ -40,7 +40,9 @@ fn next_change(store: &Handle, state: &ClusterState) -> Option<Change> {
             down_for: node.down_since.map(|since| now.since(since)),
         })
     });
-    let servers: Vec<Server> = servers.collect();
+    // A departing server loses its vote as a removed one does, but stays a learner until its removal.
+    let departing = state.departing_servers();
+    let servers: Vec<Server> = servers.filter(|server| !departing.contains(&server.raft_id)).collect();
     if servers.is_empty() {
         return None;
     }
@@ -49,7 +51,7 @@ fn next_change(store: &Handle, state: &ClusterState) -> Option<Change> {
     let members = Members {
         leader: metrics.raft_id,
         voters: metrics.voters.iter().copied().collect(),
-        learners: metrics.learners.iter().copied().collect(),
+        learners: metrics.learners.iter().copied().filter(|id| !departing.contains(id)).collect(),
         settled: metrics.membership_settled,
         last_log: metrics.last_log_index,
         matched: metrics.matched.clone(),

@@ -12,6 +12,7 @@ mod deploy;
 mod dialogs;
 mod edits;
 mod jobs;
+mod operations;
 mod projects;
 mod quota;
 mod receivers;
@@ -57,6 +58,8 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
         Box::pin(databases::open_dialog(action, context)).await
     } else if dependencies::ACTIONS.contains(&action) {
         dependencies::open_dialog(action, context)
+    } else if operations::ACTIONS.contains(&action) {
+        operations::open_dialog(action, context)
     } else if stacks::ACTIONS.contains(&action) {
         Box::pin(stacks::open_dialog(action, context)).await
     } else if volumes::ACTIONS.contains(&action) {
@@ -104,6 +107,7 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
         }
         _ if connection::ACTIONS.contains(&action) => Box::pin(connection::perform(action, context)).await,
         _ if databases::ACTIONS.contains(&action) => Box::pin(databases::perform(action, context)).await,
+        _ if operations::ACTIONS.contains(&action) => Box::pin(operations::perform(action, context)).await,
         _ if stacks::ACTIONS.contains(&action) => Box::pin(stacks::perform(action, context)).await,
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if receivers::ACTIONS.contains(&action) => Box::pin(receivers::perform(action, context)).await,

@@ -70,7 +70,11 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         a href=(widgets::url(&path, &[])) { "Usage" }
         a href=(widgets::url(&path, &[("tab", "logs")])) { "Logs" }
         a href=(widgets::url(&path, &[("tab", "events")])) { "Events" }
-        @if may_change && is_serving && status.engine == "postgres" { (button("Fork", "db-fork", &named)) }
+        @if may_change && is_serving && status.engine == "postgres" {
+            (button("Fork", "db-fork", &named))
+            (button("Upgrade", "db-upgrade", &named))
+            (button("Change password", "db-password", &named))
+        }
         @if may_change && status.attachments.is_empty() && status.named_by.is_empty() {
             (button("Remove", "db-remove", &named))
         }

@@ -18,6 +18,7 @@ mod jobs;
 mod logs;
 mod new_app;
 mod nodes;
+mod operations;
 mod overview;
 pub(crate) mod projects;
 mod releases;
@@ -124,6 +125,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("volumes", name) => Box::pin(backups::render(context, name)).await,
         ("dependencies", "") => Box::pin(dependencies::render(context)).await,
         ("alerts", "") => alerts::render(context).await,
+        ("operations", "") => Box::pin(operations::render(context)).await,
         ("activity", "") => activity::render(context),
         ("access", "") => access::render(context).await,
         ("tenants", "") => tenants::render(context).await,

@@ -129,6 +129,8 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
             (button("Uncordon", "uncordon", &of_node))
         } @else { (button("Cordon", "cordon", &of_node)) }
         @if !node.draining { (button("Drain", "drain", &of_node)) }
+        (button("Reboot", "node-reboot", &of_node))
+        @if context.snapshot.nodes.len() > 1 { (button("Remove", "node-leave", &of_node)) }
     };
 
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);

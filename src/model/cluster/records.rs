@@ -67,6 +67,7 @@ records! {
         pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
+        pub OPERATION: crate::operation::Operation = crate::operation::ACTIVE;
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
         pub STACK: stack::Stack = stack::RECORDS;

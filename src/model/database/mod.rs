@@ -4,6 +4,7 @@
 //! `change.rs` has the commands, `guard.rs` refuses the ordinary commands that would harm a database,
 //! `manifest.rs` builds its app, and `attach.rs` gives its URL to other apps.
 
+pub mod admin;
 pub mod archive;
 mod attach;
 mod change;

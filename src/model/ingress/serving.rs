@@ -14,7 +14,7 @@ pub const NO_ADDRESS: &str = "none";
 const PUBLISHED_NODES_MAX: usize = 20;
 const ADDRESSES_PER_NODE_MAX: usize = 8;
 /// A reboot cannot wait for a long TTL.
-const LINGER_MS_MAX: u64 = 60_000;
+pub const LINGER_MS_MAX: u64 = 60_000;
 
 /// Exists from the announcement of a planned stop until the node registers again. It is under `ingress/`
 /// so that the node's health endpoint fails meanwhile.

@@ -4,7 +4,8 @@ use crate::ClusterState;
 use crate::tenant::rights::Rights;
 use crate::time::Timestamp;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Credential {
     /// The caller has no login or token.
     None,

@@ -65,7 +65,8 @@ impl Membership {
 }
 
 /// Everything that a caller may do.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Rights {
     Administrator,
     /// At most one grant for each tenant. The first names the default tenant of the caller.

@@ -145,7 +145,8 @@ fn spawn_server_api(
     let upgrades = crate::upgrade::Service::new(node, data_dir, Some(raft.clone()), deps.dialer.clone());
     let uncordon = crate::upgrade::uncordon_after_reboot(raft.clone(), node, data_dir.clone());
     tasks.spawn_until_shutdown("uncordon", Policy::Finite, uncordon);
-    let (routes, authorizer) = nodectl_api::supervised_routes(deps, stopping.clone(), tasks)?;
+    let (routes, authorizer) =
+        nodectl_api::supervised_routes(deps, Some(upgrades.clone()), stopping.clone(), tasks)?;
     let mut routes = upgrades.add_to(routes);
     if let Some(blobs) = blobs {
         routes = routes.add_service(nodectl_raft::Service::new(raft.clone())).add_service(blobs);

@@ -16,6 +16,8 @@ use tonic::{Request, Response, Status};
 const COMMAND_VARIABLE: &str = "NODECTL_REBOOT_COMMAND";
 /// A command that runs for longer is taken to be shutting the machine down.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// A new leader repeats its predecessor's request. For this long, that does not run the command again.
+const REPEAT_WINDOW: Duration = Duration::from_secs(60);
 /// In the data directory, from a reboot until the node has lifted its cordon.
 const UNCORDON_FILE: &str = "uncordon";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +45,11 @@ impl Reboots for Service {
             ));
         }
 
+        let mut rebooted_at = self.rebooted_at.lock().await;
+        if rebooted_at.is_some_and(|at| at.elapsed() < REPEAT_WINDOW) {
+            return Ok(Response::new(status(None)));
+        }
+
         tracing::warn!("rebooting the machine");
         if request.uncordon {
             std::fs::write(self.data_dir.join(UNCORDON_FILE), "")?;
@@ -59,7 +66,10 @@ impl Reboots for Service {
                     "its reboot command failed ({exit}): see the node's log"
                 )))
             }
-            _ => Ok(Response::new(status(None))),
+            _ => {
+                *rebooted_at = Some(std::time::Instant::now());
+                Ok(Response::new(status(None)))
+            }
         }
     }
 }

@@ -29,6 +29,8 @@ pub(crate) struct Service {
     running_sha256: OnceCell<String>,
     /// Held while a binary is checked for activation, so that no other request swaps it.
     activation: Mutex<()>,
+    /// When the reboot command last succeeded. Held while it runs.
+    pub(super) rebooted_at: Mutex<Option<std::time::Instant>>,
 }
 
 impl Service {
@@ -37,15 +39,23 @@ impl Service {
         data_dir: &Path,
         raft: Option<nodectl_raft::Handle>,
         dialer: Option<Dialer>,
-    ) -> Self {
+    ) -> Arc<Self> {
         let (running_sha256, activation) = Default::default();
-        Self { node, data_dir: data_dir.into(), raft, dialer, running_sha256, activation }
+        let rebooted_at = Mutex::default();
+        Arc::new(Self {
+            node,
+            data_dir: data_dir.into(),
+            raft,
+            dialer,
+            running_sha256,
+            activation,
+            rebooted_at,
+        })
     }
 
     /// Adds the services `Upgrades` and `Reboots`.
-    pub(crate) fn add_to(self, routes: Routes) -> Routes {
-        let this = Arc::new(self);
-        routes.add_service(UpgradesServer::from_arc(this.clone())).add_service(RebootsServer::from_arc(this))
+    pub(crate) fn add_to(self: Arc<Self>, routes: Routes) -> Routes {
+        routes.add_service(UpgradesServer::from_arc(self.clone())).add_service(RebootsServer::from_arc(self))
     }
 
     /// Prepares `request` for its node, and returns a client if that is another node.

@@ -37,7 +37,11 @@ impl v1::nodes_server::Nodes for Api {
         }
 
         let view = self.view(false).await?;
-        let node = find(&view.state, &request.node)?.id;
+        let found = find(&view.state, &request.node)?;
+        if request.cordoned == Some(false) || request.draining == Some(false) {
+            crate::public::operations::check_not_held_by(view.state.operation_on_node(&found.name))?;
+        }
+        let node = found.id;
         let action = Action::SetNodeMode {
             node,
             cordoned: request.cordoned,
@@ -136,6 +140,7 @@ impl v1::cluster_server::Cluster for Api {
             .map(super::conditions::to_wire)
             .chain(super::conditions::unreadable_records(&state))
             .chain(super::conditions::stalled_key_rotation(&state))
+            .chain(crate::public::operations::show::conditions(&state))
             .collect();
         let leader = self.store.leader();
         let named = leader.raft_id.and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)));
@@ -203,7 +208,7 @@ impl v1::cluster_server::Cluster for Api {
 
 impl Api {
     /// Describes the instances on a draining node that cannot be placed elsewhere.
-    async fn staying(&self, node: NodeId) -> Result<Vec<String>, Fault> {
+    pub(crate) async fn staying(&self, node: NodeId) -> Result<Vec<String>, Fault> {
         let (mut state, now) = (self.store.view().state, self.store.now());
         let found = tokio::task::spawn_blocking(move || {
             state.now = now.max(state.now);

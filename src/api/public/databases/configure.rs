@@ -14,7 +14,7 @@ use nodectl_proto::v1;
 const ATTEMPTS_MAX: u32 = 5;
 
 impl Api {
-    pub(super) async fn configure_database(
+    pub(crate) async fn configure_database(
         &self,
         request: v1::ConfigureDatabaseRequest,
     ) -> Result<v1::DatabaseChangeReply, Fault> {
@@ -22,6 +22,7 @@ impl Api {
         loop {
             let state = self.view(false).await?.state;
             let database = find(&state, &tenant(&request.tenant)?, &request.name)?.clone();
+            crate::public::operations::check_idle(&state, &database.key)?;
             let Some(action) = plan(&state, &database, &request)? else {
                 return self.database_change_reply(&database.key, &Reply::Unchanged, Vec::new()).await;
             };

@@ -40,6 +40,15 @@ impl Api {
         &self,
         new: NewDatabase,
     ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
+        self.create_database_with_id(new, format!("{:032x}", clock::random_u128()))
+    }
+
+    /// For an operation, which stores the id first so that it can recognize its own database.
+    pub(crate) fn create_database_with_id(
+        &self,
+        new: NewDatabase,
+        id: String,
+    ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
         Box::pin(async move {
             // As in a deploy, this keeps a newly pulled image from being collected.
             let _naming = self.naming.read().await;
@@ -66,13 +75,13 @@ impl Api {
             loop {
                 let state = self.view(false).await?.state;
                 let members = new.check(&state)?;
-                let mut action = self.creation(&state, &new, members, members, &image)?;
+                let mut action = self.creation(&state, &new, &id, members, members, &image)?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
                 capacity::check_capacity(&state, &new.key, &action, hint).await?;
                 if matches!(&new.origin, Origin::Copy(source) if !source.is_filled) {
                     // A copy gets its members together with its data, but they must fit into the quota now.
                     self.apply_to_copy(&mut state.clone(), action)?;
-                    action = self.creation(&state, &new, members, 0, &image)?;
+                    action = self.creation(&state, &new, &id, members, 0, &image)?;
                 }
 
                 match self.store.propose(&self.by(), action).await {
@@ -94,13 +103,19 @@ impl Api {
         &self,
         state: &ClusterState,
         new: &NewDatabase,
+        id: &str,
         members: u32,
         instances: u32,
         image: &EngineImage,
     ) -> Result<Action, Fault> {
-        let id = format!("{:032x}", clock::random_u128());
-        let database =
-            Database::new(new.key.clone(), id, new.engine, image.version.major, members, new.origin.clone());
+        let database = Database::new(
+            new.key.clone(),
+            id.to_owned(),
+            new.engine,
+            image.version.major,
+            members,
+            new.origin.clone(),
+        );
 
         // Each secret is encrypted for the state that the steps before it produce.
         let (mut after, mut steps) = (state.clone(), Vec::new());
@@ -126,6 +141,7 @@ impl NewDatabase {
     /// Returns the number of members.
     fn check(&self, state: &ClusterState) -> Result<u32, Fault> {
         state.require_level(LEVEL_3, "a managed database")?;
+        crate::public::operations::check_idle(state, &self.key)?;
         state.check_new_database(&self.key, &self.origin)?;
         self.size().check(self.engine)?;
 

@@ -1,4 +1,4 @@
-//! Reads and replaces the login that a database's apps get. The client changes it in Postgres first.
+//! Reads and replaces the login that a database's apps get. The caller changes it in Postgres first.
 
 use super::find;
 use crate::public::workloads::redeploy::Roll;
@@ -14,7 +14,7 @@ use nodectl_proto::v1;
 use std::collections::BTreeSet;
 
 impl Api {
-    pub(super) fn database_login(
+    pub(crate) fn database_login(
         &self,
         state: &ClusterState,
         database: &Database,
@@ -30,55 +30,101 @@ impl Api {
         })
     }
 
-    /// The members keep the secrets of their release, so none restarts.
     pub(super) async fn set_database_login(
         &self,
         request: v1::SetDatabaseLoginRequest,
     ) -> Result<v1::SetDatabaseLoginReply, Fault> {
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant(&request.tenant)?, &request.name)?.clone();
-        let (key, v1::DatabaseLogin { user, password }) = (&database.key, request.login.unwrap_or_default());
-        if database.engine != Engine::Postgres {
-            return Err(Fault::Invalid(format!(
-                "{key} is a Valkey database, whose password cannot be changed"
+        let v1::DatabaseLogin { user, password } = request.login.unwrap_or_default();
+        check_changeable(&state, &database)?;
+        check_login(&user, &password)?;
+        if request.dry_run {
+            self.check_login_change(&state, &database).await?;
+            return Ok(v1::SetDatabaseLoginReply::default());
+        }
+        self.store_database_login(&state, &database, &user, &password).await?;
+
+        let apps = apps_with_login(&state, &database);
+        let requested = v1::RollRequest { deploy: true, ..Default::default() };
+        let roll = Roll::new(Some(requested), &format!("database {}", database.key), &apps)?;
+        let after = self.view(false).await?.state;
+        Ok(v1::SetDatabaseLoginReply { apps: self.roll(&roll, &after, &apps).await? })
+    }
+
+    /// Checks that a change of the password can start now.
+    pub(crate) async fn check_login_change(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+    ) -> Result<(), Fault> {
+        let key = &database.key;
+        check_changeable(state, database)?;
+        self.login_change(state, database, APP_USER, &"0".repeat(32))?;
+
+        // Such a supervisor sets the first password again whenever its member becomes the primary.
+        if self.member_reports(state, database).await.values().any(|report| report.parameters.is_none()) {
+            return Err(Fault::Conflict(format!(
+                "database {key} still has members that version 0.3 started: run `nodectl restart {key}` first"
             )));
         }
-        state.require_level(LEVEL_4, "changing a database's password")?;
-        check_login(&user, &password)?;
+        check_idle(state, &apps_with_login(state, database))
+    }
 
+    /// The members keep the secrets of their release, so none restarts.
+    pub(crate) async fn store_database_login(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        user: &str,
+        password: &str,
+    ) -> Result<(), Fault> {
+        self.store.propose(&self.by(), self.login_change(state, database, user, password)?).await?;
+        Ok(())
+    }
+
+    /// Fails if the tenant's secrets have no space for it.
+    fn login_change(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        user: &str,
+        password: &str,
+    ) -> Result<Action, Fault> {
         let values = [
-            (Credential::Password, password.clone()),
-            (Credential::Url, database.engine.url_of(&user, &database.host(), &password)),
-            (Credential::ReplicaUrl, database.engine.url_of(&user, &database.replica_host(), &password)),
+            (Credential::Password, password.to_owned()),
+            (Credential::Url, database.engine.url_of(user, &database.host(), password)),
+            (Credential::ReplicaUrl, database.engine.url_of(user, &database.replica_host(), password)),
         ];
-        let (mut after, mut steps, mut users) = (state.clone(), Vec::new(), BTreeSet::new());
+        let mut after = state.clone();
+        let mut steps = Vec::new();
         for (credential, value) in values {
-            let id = secret_id(&database, credential);
-            users.extend(state.apps_with_secret(&id).into_keys().filter(|app| app != key));
+            let id = secret_id(database, credential);
             let actions = self.actions_to_set(&after, &id, &SecretValue::new(value.into_bytes()))?;
-            self.apply_to_copy(&mut after, Change::Steps.of(key, actions.clone()))?;
+            self.apply_to_copy(&mut after, Change::Steps.of(&database.key, actions.clone()))?;
             steps.extend(actions);
         }
-        steps.push(Action::ChangeSettings(vec![database.set_user(&user)]));
-
-        let users: Vec<AppKey> = users.into_iter().collect();
-        if request.dry_run {
-            // Such a supervisor sets the first password again whenever its member becomes the primary.
-            if self.member_reports(&state, &database).await.values().any(|report| report.parameters.is_none())
-            {
-                return Err(Fault::Conflict(format!(
-                    "database {key} still has members that version 0.3 started: run `nodectl restart {key}` first"
-                )));
-            }
-            return check_idle(&state, &users).map(|()| v1::SetDatabaseLoginReply::default());
-        }
-        self.store.propose(&self.by(), Change::Steps.of(key, steps)).await?;
-
-        let requested = v1::RollRequest { deploy: true, ..Default::default() };
-        let roll = Roll::new(Some(requested), &format!("database {key}"), &users)?;
-        let after = self.view(false).await?.state;
-        Ok(v1::SetDatabaseLoginReply { apps: self.roll(&roll, &after, &users).await? })
+        steps.push(Action::ChangeSettings(vec![database.set_user(user)]));
+        Ok(Change::Steps.of(&database.key, steps))
     }
+}
+
+/// The apps whose releases have the database's password or one of its URLs.
+pub(crate) fn apps_with_login(state: &ClusterState, database: &Database) -> Vec<AppKey> {
+    let mut apps = BTreeSet::new();
+    for credential in [Credential::Password, Credential::Url, Credential::ReplicaUrl] {
+        apps.extend(state.apps_with_secret(&secret_id(database, credential)).into_keys());
+    }
+    apps.into_iter().filter(|app| *app != database.key).collect()
+}
+
+fn check_changeable(state: &ClusterState, database: &Database) -> Result<(), Fault> {
+    let key = &database.key;
+    if database.engine != Engine::Postgres {
+        return Err(Fault::Invalid(format!("{key} is a Valkey database, whose password cannot be changed")));
+    }
+    state.require_level(LEVEL_4, "changing a database's password")?;
+    crate::public::operations::check_idle(state, key)
 }
 
 fn secret_id(database: &Database, credential: Credential) -> SecretId {

@@ -1,6 +1,7 @@
 //! The Databases service. `model::database` has the rules; the handlers find images, generate passwords and
 //! turn each request into one command.
 
+mod admin;
 mod archives;
 mod attach;
 mod configure;
@@ -9,10 +10,13 @@ mod drill;
 mod login;
 mod release;
 mod show;
+pub(crate) mod sql;
 mod update;
 
 pub(crate) use attach::check_rollback;
 pub(crate) use create::NewDatabase;
+pub(crate) use login::apps_with_login;
+pub(crate) use show::named_by;
 
 use super::workloads::volume_warnings;
 use crate::{Api, Fault, auth, tenant};
@@ -120,6 +124,7 @@ impl v1::databases_server::Databases for Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, &request.name)?.clone();
+        crate::public::operations::check_idle(&state, &database.key)?;
         let key = &database.key;
         let status = Some(self.database_status(&state, &database).await);
 
@@ -159,7 +164,7 @@ impl Api {
     }
 
     /// Applies `action` to a private copy of the state.
-    fn apply_to_copy(&self, state: &mut ClusterState, action: Action) -> Result<Reply, Fault> {
+    pub(crate) fn apply_to_copy(&self, state: &mut ClusterState, action: Action) -> Result<Reply, Fault> {
         let command = Command::new(self.store.now(), self.by(), action);
         let index = state.index + 1;
         Ok(state.apply(index, &command).0.into_result()?)
@@ -208,7 +213,7 @@ pub(crate) fn find<'a>(
 }
 
 /// Databases and apps share their names.
-fn database_name(text: &str) -> Result<AppName, Fault> {
+pub(crate) fn database_name(text: &str) -> Result<AppName, Fault> {
     AppName::new(text).map_err(|error| Fault::Invalid(format!("database name {text:?} {}", error.problem)))
 }
 

@@ -1,6 +1,7 @@
 //! The status of a database: its members, its overall state and its backups.
 
 use crate::public::failover::show::add_reports;
+use crate::public::operations;
 use crate::{Api, auth};
 use futures_util::future::BoxFuture;
 use nodectl_controller::backups::series::Series;
@@ -45,7 +46,17 @@ impl Api {
             let mut members = members(state, database);
             let reports = self.member_reports(state, database).await;
             add_reports(&mut members, &database.roles, &reports);
-            let (summary, reason) = summarize(state, database, &members);
+            let (mut summary, mut reason) = summarize(state, database, &members);
+            let mut warnings: Vec<String> =
+                state.database_shortages(database).into_iter().map(Shortage::describe).collect();
+            if let Some(operation) = state.operation_on_app(key) {
+                if summary == "ready" && operations::holds_its_subject(&operation) {
+                    summary = "updating";
+                    reason = operation.to_string();
+                } else {
+                    warnings.push(operations::show::sentence(&operation));
+                }
+            }
             let primary = database.roles.primary.and_then(|primary| reports.get(&primary.slot));
             let usage = primary.and_then(|report| report.usage.as_ref());
             v1::DatabaseStatus {
@@ -74,7 +85,7 @@ impl Api {
                 settings: settings(state, database, &reports),
                 named_by: named_by(state, key),
                 usage: usage.map(usage_to_wire),
-                warnings: state.database_shortages(database).into_iter().map(Shortage::describe).collect(),
+                warnings,
                 users: usage.iter().flat_map(|usage| &usage.users).map(user_to_wire).collect(),
             }
         })
@@ -208,11 +219,11 @@ fn usage_to_wire(usage: &Usage) -> v1::DatabaseUsage {
     }
 }
 
-fn user_to_wire(user: &User) -> v1::DatabaseUser {
+pub(super) fn user_to_wire(user: &User) -> v1::DatabaseUser {
     v1::DatabaseUser { name: user.name.clone(), read_only: user.read_only, can_log_in: user.can_log_in }
 }
 
-fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
+pub(crate) fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
     let names_it = |app: &App| {
         state.base_release(app).map(|release| &release.spec.network).is_some_and(|network| {
             network.databases.iter().any(|entry| entry.database == key.app)

@@ -138,6 +138,11 @@ pub(super) fn with_fingerprint(store: &dyn Store, fingerprint: &str) -> Vec<Key>
         .collect()
 }
 
+/// The rights of each registration of a key.
+pub(crate) fn rights_of(store: &dyn Store, fingerprint: &str) -> Vec<Rights> {
+    with_fingerprint(store, fingerprint).iter().map(Key::rights).collect()
+}
+
 /// The member who added a key to `tenant`.
 pub(crate) fn sponsor_of_key(
     state: &ClusterState,

@@ -260,6 +260,15 @@ impl Api {
     }
 }
 
+/// The app that a request would deploy.
+pub(crate) fn app_of_request(request: &v1::DeployRequest) -> Result<AppName, Fault> {
+    let source = request.source.clone();
+    let source =
+        source.ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
+    let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
+    Ok(DeploySource::read(source, request.image_override.clone(), environment)?.app)
+}
+
 /// [`prepare::notes`], and those on volumes.
 fn spec_notes(
     state: &ClusterState,

@@ -45,6 +45,8 @@ impl Query {
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
             status.warnings.extend(view.state.explain_stacks(app));
+            let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());
+            status.warnings.extend(crate::public::operations::show::explain(&view.state, &subject));
         }
     }
 

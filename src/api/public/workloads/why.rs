@@ -15,6 +15,7 @@ impl Api {
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
         lines.extend(crate::public::failover::show::explain(&view.state, &subject));
+        lines.extend(crate::public::operations::show::explain(&view.state, &subject));
         lines.extend(self.explain_ingress(&view.state, &subject));
         lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
         if let Subject::App(key) = &subject {

@@ -57,6 +57,13 @@ const ALLOWED: &[(&str, &str)] = &[
         "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",
     ),
     ("viewer deployer app owner", "Databases/List"),
+    ("viewer deployer app owner", "Operations/List Operations/Get Operations/Watch"),
+    ("deployer app owner", "Operations/Cancel Operations/Resume ProjectRollouts/Start"),
+    ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/ChangePassword"),
+    (
+        "deployer app owner",
+        "DatabaseAdmin/ListUsers DatabaseAdmin/AddUser DatabaseAdmin/ResetUser DatabaseAdmin/RemoveUser",
+    ),
     ("deployer app owner", "Databases/GetLogin"),
     ("deployer owner", "Databases/SetLogin Databases/Configure"),
     (

@@ -170,7 +170,10 @@ pub async fn resize(args: ResizeArguments, client: &Client) -> anyhow::Result<Ex
 pub async fn upgrade(args: UpgradeArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let UpgradeArguments { name, image, into, follow } = args;
     let image = image.unwrap_or_default();
-    if into.is_none() {
+    let copies = crate::client::operation::of_kind(client, "database-upgrade").await?;
+    let is_copying = copies.iter().any(|it| it.subject == name && it.finished_at_ms.is_none());
+    let attaches = is_copying && !image.is_empty() && !follow.detach;
+    if into.is_none() && !attaches {
         let message =
             UpdateDatabaseRequest { name: name.clone(), image: Some(image.clone()), ..Default::default() };
         let updated = update(message, &follow, client).await;

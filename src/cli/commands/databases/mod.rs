@@ -2,12 +2,13 @@
 
 mod archive;
 mod attach;
+mod before_level_5;
 mod change;
 mod import;
+mod operation;
 mod password;
 mod prerequisites;
 mod primary;
-mod server_copy;
 mod session;
 mod settings;
 mod sql_filter;

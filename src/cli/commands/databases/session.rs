@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use nodectl_model::app::secret::SECRETS_DIR;
 use nodectl_model::database::layout::SOCKET_DIR;
 use nodectl_model::database::manifest::APP_PASSWORD_FILE;
-use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER};
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER, admin};
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
 use nodectl_proto::v1::{DatabaseLogin, ExecInput, ExecOutput, ExecStart, GetDatabaseLoginRequest};
@@ -30,10 +30,6 @@ use tonic::{Code, Streaming};
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
-/// Scripts may have passwords, so no statement may be logged.
-const SCRIPT_PREAMBLE: &str = "SET search_path = pg_catalog; SET log_statement = none; \
-    SET log_min_error_statement = panic; SET log_min_duration_statement = -1; SET pg_stat_statements.track = none; \
-    SET client_min_messages = error;";
 /// Gives the parts of a server that a dump of the app's database lacks, one in a line.
 const NOT_DUMPED: &str = "SELECT 'the databases ' || string_agg(datname, ', ' ORDER BY datname) FROM pg_database \
     WHERE datname NOT IN (current_database(), 'postgres') AND NOT datistemplate; \
@@ -239,16 +235,6 @@ pub(super) fn postgres_command(program: &str, user: &str) -> Vec<String> {
     [program, "-h", SOCKET_DIR, "-U", user, "-d", APP_DATABASE].map(str::to_owned).into()
 }
 
-/// A command of the superuser, who may write whatever the defaults say. Unlike `-d`, the variable takes any name.
-pub(super) fn postgres_command_in(program: &str, database: &str) -> Vec<String> {
-    let (database, options) =
-        (format!("PGDATABASE={database}"), "PGOPTIONS=-c default_transaction_read_only=off");
-    let script = r#"export "$0" "$1"; shift; exec "$@""#;
-    ["sh", "-c", script, &database, options, program, "-h", SOCKET_DIR, "-U", SUPERUSER]
-        .map(str::to_owned)
-        .into()
-}
-
 /// The password stays in the container, and off the command line.
 fn valkey_command(script: &str) -> Vec<String> {
     let script = format!("export REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}); {script}");
@@ -313,9 +299,7 @@ impl Primary {
     /// Runs SQL in a database as the superuser, and returns its rows. Arguments would appear in the audit log, so
     /// it is piped.
     pub async fn script(&self, client: &Client, database: &str, sql: &str) -> anyhow::Result<String> {
-        let mut command = postgres_command_in("psql", database);
-        command.extend(["-XAtq", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=terse"].map(str::to_owned));
-        let input = format!("{SCRIPT_PREAMBLE}\n{sql}\n");
+        let (command, input) = admin::script(database, sql);
         let feed = move |sender: mpsc::Sender<ExecInput>| {
             tokio::spawn(async move {
                 for chunk in input.as_bytes().chunks(CHUNK_BYTES) {

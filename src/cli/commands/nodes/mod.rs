@@ -3,6 +3,7 @@
 pub(crate) mod add;
 pub(crate) mod addresses;
 pub(crate) mod backup;
+mod before_level_5;
 mod bundle;
 pub(crate) mod chaos;
 pub(crate) mod cluster;
@@ -16,9 +17,9 @@ mod login_oidc;
 pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod reboot;
+mod restart;
 pub(crate) mod restore;
 pub(crate) mod rotate_keys;
-mod running_work;
 pub(crate) mod service;
 mod stranding;
 pub(crate) mod sudo;

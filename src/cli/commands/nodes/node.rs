@@ -1,20 +1,25 @@
 //! `nodectl node`: lists, cordons, drains, labels and removes nodes.
 
 use super::addresses::AddressArguments;
+use super::before_level_5;
 use super::enrol::RunArguments;
 use super::stranding::NodeVolumes;
+use crate::client::operation::{Follower, if_supported};
 use crate::client::{Client, request};
+use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::commands::routing::dns::departure;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::operation::Step;
+use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::{
-    ClusterStatusRequest, LabelNodeRequest, ListNodesRequest, NodeView, RemoveNodeRequest, SetNodeModeRequest,
+    ClusterStatusRequest, LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, NodeView, Operation,
+    RemoveNodeRequest, SetNodeModeRequest,
 };
 use std::process::ExitCode;
-use std::time::Duration;
 
 #[derive(Subcommand, Debug)]
 pub enum NodeVerb {
@@ -306,7 +311,7 @@ pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Drains the node, waits until it has no instances, and removes it.
+/// Has the leader move the node's instances, images and vote, and remove it.
 pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let status =
@@ -328,7 +333,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .into());
     }
 
-    let volumes = NodeVolumes::fetch(&node, &client).await?;
+    let mut volumes = NodeVolumes::fetch(&node, &client).await?;
     let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
     if asks {
         volumes.confirm("leave anyway, and strand the data on that machine?")?;
@@ -338,10 +343,15 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         return Err(volumes.refusal());
     }
 
-    let volumes = empty_node(&node, may_strand, &client, &out).await?;
-    departure::wait_for_clients_to_leave(&node, &client, &out).await?;
-    let message = RemoveNodeRequest { node: node.clone(), leaving: true };
-    client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
+    let message = request(LeaveNodeRequest { node: node.clone(), force: may_strand });
+    match if_supported(NodeMaintenanceClient::new(client.channel().await?).leave(message).await)? {
+        Some(operation) => {
+            if !follow_leave(&out, &client, operation).await? {
+                return Ok(ExitCode::from(INTERRUPTED));
+            }
+        }
+        None => volumes = before_level_5::leave::run(&node, may_strand, &client, &out).await?,
+    }
 
     volumes.warn_stranded();
     super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
@@ -357,44 +367,21 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     Ok(ExitCode::SUCCESS)
 }
 
-/// Drains the node and waits until it has no instances. Returns the volumes that remain on it.
-async fn empty_node(node: &str, may_strand: bool, client: &Client, out: &Out) -> anyhow::Result<NodeVolumes> {
-    let mut nodes = client.nodes().await?;
-    let drain = |drain_deadline_s| SetNodeModeRequest {
-        node: node.to_owned(),
-        cordoned: Some(true),
-        draining: Some(true),
-        drain_deadline_s,
-        ..Default::default()
-    };
-    let reply = nodes.set_mode(request(drain(None))).await.map_err(from_status)?.into_inner();
-    for sentence in &reply.staying {
-        out.note(plain(sentence));
-    }
-
-    let mut reported = None;
-    loop {
-        let reply = nodes.list(request(ListNodesRequest::default())).await.map_err(from_status)?.into_inner();
-        let find = |view: &&NodeView| view.node.as_ref().is_some_and(|it| it.name == node || it.id == node);
-        let left = reply.nodes.iter().find(find).map_or(0, |view| view.instances);
-
-        if reported.replace(left) != Some(left) {
-            // A volume may have been created just before the cordon.
-            let volumes = NodeVolumes::fetch(node, client).await?;
-            if !volumes.is_empty() && !may_strand {
-                return Err(volumes.refusal());
+/// Returns false after Ctrl-C, which leaves the node draining.
+async fn follow_leave(out: &Out, client: &Client, operation: Operation) -> anyhow::Result<bool> {
+    let node = operation.subject.clone();
+    let mut follower = Follower::new(out, client, operation).announced();
+    follower.disconnects_at = Some((Step::RemoveNode, node.clone()));
+    tokio::select! {
+        result = follower.until_over() => result?,
+        _ = tokio::signal::ctrl_c() => {
+            follower.cancel(true).await?;
+            if follower.operation.state == "abandoned" {
+                out.note(format!("{node} stays in the cluster and keeps draining; `nodectl node uncordon {node}` ends that"));
+                return Ok(false);
             }
-            if left == 0 {
-                return Ok(volumes);
-            }
-
-            // Instances with volumes cannot move. A deadline stops them, once all others have moved.
-            if left as usize <= volumes.pinned_instances() {
-                nodes.set_mode(request(drain(Some(1)))).await.map_err(from_status)?;
-            }
-            let are = if left == 1 { "instance is" } else { "instances are" };
-            out.note(format!("{left} {are} still on {node}; Ctrl-C leaves it draining"));
         }
-        tokio::time::sleep(Duration::from_millis(300)).await;
     }
+    follower.check_done()?;
+    Ok(true)
 }

@@ -1,23 +1,25 @@
-//! `nodectl upgrade`: stages a binary on every node, then restarts the nodes one at a time.
+//! `nodectl upgrade`: stages a binary on every node, then has the leader restart the nodes one at a time.
 
-use super::running_work::{Cordon, WaitArguments, interruptible};
+use super::before_level_5;
+use super::restart::{self, WaitArguments};
+use crate::client::operation::{Follower, if_supported};
 use crate::client::{Client, request, request_within};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use bytes::Bytes;
+use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::upgrades_client::UpgradesClient;
-use nodectl_proto::v1::{self, UpgradeRequest, UpgradeStatus};
+use nodectl_proto::v1::{self, UpgradeRequest};
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::Code;
 
 const BINARY_BYTES_MAX: u64 = 512 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The 60 s test run, and the restarts before and after it.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(150);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[derive(clap::Args, Debug)]
 pub struct UpgradeArguments {
@@ -44,7 +46,7 @@ struct Report {
 
 /// Declared in upgrade order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
+pub(super) enum Role {
     Worker,
     Follower,
     Leader,
@@ -52,7 +54,7 @@ enum Role {
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Member {
-    role: Role,
+    pub role: Role,
     pub name: String,
     pub is_up: bool,
 }
@@ -60,6 +62,16 @@ pub(super) struct Member {
 pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output).surviving_reader();
     let (binary, sha256) = read_binary(&args.file, args.sha256.as_deref())?;
+    // An upload would replace the binary that a running upgrade has staged.
+    let resumed = match restart::running(&client, "cluster-upgrade", &[]).await? {
+        Some(operation) if operation.destination == sha256 => follow(&out, &client, operation).await?,
+        Some(v1::Operation { id, .. }) => {
+            let failure = Failure::new(format!("operation {id} is upgrading the cluster to another binary"));
+            return Err(failure.hint(format!("see `nodectl operation show {id}`")).into());
+        }
+        None => Vec::new(),
+    };
+
     let nodes = plan("upgrade", members(&client).await?, &args.nodes)?;
     let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
 
@@ -86,35 +98,41 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     }
     drop(server);
 
-    for (done, node) in report.upgraded.iter().enumerate() {
-        let mut cordon = Cordon::new(&client, node);
-        let upgrade = async {
-            // Also before the wait, whose calls need a quorum.
-            let check = async || {
-                check_servers(&client, &report.upgraded[done..]).await.map_err(|cause| halted(node, &cause))
-            };
-            check().await?;
-            cordon.await_idle(&args.wait, &out).await?;
-            check().await?;
-
-            out.note(format!("{node}: restarting"));
-            restart(&client, target(node)).await
+    if !report.upgraded.is_empty() {
+        let message = v1::RestartNodesRequest {
+            sha256: sha256.clone(),
+            ..args.wait.request(&report.upgraded, RESTART_TIMEOUT)
         };
-        let status = interruptible(Box::pin(upgrade)).await;
-        cordon.lift(&out).await;
+        match if_supported(
+            NodeMaintenanceClient::new(client.channel().await?).upgrade(request(message)).await,
+        )? {
+            Some(operation) => drop(follow(&out, &client, operation).await?),
+            None => {
+                before_level_5::upgrade::run(&out, &client, &report.upgraded, &sha256, &args.wait).await?
+            }
+        }
+    }
 
-        let status = status?;
-        out.note(format!("{node}: healthy on nodectl {}", status.version));
-    }
-    if out.is_json() {
-        return out.json(&report);
-    }
-    out.line(format!("{} upgraded, {} already up to date", report.upgraded.len(), report.unchanged.len()))
+    report.unchanged.retain(|node| !resumed.contains(node));
+    report.upgraded.extend(resumed);
+    show(&out, &report)
 }
 
-fn halted(node: &str, cause: &anyhow::Error) -> Failure {
-    Failure::new(format!("upgrade halted before {node}: {cause}"))
-        .hint("see `nodectl cluster status`; running the command again skips the nodes that are done")
+/// Returns the upgraded nodes.
+async fn follow(out: &Out, client: &Client, operation: v1::Operation) -> anyhow::Result<Vec<String>> {
+    let mut follower = Follower::new(out, client, operation).announced();
+    follower.outage_max = RESTART_TIMEOUT;
+    restart::follow(&mut follower).await?;
+    let hint = "check that node's log; running the command again skips the nodes that are done";
+    follower.check_done().map_err(|failure| failure.hint(hint))?;
+    Ok(restart::nodes_in(&follower.operation, "done"))
+}
+
+fn show(out: &Out, report: &Report) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(report);
+    }
+    out.line(format!("{} upgraded, {} already up to date", report.upgraded.len(), report.unchanged.len()))
 }
 
 fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), Failure> {
@@ -175,77 +193,17 @@ pub(super) fn plan(
     Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
 }
 
-/// Checks that the cluster can still spare a server, if one is among the `remaining` nodes.
-pub(super) async fn check_servers(client: &Client, remaining: &[String]) -> anyhow::Result<()> {
-    let mut servers = members(client).await?;
-    servers.retain(|member| member.role != Role::Worker);
-    if servers.iter().all(|server| !remaining.contains(&server.name)) {
-        return Ok(());
-    }
-
-    // The cluster marks a dead server as down only after a while, so ask each one too.
-    let upgrades = UpgradesClient::new(client.channel().await?);
-    for server in servers {
-        anyhow::ensure!(server.is_up, "server {} is down", server.name);
-        let target = UpgradeRequest { node: server.name.clone(), ..Default::default() };
-        let is_running = match upgrades.clone().status(request(target)).await {
-            Ok(status) => status.get_ref().is_settled,
-            Err(status) => is_from_first_release(&status),
-        };
-        anyhow::ensure!(is_running, "server {} is down or restarting", server.name);
-    }
-    Ok(())
-}
-
 /// Version 0.1 denies every service that it does not know.
-fn is_from_first_release(status: &tonic::Status) -> bool {
+pub(super) fn is_from_first_release(status: &tonic::Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unimplemented)
 }
 
-fn refused(node: &str, status: &tonic::Status) -> Failure {
+pub(super) fn refused(node: &str, status: &tonic::Status) -> Failure {
     if is_from_first_release(status) {
         return Failure::new(format!("cannot upgrade {node}: nodectl 0.1 does not support this command"))
             .hint("replace the binary and restart the service, one node at a time");
     }
     Failure::new(format!("cannot upgrade {node}: {}", status.message()))
-}
-
-async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<UpgradeStatus> {
-    let node = &target.node;
-    let activated = UpgradesClient::new(client.channel().await?).activate(request(target.clone())).await;
-    // After any other error the node may still be restarting, which its status will show.
-    if let Err(status) = &activated
-        && matches!(status.code(), Code::FailedPrecondition | Code::NotFound)
-    {
-        return Err(refused(node, status).into());
-    }
-
-    let deadline = Instant::now() + RESTART_TIMEOUT;
-    let cause = loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        match (settled_status(client, &target).await, &activated) {
-            (Some(status), _) if status.sha256 == target.sha256 => return Ok(status),
-            (Some(status), _) if !status.failure.is_empty() => {
-                break format!("returned to the previous binary: {}", status.failure);
-            }
-            (Some(_), Err(error)) => break format!("did not restart: {}", error.message()),
-            (Some(_), Ok(_)) => break "was interrupted and runs the previous binary".into(),
-            (None, _) if Instant::now() > deadline => break "did not come back".into(),
-            (None, _) => {}
-        }
-    };
-
-    let hint = "check that node's log; running the command again skips the nodes that are done";
-    Err(Failure::new(format!("upgrade halted: {node} {cause}")).hint(hint).into())
-}
-
-/// The node's status, once it has finished restarting and the cluster sees it as up.
-async fn settled_status(client: &Client, target: &UpgradeRequest) -> Option<UpgradeStatus> {
-    let mut server = UpgradesClient::new(client.channel().await.ok()?);
-    let status = server.status(request(target.clone())).await.ok()?.into_inner();
-    let is_up =
-        |members: Vec<Member>| members.iter().any(|member| member.name == target.node && member.is_up);
-    (status.is_settled && is_up(members(client).await.ok()?)).then_some(status)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! with the others.
 
 use super::step::{self, Step};
-use super::{data, manage, report, rollout, secrets};
+use super::{data, manage, operation, report, rollout, secrets};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
@@ -49,6 +49,9 @@ struct AppResult<'a> {
 pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let base = v1::DeployRequest { force: args.force, ..Default::default() };
+    if !source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused) {
+        operation::await_earlier(&source.name, args.force, &client, &out).await?;
+    }
     let Checked { mut project, mut steps, changed_secrets } =
         check(&source, &args.what, &base, &client, &out).await?;
 
@@ -58,7 +61,7 @@ pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyho
     }
 
     secrets::store(&project, &changed_secrets, &client).await?;
-    let mut code = rollout::run(&mut steps, args.detach, &client, &out).await;
+    let mut code = Box::pin(operation::run(&project.name, &mut steps, args.detach, &client, &out)).await?;
 
     if code == ExitCode::SUCCESS && args.remove_orphans && !project.orphans.is_empty() {
         code = manage::remove_apps(&std::mem::take(&mut project.orphans), false, &client, &out).await?;
@@ -139,6 +142,9 @@ async fn check(
         if step.app.secrets.iter().any(|secret| changed.contains(&secret.name)) {
             step.expect_change("it gets a new secret value");
         }
+    }
+    if let Some(latest) = operation::latest(&project.name, client).await? {
+        operation::repeat_skipped(&mut steps, &latest, &apps);
     }
     rollout::repeat_one_shots(&mut steps);
 

@@ -1,6 +1,6 @@
 //! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
 //!
-//! `deploy.rs` checks a whole project with the steps of `step.rs`, and `rollout.rs` then deploys them.
+//! `deploy.rs` checks a whole project with the steps of `step.rs`, and `operation.rs` has the leader deploy them.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
 mod checkout;
@@ -8,6 +8,7 @@ mod data;
 pub(crate) mod deploy;
 pub(crate) mod import;
 pub(crate) mod manage;
+mod operation;
 pub(crate) mod report;
 mod rollout;
 mod secrets;

@@ -1,5 +1,5 @@
-//! Deploys the services of a project. Each starts when those that it waits for are ready or have
-//! completed, so independent ones roll out together, as under Compose.
+//! Deploys the services of a project from this process: before feature level 5, and when a first deploy copies data
+//! from this machine between the rollouts. `operation.rs` is the usual path.
 
 use super::step::{State, Step};
 use super::{data, manage};
@@ -10,13 +10,11 @@ use crate::failure;
 use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodectl_model::operation::project_rollout::{HEAD_START, Service, may_need_others, next_to_start};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A plain `depends_on` waits for the start, and then at most this long for readiness. Many services crash if
-/// their dependency is not there yet, but a dependency's check may also need its dependent.
-const HEAD_START: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After a failure, the rollouts that have started finish and no other starts. With `detaches`, the last ones
@@ -56,8 +54,8 @@ async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out)
     let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
     let mut starting = FuturesUnordered::new();
     loop {
-        while let Some(index) = next_to_start(steps) {
-            let (step, may_retry) = (&steps[index], may_need_others(steps, index));
+        while let Some(index) = next_to_start(&services(steps)) {
+            let (step, may_retry) = (&steps[index], may_need_others(&services(steps), index));
             let is_awaited = steps.iter().any(|other| other.app.waits_for_start.contains(&step.app.service));
             let is_awaited = is_awaited && !step.app.is_one_shot;
             let started = async {
@@ -122,40 +120,8 @@ async fn until_running(index: usize, app: String, release: u64, client: &Client)
     index
 }
 
-/// Whether this is the first attempt at a service that is down, and one that does not wait for it is not up yet.
-/// Compose restarts a service until its peers are there, so many files leave out `depends_on`. One that is not
-/// restarted may be a task that must not run twice, so only the peers that it names count for it.
-fn may_need_others(steps: &[Step], index: usize) -> bool {
-    let step = &steps[index];
-    let mut blocked = BTreeSet::from([&step.app.service]);
-    let mut has_peer = false;
-    for other in steps {
-        if other.app.waits_for.iter().any(|service| blocked.contains(service)) {
-            blocked.insert(&other.app.service);
-        }
-        let is_peer = !step.app.has_one_attempt || step.app.peers.contains(&other.app.service);
-        has_peer |= is_peer && !blocked.contains(&other.app.service) && other.state.is_unfinished();
-    }
-
-    has_peer && step.state == State::Pending && !step.was_up && !step.app.is_one_shot
-}
-
-fn next_to_start(steps: &[Step]) -> Option<usize> {
-    if steps.iter().any(|step| step.state == State::Failed) {
-        return None;
-    }
-
-    // A service that is up loses nothing by waiting, and its old instance answers the other's check.
-    let holds_up = |other: &Step, step: &Step| {
-        let has_started = other.is_running && step.app.waits_for_start.contains(&other.app.service);
-        other.state.is_unfinished()
-            && step.app.waits_for.contains(&other.app.service)
-            && (step.was_up || !has_started)
-    };
-    let can_start = |step: &Step| !steps.iter().any(|other| holds_up(other, step));
-    let is_idle = steps.iter().all(|step| step.state != State::Started);
-    let first = steps.iter().position(|step| step.state == State::Pending && can_start(step));
-    first.or_else(|| steps.iter().position(|step| is_idle && step.state == State::Postponed))
+fn services(steps: &[Step]) -> Vec<Service> {
+    steps.iter().map(Step::to_service).collect()
 }
 
 fn finish(step: &mut Step, result: anyhow::Result<Ending>) {

@@ -1,5 +1,7 @@
 //! One service of a project's deploy: its image, its plan, and the start of its rollout.
 
+pub use nodectl_model::operation::project_rollout::State;
+
 use super::manage::app_of;
 use crate::client::{Client, request, request_within};
 use crate::commands::deployments::apply::step::{Action, choose_action};
@@ -9,6 +11,8 @@ use crate::commands::deployments::deploy_request::request_of_manifest;
 use crate::commands::deployments::deploy_watch::Rollout;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
+use nodectl_model::ids::AppName;
+use nodectl_model::operation::project_rollout::Service;
 use nodectl_project::compose::App;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
 use std::collections::BTreeSet;
@@ -26,39 +30,6 @@ pub struct Step {
     pub is_running: bool,
     request: DeployRequest,
     notes: Vec<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    Pending,
-    Unchanged,
-    /// Its rollout runs.
-    Started,
-    /// It failed while others were not up yet, and gets a second attempt after them.
-    Postponed,
-    Deployed,
-    Completed,
-    Failed,
-    /// It was not started, because another one failed.
-    Skipped,
-}
-
-impl State {
-    pub fn is_unfinished(self) -> bool {
-        matches!(self, Self::Pending | Self::Started | Self::Postponed)
-    }
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Unchanged => "unchanged",
-            Self::Started => "started",
-            Self::Deployed => "deployed",
-            Self::Completed => "completed",
-            Self::Failed | Self::Postponed => "failed",
-            Self::Skipped => "skipped",
-        }
-    }
 }
 
 /// Plans the steps as a whole. `new_secrets` do not exist yet, and are left out.
@@ -204,6 +175,43 @@ impl Step {
     pub async fn send(&self, app: &App, client: &Client) -> anyhow::Result<v1::DeployReply> {
         let message = request_within(self.request_for(app)?, DEPLOY_WITHIN);
         Ok(client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner())
+    }
+
+    /// Its part of the request that has the leader deploy the project.
+    pub fn to_wire(&self) -> anyhow::Result<v1::ProjectRolloutService> {
+        Ok(v1::ProjectRolloutService {
+            app: self.app.name.clone(),
+            name: self.app.service.clone(),
+            waits_for: self.app.waits_for.clone(),
+            waits_for_start: self.app.waits_for_start.clone(),
+            peers: self.app.peers.clone(),
+            is_one_shot: self.app.is_one_shot,
+            has_one_attempt: self.app.has_one_attempt,
+            was_up: self.was_up,
+            deploy: (self.state == State::Pending).then(|| self.request_for(&self.app)).transpose()?,
+            deployment: match self.action {
+                Action::Follow { deployment } => Some(deployment),
+                _ => None,
+            },
+        })
+    }
+
+    /// Its input to the rules that order a project's rollouts.
+    pub fn to_service(&self) -> Service {
+        Service {
+            app: AppName::new(&self.app.name).expect("the server has planned this app"),
+            name: self.app.service.clone(),
+            waits_for: self.app.waits_for.clone(),
+            waits_for_start: self.app.waits_for_start.clone(),
+            peers: self.app.peers.clone(),
+            is_one_shot: self.app.is_one_shot,
+            has_one_attempt: self.app.has_one_attempt,
+            was_up: self.was_up,
+            state: self.state,
+            is_running: self.is_running,
+            first_deployment: None,
+            error: String::new(),
+        }
     }
 
     fn request_for(&self, app: &App) -> anyhow::Result<DeployRequest> {

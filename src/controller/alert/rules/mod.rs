@@ -6,6 +6,7 @@ mod certificates;
 mod checks;
 mod cluster;
 mod databases;
+mod operations;
 mod services;
 
 pub(super) use certificates::Certificates;
@@ -29,6 +30,7 @@ const DATABASE_DEGRADED: &str = "database-degraded";
 const DATABASE_CONNECTIONS: &str = "database-connections";
 const DATABASE_DISK: &str = "database-disk";
 const DATABASE_WRAPAROUND: &str = "database-wraparound";
+const OPERATION_BLOCKED: &str = "operation-blocked";
 const ZONE_DOWN: &str = "zone-down";
 const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
 
@@ -71,6 +73,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     apps::evaluate(inputs, &outages, &mut found);
     backups::evaluate(inputs, &outages, &mut found);
     databases::evaluate(inputs, &outages, &mut found);
+    operations::evaluate(inputs, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
     checks::drills(inputs, &mut found);
@@ -104,6 +107,7 @@ pub fn rule_names() -> impl Iterator<Item = &'static str> {
         DATABASE_CONNECTIONS,
         DATABASE_DISK,
         DATABASE_WRAPAROUND,
+        OPERATION_BLOCKED,
         ZONE_DOWN,
         CERTIFICATE_EXPIRY,
     ];
@@ -139,6 +143,10 @@ pub fn fix(alert: &Alert) -> String {
         UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
         nodectl_model::app::alert::DRILL_FAILED => {
             format!("read `nodectl backups drill {app} --last`, correct the cause, and run the drill again")
+        }
+        OPERATION_BLOCKED => {
+            "correct the cause that `nodectl operation show ID` gives, then run `nodectl operation resume ID`"
+                .into()
         }
         ZONE_DOWN => {
             "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()

@@ -6,14 +6,14 @@
 mod redact;
 
 use super::doctor::DoctorCheck;
-use super::running_work::tenants;
-use crate::client::{Client, request_within};
+use crate::client::{Client, request, request_within};
 use crate::failure::from_status;
 use crate::output::units;
 use crate::views;
 use anyhow::Context as _;
 use flate2::write::GzEncoder;
 use nodectl_proto::v1;
+use nodectl_proto::v1::tenants_client::TenantsClient;
 use redact::Redactor;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -168,4 +168,10 @@ fn archive(path: &Path, files: &[(&str, String)]) -> anyhow::Result<()> {
 
     tar.into_inner()?.finish()?.persist(path)?;
     Ok(())
+}
+
+pub(super) async fn tenants(client: &Client) -> anyhow::Result<Vec<String>> {
+    let mut service = TenantsClient::new(client.channel().await?);
+    let reply = service.list(request(v1::ListTenantsRequest::default())).await.map_err(from_status)?;
+    Ok(reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect())
 }

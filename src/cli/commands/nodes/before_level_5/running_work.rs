@@ -2,27 +2,18 @@
 //! an upgrade begins on older servers.
 
 use crate::client::{Client, request};
+use crate::commands::nodes::bundle::tenants;
+use crate::commands::nodes::restart::WaitArguments;
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, plain, units};
+use crate::output::{Out, plain};
 use nodectl_proto::v1;
 use nodectl_proto::v1::jobs_client::JobsClient;
 use nodectl_proto::v1::tasks_client::TasksClient;
-use nodectl_proto::v1::tenants_client::TenantsClient;
 use std::time::{Duration, Instant};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Covers an election.
 const UNCORDON_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(clap::Args, Debug)]
-pub struct WaitArguments {
-    /// How long to wait for a node's running jobs, builds and commands
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = units::read_duration)]
-    job_timeout: Duration,
-    /// Do not wait for them; the restart ends them
-    #[arg(long, conflicts_with = "job_timeout")]
-    interrupt_jobs: bool,
-}
 
 /// Keeps new work off a node during its restart.
 pub(super) struct Cordon<'a> {
@@ -108,12 +99,6 @@ pub(super) async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T
         result = work => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::new("interrupted").into()),
     }
-}
-
-pub(super) async fn tenants(client: &Client) -> anyhow::Result<Vec<String>> {
-    let mut service = TenantsClient::new(client.channel().await?);
-    let reply = service.list(request(v1::ListTenantsRequest::default())).await.map_err(from_status)?;
-    Ok(reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect())
 }
 
 /// `name`, after its tenant unless that is the default one.

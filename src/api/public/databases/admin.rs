@@ -1,0 +1,111 @@
+//! The DatabaseAdmin service. A change of a user is a few statements; the other calls start operations.
+
+use super::find;
+use super::show::user_to_wire;
+use super::sql::Session;
+use crate::public::operations;
+use crate::{Api, Fault, tenant};
+use nodectl_base::{background, clock};
+use nodectl_model::database::Database;
+use nodectl_model::database::users::{Catalog, Statement, UserChange};
+use nodectl_proto::v1;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+
+/// A statement may wait for an app's locks.
+const CHANGE_TIMEOUT: Duration = Duration::from_mins(10);
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl v1::database_admin_server::DatabaseAdmin for Api {
+    async fn upgrade(&self, request: Request<v1::UpgradeDatabaseRequest>) -> Reply<v1::Operation> {
+        self.start_database_upgrade(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn change_password(
+        &self,
+        request: Request<v1::ChangeDatabasePasswordRequest>,
+    ) -> Reply<v1::Operation> {
+        self.start_password_change(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<v1::ListDatabaseUsersRequest>,
+    ) -> Reply<v1::ListDatabaseUsersReply> {
+        let request = request.into_inner();
+        let database = self.find_database(&request.tenant, &request.name).await?;
+        let catalog: Catalog =
+            Session::await_primary(self, &database).await?.query(&Catalog::query()).await?;
+        Ok(Response::new(v1::ListDatabaseUsersReply {
+            users: catalog.users.iter().map(user_to_wire).collect(),
+        }))
+    }
+
+    async fn add_user(&self, request: Request<v1::DatabaseUserRequest>) -> Reply<v1::DatabaseUserReply> {
+        let change = UserChange::Add { read_only: request.get_ref().read_only };
+        Ok(Response::new(self.change_database_user(request.into_inner(), change).await?))
+    }
+
+    async fn reset_user(&self, request: Request<v1::DatabaseUserRequest>) -> Reply<v1::DatabaseUserReply> {
+        Ok(Response::new(self.change_database_user(request.into_inner(), UserChange::ResetPassword).await?))
+    }
+
+    async fn remove_user(&self, request: Request<v1::DatabaseUserRequest>) -> Reply<v1::DatabaseUserReply> {
+        Ok(Response::new(self.change_database_user(request.into_inner(), UserChange::Remove).await?))
+    }
+}
+
+impl Api {
+    async fn find_database(&self, tenant_name: &str, name: &str) -> Result<Arc<Database>, Fault> {
+        let tenant = tenant(tenant_name)?;
+        self.find(|view| find(&view.state, &tenant, name).cloned()).await
+    }
+
+    async fn change_database_user(
+        &self,
+        request: v1::DatabaseUserRequest,
+        change: UserChange,
+    ) -> Result<v1::DatabaseUserReply, Fault> {
+        let database = self.find_database(&request.tenant, &request.name).await?;
+        operations::check_idle(&self.store.view().state, &database.key)?;
+        let session = Session::await_primary(self, &database).await?;
+        let catalog: Catalog = session.query(&Catalog::query()).await?;
+        let password = hex::encode(clock::random_bytes::<16>());
+        let statements = catalog.plan(&request.name, &request.user, change, &password)?;
+
+        // In a task of its own, so that a lost client does not leave a user half removed.
+        let executed =
+            background::spawn(tokio::time::timeout(CHANGE_TIMEOUT, execute(session, statements))).await;
+        let Ok(Ok(warnings)) = executed else {
+            return Err(Fault::Unavailable(format!(
+                "the change of user {} did not finish: try again",
+                request.user
+            )));
+        };
+
+        let url = |host: String| match change {
+            UserChange::Remove => String::new(),
+            _ => database.engine.url_of(&request.user, &host, &password),
+        };
+        Ok(v1::DatabaseUserReply {
+            warnings: warnings?,
+            url: url(database.host()),
+            replica_url: url(database.replica_host()),
+        })
+    }
+}
+
+/// Returns the warnings.
+async fn execute(session: Session, statements: Vec<Statement>) -> Result<Vec<String>, Fault> {
+    let mut warnings = Vec::new();
+    for statement in statements {
+        match statement {
+            Statement::Script { database, sql } => drop(session.script(&database, &sql).await?),
+            Statement::EndSessions(condition) => warnings.extend(session.end_sessions(&condition).await?),
+        }
+    }
+    Ok(warnings)
+}

@@ -1,0 +1,185 @@
+//! Takes a node out of the cluster. It is removed last, when the cluster needs nothing from its machine.
+
+use super::{unknown_step, waiting};
+use crate::public::cluster::nodes;
+use crate::{Api, Fault};
+use nodectl_controller::membership::voters_wanted;
+use nodectl_controller::operations::{Attempt, Progress};
+use nodectl_controller::replicas;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::ingress::serving::LINGER_MS_MAX;
+use nodectl_model::operation::{NodeLeave, Plan, Step};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
+use nodectl_scheduler::volume_move::unmovable_instances;
+use std::time::Duration;
+use tonic::Status;
+
+/// As long as a node waits before a planned stop.
+const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The node stops once it is removed. A client that watches through it must learn first that nothing else is left.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) async fn start(api: &Api, request: v1::LeaveNodeRequest) -> Result<v1::Operation, Status> {
+    let state = api.state_for_operations().await?;
+    let node = nodes::find(&state, &request.node)?;
+    let plan = NodeLeave {
+        node: node.id,
+        name: node.name.clone(),
+        strands_volumes: request.force,
+        was_cordoned: node.cordoned,
+        was_draining: node.draining,
+    };
+    Ok(api.start_operation(None, Plan::NodeLeave(plan), &[]).await?)
+}
+
+/// Refuses a leave that would cost data or the quorum.
+pub(super) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
+    check_volumes(state, plan)?;
+    if state.servers().all(|server| server.id != plan.node) {
+        return Ok(());
+    }
+
+    let staying = staying_servers(state, plan.node);
+    let up = staying.iter().filter(|server| server.status == NodeStatus::Up).count();
+    let problem = match staying.iter().find(|server| server.status != NodeStatus::Up) {
+        None if up == 0 => "it is the only server".to_owned(),
+        Some(down) if up <= voters_wanted(staying.len()) / 2 => format!(
+            "the other servers would have no quorum; start {0} first, or remove it with `nodectl node rm {0}`",
+            down.name
+        ),
+        _ => return Ok(()),
+    };
+    Err(Fault::Conflict(format!("{} cannot leave: {problem}", plan.name)))
+}
+
+pub(super) async fn perform(
+    api: &Api,
+    attempt: &mut Attempt,
+    plan: NodeLeave,
+    step: Step,
+) -> Result<Progress, Fault> {
+    let Some(node) = attempt.state.nodes.get(&plan.node).cloned() else { return Ok(Progress::Done) };
+    let action = match step {
+        Step::Drain => return drain(api, attempt, &plan, &node).await,
+        Step::MoveImages => return await_images(&attempt.state, &node, attempt.now()),
+        Step::AwaitClients => {
+            check(&attempt.state, &plan)?;
+            return await_clients(attempt, &node);
+        }
+        Step::MoveVote => return await_vote(api, &attempt.state, &node),
+        Step::RemoveNode if attempt.elapsed() < REMOVAL_DELAY => return waiting(""),
+        Step::RemoveNode => Action::RemoveNode { node: node.id, leaving: true },
+        Step::EndDrain => set_mode(&node, plan.was_cordoned, plan.was_draining, None),
+        _ => return unknown_step(step),
+    };
+    api.store.propose(&api.by(), action).await?;
+    Ok(Progress::Done)
+}
+
+fn check_volumes(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
+    match state.volumes_on(plan.node).next().filter(|_| !plan.strands_volumes) {
+        None => Ok(()),
+        Some(volume) => Err(Fault::Conflict(format!(
+            "not removed: {} has the only copy of volume {}; move it with `nodectl volume move`, or strand it with --force",
+            plan.name, volume.key
+        ))),
+    }
+}
+
+fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
+    let others = state.servers().map(|server| &**server).filter(|server| server.id != leaving);
+    others.filter(|server| state.operation_on_node(&server.name).is_none()).collect()
+}
+
+fn set_mode(node: &Node, cordoned: bool, draining: bool, drain_deadline: Option<Timestamp>) -> Action {
+    Action::SetNodeMode {
+        node: node.id,
+        cordoned: Some(cordoned),
+        draining: Some(draining),
+        drain_deadline,
+        drain_parallel: node.drain_parallel,
+    }
+}
+
+async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Fault> {
+    if !node.cordoned || !node.draining {
+        api.store.propose(&api.by(), set_mode(node, true, true, None)).await?;
+        for sentence in api.staying(node.id).await? {
+            attempt.operation.note(sentence);
+        }
+        attempt.refresh().await?;
+    }
+
+    // A volume may have been created just before the cordon.
+    let state = &attempt.state;
+    check_volumes(state, plan)?;
+    let left = state.instances_on(node.id).count();
+    if left == 0 {
+        return Ok(Progress::Done);
+    }
+
+    // Instances with volumes cannot move. A deadline stops them, once all others have moved.
+    let has_volumes = state.volumes_on(node.id).next().is_some();
+    if has_volumes && node.drain_deadline.is_none() && left <= unmovable_instances(state, node.id) {
+        api.store.propose(&api.by(), set_mode(node, true, true, Some(attempt.now()))).await?;
+    }
+    let instances = if left == 1 { "instance is" } else { "instances are" };
+    waiting(format!("{left} {instances} still on {}", node.name))
+}
+
+/// The replication loop copies the images of a draining node. It lets those of old releases go if disks are full.
+fn await_images(state: &ClusterState, node: &Node, now: Timestamp) -> Result<Progress, Fault> {
+    if node.status != NodeStatus::Up {
+        return Ok(Progress::Done);
+    }
+
+    let planned = replicas::steps(state, now, &replicas::Avoid::new());
+    let expendable = state.expendable_images();
+    let would_be_lost = |digest: &&Digest| {
+        let is_planned =
+            planned.iter().any(|step| matches!(step, replicas::Step::Copy { image, .. } if image == *digest));
+        state.holders_of(digest).any(|holder| holder.id == node.id)
+            && state.holders_of(digest).all(|holder| holder.draining || holder.status != NodeStatus::Up)
+            && (is_planned || !expendable.contains(*digest))
+    };
+
+    match state.needed_images().iter().filter(would_be_lost).count() {
+        0 => Ok(Progress::Done),
+        1 => waiting(format!("1 image is only on {}; copying it to another server", node.name)),
+        count => waiting(format!("{count} images are only on {}; copying them to another server", node.name)),
+    }
+}
+
+fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Fault> {
+    let departure = attempt.state.departure(node.id, attempt.now().unix_ms);
+    if let Some(source) = departure.pending.first() {
+        let problem = format!("{source} still sends clients to {}", node.name);
+        if attempt.elapsed() < DEREGISTRATION_TIMEOUT {
+            return waiting(problem);
+        }
+        attempt.operation.note(format!("warning: {problem}: see `nodectl ingress dns show`"));
+    }
+
+    // `linger_ms` is capped, and so is the wait for a longer TTL.
+    let longest = DEREGISTRATION_TIMEOUT + Duration::from_millis(LINGER_MS_MAX);
+    if departure.linger_ms > 0 && attempt.elapsed() < longest {
+        return waiting(format!("{} serves until DNS caches expire", node.name));
+    }
+    Ok(Progress::Done)
+}
+
+/// The voters' loop sees this step, and moves the vote. The record of the step's end follows that change in the log,
+/// so the change is then committed too.
+fn await_vote(api: &Api, state: &ClusterState, node: &Node) -> Result<Progress, Fault> {
+    let Some(own) = node.raft_id else { return Ok(Progress::Done) };
+    let voters = api.store.voters();
+    let up = staying_servers(state, node.id).iter().filter(|server| server.status == NodeStatus::Up).count();
+    if voters.contains(&own) || voters.len() < voters_wanted(up) {
+        return waiting(format!("the vote of {} is moving to the other servers", node.name));
+    }
+    Ok(Progress::Done)
+}

@@ -1,0 +1,58 @@
+//! Stored operations: upgrades, password changes, project rollouts, reboots and leaves.
+
+use super::{Context, Page};
+use crate::states::Tone;
+use crate::widgets::{self, badge, button, prose, time};
+use maud::{Markup, html};
+use nodectl_proto::{rpc, v1};
+
+pub(super) async fn render(context: &Context) -> Page {
+    let request = v1::ListOperationsRequest { tenant: String::new(), stale: true };
+    let body = match context.read(rpc::operations::LIST, request).await {
+        Ok(reply) => {
+            let mut rows = reply.operations.iter().map(|operation| row(context, &reply.tenant, operation));
+            let columns = ["Operation", "Subject", "State", "Progress", "Started", ""];
+            widgets::table(&columns, "No operations in the last week.", &mut rows)
+        }
+        Err(error) => widgets::unavailable(&error),
+    };
+    Page::new(
+        "Operations",
+        "nodectl operation ls",
+        vec![widgets::heading("Operations", html! {}, html! {}), body],
+    )
+}
+
+fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
+    let tone = match operation.state.as_str() {
+        "done" => Tone::Ready,
+        "blocked" => Tone::Failed,
+        "running" | "undoing" => Tone::Changing,
+        _ => Tone::Degraded,
+    };
+    let id = [("id", operation.id.as_str())];
+    let warnings = operation.notes.iter().filter(|note| widgets::is_warning(note));
+    let refusals = operation.targets.iter().map(|target| &target.error);
+    let details = [&operation.waiting, &operation.error].into_iter().chain(refusals).chain(warnings);
+
+    html! { tr id={ "operation-" (operation.id) } {
+        td { (operation.kind) div class="dim" { (operation.id) } }
+        td {
+            @if !operation.tenant.is_empty() && operation.tenant != tenant { (operation.tenant) "/" }
+            (operation.subject)
+        }
+        td { (badge((tone, operation.state.as_str()))) }
+        td class="wrap" {
+            (operation.step)
+            @for text in details { @if !text.is_empty() { div class="dim" { (prose(text)) } } }
+        }
+        td { (time(operation.started_at_ms)) div class="dim" { (operation.started_by) } }
+        td class="end" { @if context.identity().deploys_in_whole_tenant() {
+            @if operation.state == "blocked" {
+                (button("Resume", "operation-resume", &id)) (button("Abandon", "operation-abandon", &id))
+            } @else if operation.can_cancel {
+                (button("Cancel", "operation-cancel", &id))
+            }
+        } }
+    } }
+}

@@ -1,0 +1,303 @@
+//! Stored operations: changes of several steps, which the leader advances and a client only starts and watches.
+//!
+//! ```text
+//! running ──last step──────────────────────────► done
+//!    │ failure or cancel ──► undoing ──────────► undone
+//!    │ failure, too late to undo │ failure
+//!    └──────────► blocked ◄──────┘ ──abandon───► abandoned      (resume repeats the step)
+//! ```
+//!
+//! This file has the record and its transitions. To add a kind, give it a [`Plan`] and its [`Step`]s, perform them
+//! in `api::public::operations`, and add a row to `tests/cluster/operations/interruptions.rs`.
+
+mod plan;
+pub mod project_rollout;
+mod records;
+mod step;
+
+pub use plan::{CopyProgress, DatabasePassword, DatabaseUpgrade, NodeLeave, NodeRestart, Plan};
+pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
+pub use step::Step;
+
+use crate::ids::{AppKey, AppName, TenantName};
+use crate::tenant::credential::Credential;
+use crate::tenant::rights::{Rights, Role};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+// These keep a record within the size limit of a setting.
+const NOTES_MAX: usize = 40;
+const NOTE_BYTES_MAX: usize = 300;
+const ERROR_BYTES_MAX: usize = 2000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Operation {
+    pub id: String,
+    /// The version of its setting; 0 if it is not stored.
+    #[serde(skip)]
+    pub version: u64,
+    /// `None` for an operation on nodes.
+    pub tenant: Option<TenantName>,
+    pub plan: Plan,
+    pub author: Author,
+    /// The cluster's incarnation, which a restore raises.
+    pub incarnation: u64,
+    pub status: Status,
+    /// The plan's steps, or their undo. They are stored, so that a newer leader continues the same list.
+    pub steps: Vec<Step>,
+    pub position: usize,
+    /// The reason that the step has not finished yet.
+    pub waiting: String,
+    /// The reason for the undo.
+    pub failure: String,
+    /// The reason that it waits for a person.
+    pub blocked: Option<String>,
+    pub notes: Vec<String>,
+    pub omitted_notes: u32,
+    pub rollouts: Vec<Rollout>,
+    /// The number of `rollouts` that earlier steps or attempts started.
+    pub earlier_rollouts: usize,
+    pub started_at: Timestamp,
+    pub finished_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    Running,
+    Undoing,
+    Done,
+    Undone,
+    Abandoned,
+}
+
+/// The caller that started an operation. The steps act with its rights.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Author {
+    pub name: String,
+    pub credential: Credential,
+    pub rights: Rights,
+}
+
+/// A rollout that an operation waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    pub app: AppName,
+    pub release: u64,
+    pub deployment: u64,
+    pub reused: bool,
+    /// See [`project_rollout::may_need_others`].
+    pub may_retry: bool,
+}
+
+impl Operation {
+    pub fn new(
+        id: String,
+        tenant: Option<TenantName>,
+        plan: Plan,
+        author: Author,
+        incarnation: u64,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            id,
+            version: 0,
+            tenant,
+            steps: plan.steps(),
+            plan,
+            author,
+            incarnation,
+            status: Status::Running,
+            position: 0,
+            waiting: String::new(),
+            failure: String::new(),
+            blocked: None,
+            notes: Vec::new(),
+            omitted_notes: 0,
+            rollouts: Vec::new(),
+            earlier_rollouts: 0,
+            started_at: now,
+            finished_at: None,
+        }
+    }
+
+    pub fn step(&self) -> Option<Step> {
+        self.steps.get(self.position).copied()
+    }
+
+    /// Whether the leader has work to do for it.
+    pub fn is_advancing(&self) -> bool {
+        self.finished_at.is_none() && self.blocked.is_none()
+    }
+
+    pub fn can_undo(&self) -> bool {
+        self.status == Status::Running && self.undo_steps().is_some()
+    }
+
+    pub fn state_name(&self) -> &'static str {
+        match self.status {
+            Status::Running | Status::Undoing if self.blocked.is_some() => "blocked",
+            Status::Running => "running",
+            Status::Undoing => "undoing",
+            Status::Done => "done",
+            Status::Undone => "undone",
+            Status::Abandoned => "abandoned",
+        }
+    }
+
+    pub fn error(&self) -> String {
+        match &self.blocked {
+            None => self.failure.clone(),
+            Some(cause) if self.failure.is_empty() => cause.clone(),
+            Some(cause) => format!("{}; the undo has stopped: {cause}", self.failure),
+        }
+    }
+
+    /// The key of an app or database of its tenant.
+    pub fn app_key(&self, app: &AppName) -> AppKey {
+        AppKey { tenant: self.tenant.clone().unwrap_or_else(TenantName::default_tenant), app: app.clone() }
+    }
+
+    /// The apps or databases that no other operation may change meanwhile.
+    pub fn apps(&self) -> Vec<AppKey> {
+        self.plan.apps().into_iter().map(|app| self.app_key(app)).collect()
+    }
+
+    pub fn conflicts_with(&self, other: &Operation) -> bool {
+        self.tenant == other.tenant && self.plan.conflicts_with(&other.plan)
+    }
+
+    /// Whether `rights` suffice to start it.
+    pub fn is_allowed_for(&self, rights: &Rights) -> bool {
+        match (&self.tenant, &self.plan) {
+            (None, _) => *rights == Rights::Administrator,
+            (Some(tenant), Plan::ProjectRollout(_)) => {
+                self.plan.apps().into_iter().all(|app| rights.allows(tenant, Some(app), Role::Deployer))
+            }
+            (Some(tenant), _) => rights.allows(tenant, None, Role::Deployer),
+        }
+    }
+
+    /// Adds a progress message, unless a repeated step has added it already.
+    pub fn note(&mut self, text: impl AsRef<str>) {
+        let text = shorten(text.as_ref(), NOTE_BYTES_MAX);
+        if self.notes.contains(&text) {
+            return;
+        }
+        if self.notes.len() == NOTES_MAX {
+            self.notes.remove(0);
+            self.omitted_notes += 1;
+        }
+        self.notes.push(text);
+    }
+
+    pub fn wait(&mut self, reason: &str) {
+        self.waiting = shorten(reason, ERROR_BYTES_MAX);
+    }
+
+    /// The latest rollout of `app` that this attempt at the step has started.
+    pub fn rollout_of(&self, app: &AppName) -> Option<&Rollout> {
+        self.rollouts.iter().skip(self.earlier_rollouts).rfind(|rollout| rollout.app == *app)
+    }
+
+    /// The step has finished.
+    pub fn advance(&mut self, now: Timestamp) {
+        let is_last = self.position + 1 == self.steps.len();
+        let repeats = is_last && self.status == Status::Running && self.plan.next_round();
+        self.go_to(if repeats { 0 } else { self.position + 1 }, now);
+    }
+
+    /// The step has failed or was cancelled: starts the undo, or else waits for a person.
+    pub fn fail(&mut self, cause: &str, now: Timestamp) {
+        let cause = shorten(cause, ERROR_BYTES_MAX);
+        let Some(undo) = self.undo_steps().filter(|_| self.status == Status::Running) else {
+            self.waiting.clear();
+            self.blocked = Some(cause);
+            return;
+        };
+
+        self.status = Status::Undoing;
+        self.failure = cause;
+        self.blocked = None;
+        self.steps = undo;
+        self.go_to(0, now);
+    }
+
+    pub fn resume(&mut self) {
+        self.blocked = None;
+        self.rollouts.clear();
+        self.earlier_rollouts = 0;
+    }
+
+    pub fn abandon(&mut self, cause: &str, now: Timestamp) {
+        if self.blocked.is_none() {
+            cause.clone_into(&mut self.failure);
+        }
+        self.finish(Status::Abandoned, now);
+    }
+
+    /// The record is from a backup, so its progress may not match the machines or the restored data.
+    pub fn handle_restore(&mut self, incarnation: u64, now: Timestamp) {
+        const CAUSE: &str = "the cluster was restored during the operation";
+        self.incarnation = incarnation;
+
+        match self.plan {
+            // Starting over gives the database and its apps one password, whichever each of them has now.
+            Plan::DatabasePassword(_) => {
+                self.status = Status::Running;
+                self.failure.clear();
+                self.steps = vec![Step::ChangePassword, Step::RollOutApps, Step::DropTemporaryLogin];
+                self.go_to(0, now);
+                self.blocked = Some(CAUSE.to_owned());
+            }
+            Plan::DatabaseUpgrade(_) => {
+                self.fail(CAUSE, now);
+                self.blocked.get_or_insert_with(|| "the new database may have newer data".to_owned());
+            }
+            _ if self.can_undo() => self.fail(CAUSE, now),
+            _ if self.status == Status::Running => self.abandon(CAUSE, now),
+            _ => {}
+        }
+    }
+
+    /// Includes the undo of the current step, which may have taken effect. `None` if it is too late.
+    fn undo_steps(&self) -> Option<Vec<Step>> {
+        let begun = self.steps.iter().take(self.position + 1).rev();
+        begun.map(|step| step.undo()).collect::<Option<Vec<_>>>().map(|steps| steps.concat())
+    }
+
+    fn go_to(&mut self, position: usize, now: Timestamp) {
+        self.position = position;
+        self.waiting.clear();
+        self.earlier_rollouts = self.rollouts.len();
+        if self.step().is_none() {
+            self.finish(if self.status == Status::Running { Status::Done } else { Status::Undone }, now);
+        }
+    }
+
+    fn finish(&mut self, status: Status, now: Timestamp) {
+        self.status = status;
+        self.finished_at = Some(now);
+        self.waiting.clear();
+        if let Plan::ProjectRollout(project) = &mut self.plan {
+            project.skip_pending();
+        }
+    }
+}
+
+/// `operation 3fa9c1d2 (database-upgrade of main) is running at step copy-data`. Viewers may read it.
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { id, plan, .. } = self;
+        write!(f, "operation {id} ({} of {}) is {}", plan.kind(), plan.subject(), self.state_name())?;
+        self.step().map_or(Ok(()), |step| write!(f, " at step {step}"))
+    }
+}
+
+fn shorten(text: &str, bytes_max: usize) -> String {
+    match text.char_indices().find(|(at, _)| *at >= bytes_max) {
+        Some((at, _)) => format!("{}…", &text[..at]),
+        None => text.to_owned(),
+    }
+}

@@ -1,0 +1,141 @@
+//! Stores operations in the settings, under `PREFIX/TENANT/ID`. Finished ones have their own prefix, so that a
+//! check for conflicts reads only the few active ones.
+
+use super::{Operation, Plan, Status, Step};
+use crate::ClusterState;
+use crate::cluster::records::{OPERATION, Record};
+use crate::cluster::settings::SettingChange;
+use crate::ids::{AppKey, NodeName, TenantName};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub const ACTIVE: &str = "operation/active/";
+pub const FINISHED: &str = "operation/finished/";
+/// An active operation's encrypted input, and the request to cancel it.
+pub const DATA: &str = "operation/data/";
+/// Written with every new operation, so that concurrent requests cannot pass the checks together.
+pub const START_KEY: &str = "operation/start";
+
+const KEPT_FOR: Duration = Duration::from_hours(7 * 24);
+/// For each tenant, and for the cluster.
+const KEPT_MAX: usize = 50;
+
+static CANCELLATION: Record<Cancellation> = Record::new(DATA);
+
+/// A request to cancel. It has its own key, because only the leader writes an advancing operation's record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cancellation {
+    pub by: String,
+    pub abandons: bool,
+}
+
+impl Operation {
+    pub fn key(&self, prefix: &str) -> String {
+        format!("{prefix}{}/{}", self.tenant.as_ref().map_or("_cluster", TenantName::as_str), self.id)
+    }
+
+    pub fn input_prefix(&self) -> String {
+        format!("{}/input/", self.key(DATA))
+    }
+
+    pub fn cancellation_key(&self) -> String {
+        format!("{}/cancel", self.key(DATA))
+    }
+
+    /// The changes that store it, unless another writer has changed it since it was read.
+    pub fn write<S>(&self, state: &ClusterState) -> Vec<SettingChange<S>> {
+        if self.finished_at.is_none() {
+            return vec![SettingChange::json(self.key(ACTIVE), self).if_version(self.version)];
+        }
+
+        let mut changes = vec![
+            SettingChange::remove(self.key(ACTIVE)).if_version(self.version),
+            SettingChange::remove(self.cancellation_key()),
+            SettingChange::json(self.key(FINISHED), self),
+        ];
+        let input = self.input_prefix();
+        changes.extend(
+            state.settings_under(&input).map(|(part, _)| SettingChange::remove(format!("{input}{part}"))),
+        );
+        changes
+    }
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    pub fn active_operations(&self) -> impl Iterator<Item = Operation> {
+        self.operations_under(ACTIVE)
+    }
+
+    /// The newest first.
+    pub fn operations(&self) -> Vec<Operation> {
+        let mut all: Vec<Operation> =
+            self.active_operations().chain(self.operations_under(FINISHED)).collect();
+        all.sort_by_key(|operation| std::cmp::Reverse(operation.started_at));
+        all
+    }
+
+    pub fn operation(&self, id: &str) -> Option<Operation> {
+        let mut all = self.settings_under(ACTIVE).chain(self.settings_under(FINISHED));
+        let (_, setting) = all.find(|(key, _)| key.rsplit('/').next() == Some(id))?;
+        Some(Operation { version: setting.version, ..setting.readable(&OPERATION)? })
+    }
+
+    pub fn operation_on_app(&self, key: &AppKey) -> Option<Operation> {
+        self.active_operations().find(|operation| operation.apps().contains(key))
+    }
+
+    pub fn operation_on_node(&self, name: &NodeName) -> Option<Operation> {
+        self.active_operations().find(|it| it.tenant.is_none() && it.plan.subject() == name.as_str())
+    }
+
+    pub fn cancellation_of(&self, operation: &Operation) -> Option<Cancellation> {
+        self.readable(&CANCELLATION, &operation.cancellation_key())
+    }
+
+    /// The Raft ids of the servers that give up their votes, because they are about to be removed.
+    pub fn departing_servers(&self) -> BTreeSet<u64> {
+        let departing =
+            self.active_operations().filter_map(|operation| match (&operation.plan, operation.step()) {
+                (Plan::NodeLeave(leave), Some(Step::MoveVote | Step::RemoveNode)) => {
+                    self.nodes.get(&leave.node)?.raft_id
+                }
+                _ => None,
+            });
+        departing.map(|id| id.0).collect()
+    }
+
+    /// The changes that delete old finished operations, and data that has no operation.
+    pub fn expired_operations(&self, now: Timestamp) -> Vec<SettingChange> {
+        let mut expired = Vec::new();
+        let mut counts = BTreeMap::new();
+        let mut projects = BTreeSet::new();
+        for operation in self.operations() {
+            let Some(finished_at) = operation.finished_at else { continue };
+            let count = counts.entry(operation.tenant.clone()).or_insert(0);
+            *count += 1;
+
+            // The project's next deploy runs the one-shot services that its latest rollout has skipped.
+            let is_needed = matches!(operation.plan, Plan::ProjectRollout(_))
+                && projects.insert((operation.tenant.clone(), operation.plan.subject().to_owned()))
+                && operation.status != Status::Done
+                && operation.apps().iter().any(|app| self.app(app).is_some());
+            if !is_needed && (*count > KEPT_MAX || now.since(finished_at) > KEPT_FOR) {
+                expired.push(operation.key(FINISHED));
+            }
+        }
+
+        let is_orphan = |key: &&str| !self.settings_under(ACTIVE).any(|(active, _)| key.starts_with(active));
+        let orphans = self.settings_under(DATA).map(|(key, _)| key).filter(is_orphan);
+        expired.extend(orphans.map(|key| format!("{DATA}{key}")));
+        expired.into_iter().map(SettingChange::remove).collect()
+    }
+
+    fn operations_under(&self, prefix: &'static str) -> impl Iterator<Item = Operation> {
+        self.settings_under(prefix).filter_map(|(_, setting)| {
+            Some(Operation { version: setting.version, ..setting.readable(&OPERATION)? })
+        })
+    }
+}

@@ -1,0 +1,63 @@
+//! The steps of all kinds of operation, each with its undo. A new leader repeats the current step, so each must be
+//! safe to repeat.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Step {
+    CreateDatabase,
+    CopySettings,
+    CloseDatabase,
+    CopyData,
+    MoveAttachments,
+    ReopenDatabase,
+    RemoveCopy,
+
+    AddTemporaryLogin,
+    ChangePassword,
+    DropTemporaryLogin,
+    RestoreLogin,
+    /// Gives a database's apps its present URL.
+    RollOutApps,
+
+    DeployServices,
+
+    AwaitJobs,
+    SwitchOver,
+    Restart,
+    Uncordon,
+    AwaitRecovery,
+
+    Drain,
+    MoveImages,
+    AwaitClients,
+    MoveVote,
+    RemoveNode,
+    EndDrain,
+}
+
+impl Step {
+    /// The steps that undo it. `None` if the operation can only go forward once this step has begun.
+    pub fn undo(self) -> Option<&'static [Step]> {
+        match self {
+            Step::MoveAttachments | Step::ChangePassword | Step::RemoveNode => None,
+            Step::CreateDatabase => Some(&[Step::RemoveCopy]),
+            Step::CloseDatabase => Some(&[Step::ReopenDatabase]),
+            Step::AddTemporaryLogin => {
+                Some(&[Step::RestoreLogin, Step::RollOutApps, Step::DropTemporaryLogin])
+            }
+            Step::AwaitJobs => Some(&[Step::Uncordon]),
+            Step::Drain => Some(&[Step::EndDrain]),
+            _ => Some(&[]),
+        }
+    }
+}
+
+/// The stored name, such as `copy-data`.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
