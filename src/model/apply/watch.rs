@@ -32,7 +32,9 @@ impl ClusterState {
     pub(crate) fn watch_for(&self, app: &App, number: ReleaseNumber, spec: &AppSpec) -> Duration {
         let previous =
             app.serving.filter(|serving| *serving != number).and_then(|n| self.release(&app.key, n));
-        let is_reversible = previous.is_some_and(|previous| is_reversible(&previous.spec, spec));
+        let is_reversible = previous.is_some_and(|previous| {
+            is_reversible(&previous.spec, spec) && !self.has_outdated_database(previous, spec)
+        });
         match self.feature_level >= LEVEL_3 && spec.deploy.auto_revert && is_reversible {
             true => spec.deploy.watch.unwrap_or(DEFAULT_WATCH),
             false => Duration::ZERO,

@@ -6,6 +6,7 @@ use crate::app::config::{Config, Origin};
 use crate::app::network::Dependency;
 use crate::app::secret::{SecretId, SecretRef};
 use crate::app::{AppSpec, Release};
+use crate::cluster::features::LEVEL_5;
 use crate::ids::AppKey;
 use crate::state::ClusterState;
 
@@ -56,6 +57,22 @@ impl ClusterState {
             }
         }
         (spec != *old).then_some(spec)
+    }
+
+    /// Whether a return from `new` to `previous` would bring back a replaced password or a detached database.
+    pub(crate) fn has_outdated_database(&self, previous: &Release, new: &AppSpec) -> bool {
+        if self.feature_level < LEVEL_5 {
+            return false;
+        }
+
+        let mut attached = previous.spec.network.attached.iter();
+        let has_detached = attached.any(|(variable, name)| new.network.attached.get(variable) != Some(name));
+        let has_old_password = previous.spec.all_secrets().into_iter().any(|pinned| {
+            let id = SecretId { tenant: previous.app.tenant.clone(), name: pinned.name.clone() };
+            self.database_with_secret(&id).is_some_and(|database| database.key != previous.app)
+                && self.secret(&id).is_some_and(|secret| secret.newest() != pinned.version)
+        });
+        has_detached || has_old_password
     }
 }
 
