@@ -36,6 +36,7 @@ pub struct Hops {
     /// Nodes that the pinger suspects, including any that the table does not list yet.
     suspects: RefCell<HashSet<NodeId>>,
     connections: RefCell<HashMap<u64, Connection>>,
+    handshakes: Cell<usize>,
     next: Cell<u64>,
 }
 
@@ -160,7 +161,7 @@ impl Hops {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.connections.borrow().is_empty()
+        self.connections.borrow().is_empty() && self.handshakes.get() == 0
     }
 }
 
@@ -188,6 +189,26 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
     let task = tokio::task::spawn_local(serve(registration, Rc::clone(&signals))).abort_handle();
     hops.connections.borrow_mut().insert(number, Connection { met, signals, task });
     true
+}
+
+/// Makes a drain wait for a handshake. Otherwise the process could exit just as the peer sends its first request.
+#[derive(Debug)]
+pub struct Handshake {
+    pub worker: Rc<Worker>,
+}
+
+impl Handshake {
+    pub fn begin(worker: &Rc<Worker>) -> Self {
+        worker.hops.handshakes.set(worker.hops.handshakes.get() + 1);
+        Self { worker: Rc::clone(worker) }
+    }
+}
+
+impl Drop for Handshake {
+    fn drop(&mut self) {
+        self.worker.hops.handshakes.set(self.worker.hops.handshakes.get() - 1);
+        self.worker.one_ended();
+    }
 }
 
 /// Registers a peer's connection with its worker until it is dropped.

@@ -3,7 +3,7 @@
 
 use super::super::worker::Worker;
 use super::head::{self, Word};
-use super::hops::{self, PeerRegistration};
+use super::hops::{self, Handshake, PeerRegistration};
 use super::identity::{DEDICATED_ALPN, Met, Tls};
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, server_builder};
@@ -27,7 +27,6 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future;
 use std::io;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,7 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
                 {
                     oldest.abort();
                 }
-                let handshake = tokio::task::spawn_local(handshake(Rc::clone(&worker), stream));
+                let handshake = tokio::task::spawn_local(handshake(Handshake::begin(&worker), stream));
                 handshakes.push_back(handshake.abort_handle());
             }
             Err(e)
@@ -73,12 +72,13 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
     }
 }
 
-async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
+async fn handshake(counted: Handshake, stream: TcpStream) {
+    let worker = &counted.worker;
     let Some(tls) = worker.hops.tls() else { return };
     let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
     match accepted {
         Ok(Ok((stream, met))) => {
-            if !hops::spawn(&worker, met, |registration, signals| {
+            if !hops::spawn(worker, met, |registration, signals| {
                 serve(registration, stream, met, tls, signals)
             }) {
                 tracing::debug!(node = %met.node, "rejected a proxy whose node is not in the cluster");
@@ -100,7 +100,7 @@ struct Sender {
 /// Serves a peer's connection until it ends, or is asked for a graceful shutdown.
 async fn serve(
     registration: PeerRegistration,
-    stream: TlsStream<TcpStream>,
+    mut stream: TlsStream<TcpStream>,
     met: Met,
     accepted_by: Arc<Tls>,
     signals: Rc<Signals>,
@@ -115,12 +115,17 @@ async fn serve(
 
     let worker = Rc::clone(&registration.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), accepted_by, _registration: registration });
+    // A drain also waits for a connection that lingers.
+    let _registered = Rc::clone(&sender);
     let service =
         service_fn(move |request| Box::pin(handle(Rc::clone(&worker), Rc::clone(&sender), request)));
-    let connection = pin!(server_builder().serve_connection(TokioIo::new(stream), service));
-    let ended = connection::drive(connection, &signals, |connection| connection.graceful_shutdown()).await;
-    if let Err(error) = ended {
-        tracing::debug!(node = %met.node, %error, "a peer's connection broke");
+    let mut served = Box::pin(server_builder().serve_connection(TokioIo::new(&mut stream), service));
+    let ended = connection::drive(served.as_mut(), &signals, |served| served.graceful_shutdown()).await;
+    drop(served);
+
+    match ended {
+        Ok(()) => connection::linger(&mut stream).await,
+        Err(error) => tracing::debug!(node = %met.node, %error, "a peer's connection broke"),
     }
 }
 

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// RFC 9113 §3.4.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -32,6 +32,8 @@ pub const MAX_HEADER_FIELDS: usize = 1000;
 /// hyper's default. Up to this many are parsed on the stack.
 pub const USUAL_HEADER_FIELDS: usize = 100;
 const MAX_STREAMS: u32 = 128;
+/// The longest wait for the other end to close. The same as `lingering_time` in nginx.
+const LINGER: Duration = Duration::from_secs(30);
 
 /// Serves a client until the connection ends, or is asked for a graceful shutdown. `inside` is set for a
 /// container that connected to an app's internal address.
@@ -54,7 +56,9 @@ pub async fn serve<S: Transport>(
 
     let worker = Rc::clone(&registration.worker);
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
-    let guard = Guard::new(stream, prefix, !is_http2, Arc::clone(&watched));
+    // A drain also waits for a connection that lingers.
+    let _registered = Rc::clone(&client);
+    let mut guard = Guard::new(stream, prefix, !is_http2, Arc::clone(&watched));
     let asks = Rc::clone(&signals);
     let service = service_fn(move |request| {
         // An HTTP/1 response announces the close itself.
@@ -66,8 +70,12 @@ pub async fn serve<S: Transport>(
 
     // Connection errors are the client's concern, so they are not logged.
     if is_http2 {
-        let mut connection = Box::pin(http2_builder().serve_connection(TokioIo::new(guard), service));
-        let _ = drive(connection.as_mut(), &signals, |connection| connection.graceful_shutdown()).await;
+        let mut connection = Box::pin(http2_builder().serve_connection(TokioIo::new(&mut guard), service));
+        let ended = drive(connection.as_mut(), &signals, |connection| connection.graceful_shutdown()).await;
+        drop(connection);
+        if ended.is_ok() {
+            Box::pin(linger(&mut guard)).await;
+        }
     } else {
         serve_http1(guard, service, &watched, &signals).await;
     }
@@ -151,6 +159,16 @@ pub async fn drive<C: Future>(
     }
     end(connection.as_mut());
     connection.await
+}
+
+/// Discards input until the other end closes an HTTP/2 connection that this end has shut down.
+///
+/// The kernel may still hold the end of a response, and its reader sends WINDOW_UPDATE frames. A closed socket
+/// would answer those with a reset, and drop the unsent data (RFC 9112 §9.6).
+pub async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
+    if tokio::time::timeout(LINGER, tokio::io::copy(stream, &mut tokio::io::sink())).await.is_err() {
+        tracing::debug!("the other end did not close a finished connection");
+    }
 }
 
 fn http1_builder(has_large_heads: bool) -> http1::Builder {
