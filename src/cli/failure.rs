@@ -1,5 +1,6 @@
 //! CLI errors with exit codes and hints, and the translation of gRPC statuses into them.
 
+use super::json_failure;
 use super::output::{fold, stderr_width};
 use super::tree::respell;
 use nodectl_proto::{EXIT_STATUS_KEY, UNAUTHENTICATED_KEY};
@@ -12,6 +13,8 @@ use tonic::{Code, Status};
 #[derive(Debug)]
 pub struct Failure {
     pub code: u8,
+    /// The class of the failure, for JSON output.
+    pub kind: Code,
     pub message: String,
     pub hint: Option<String>,
 }
@@ -19,17 +22,22 @@ pub struct Failure {
 impl Failure {
     /// The operation failed: exit status 1.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { code: 1, message: message.into(), hint: None }
+        Self { code: 1, kind: Code::Unknown, message: message.into(), hint: None }
     }
 
     /// A usage error: exit status 2.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { code: 2, message: message.into(), hint: None }
+        Self { code: 2, kind: Code::InvalidArgument, message: message.into(), hint: None }
     }
 
     /// The errors of a manifest, one on each line.
     pub(super) fn of_manifest(errors: Vec<nodectl_model::manifest::ManifestError>) -> Self {
         Self::new(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+            .kind(Code::InvalidArgument)
+    }
+
+    pub fn kind(self, kind: Code) -> Self {
+        Self { kind, ..self }
     }
 
     /// Adds a hint about what to try next.
@@ -54,9 +62,9 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let (code, hint) = match error.downcast_ref::<Failure>() {
-        Some(failure) => (failure.code, failure.hint.as_deref()),
-        None => (1, None),
+    let (code, kind, hint) = match error.downcast_ref::<Failure>() {
+        Some(failure) => (failure.code, failure.kind, failure.hint.as_deref()),
+        None => (1, error.downcast_ref::<Status>().map_or(Code::Unknown, Status::code), None),
     };
     let mut stderr = io::stderr().lock();
 
@@ -70,6 +78,12 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
         }
     }
 
+    json_failure::print(&Failure {
+        code,
+        kind,
+        message: format!("{error:#}"),
+        hint: hint.map(str::to_owned),
+    });
     ExitCode::from(code)
 }
 
@@ -86,6 +100,7 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
 pub fn from_status(status: Status) -> anyhow::Error {
     if has_transport_source(&status) || (status.code() == Code::Unavailable && status.message().is_empty()) {
         return Failure::new("the connection to the node was lost")
+            .kind(Code::Unavailable)
             .hint("the request may or may not have been applied; check with `nodectl status`")
             .into();
     }
@@ -93,7 +108,7 @@ pub fn from_status(status: Status) -> anyhow::Error {
     let message = status.message().trim_end().to_owned();
     let failure = match status.code() {
         Code::DeadlineExceeded | Code::Cancelled if message.is_empty() || message == "Timeout expired" => {
-            Failure::new("timed out waiting for the node")
+            Failure::new("timed out waiting for the node").kind(Code::DeadlineExceeded)
                 .hint("try again, or check that there is a leader with `nodectl cluster status`")
         }
         // The CLI always presents its login's certificate.
@@ -116,7 +131,8 @@ pub fn from_status(status: Status) -> anyhow::Error {
     // A command that cannot be run gets the same exit status as in a shell.
     let exit_status = status.metadata().get(EXIT_STATUS_KEY).and_then(|value| value.to_str().ok());
     let code = exit_status.and_then(|text| text.parse().ok()).unwrap_or(failure.code);
-    Failure { code, ..failure }.into()
+    let kind = if failure.kind == Code::Unknown { status.code() } else { failure.kind };
+    Failure { code, kind, ..failure }.into()
 }
 
 /// Whether the node may be too old to have the method. A node denies every call to a service that it does not

@@ -1,7 +1,7 @@
 //! Accepts the commands that users of other tools try first, such as `apps` or `config:set`, or points to
 //! the right one. Only a command line that failed to parse is looked at, so no valid one changes meaning.
 
-use super::{help, tree};
+use super::{help, json_failure, tree};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
 use std::ffi::OsString;
@@ -27,7 +27,28 @@ const VERBS: &[(&[&str], &str)] =
     &[(&["list"], "ls"), (&["status", "inspect", "info"], "show"), (&["create", "new"], "add")];
 
 /// Parses a command line, whose first word is the program.
-pub(super) fn matches(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+pub(super) fn matches(mut line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let error = match guess_command(&line) {
+        Err(error) if error.use_stderr() => error,
+        parsed => return parsed,
+    };
+
+    // `--json` stands for `--output=json`, unless the command has no `--output` or takes a file there.
+    let mut options = line.iter_mut().take_while(|word| **word != "--");
+    let Some(flag) = options.find(|word| **word == "--json") else { return Err(error) };
+    *flag = "--output=json".into();
+    let is_about_output = |again: &clap::Error| {
+        again.kind() == ErrorKind::UnknownArgument
+            && again.get(ContextKind::InvalidArg).is_some_and(|flag| flag.to_string().starts_with("--output"))
+    };
+    match guess_command(&line) {
+        Ok(matches) if json_failure::selects_json(&matches) => Ok(matches),
+        Err(again) if !is_about_output(&again) => Err(again),
+        _ => Err(error),
+    }
+}
+
+fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let words = line.get(1..).unwrap_or_default();
     let is_help = |word: &OsString| ["help", "--help", "-h"].iter().any(|help| word == help);
     if words.iter().any(|word| word == "--all") && words.iter().all(|word| word == "--all" || is_help(word)) {

@@ -12,6 +12,7 @@ mod failure;
 mod guesses;
 mod help;
 mod input;
+mod json_failure;
 mod output;
 mod platform;
 mod signals;
@@ -122,7 +123,9 @@ pub fn parse() -> Parsed {
 /// As [`parse`], and fills in `extras`.
 #[doc(hidden)]
 pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
-    let matches = guesses::matches(std::env::args_os().collect());
+    let line: Vec<OsString> = std::env::args_os().collect();
+    let matches = guesses::matches(line.clone());
+    json_failure::select(&line, matches.as_ref().ok());
     if let Some(unavailable) = matches.as_ref().ok().and_then(|matches| platform::check(matches).err()) {
         return Parsed::Over(failure::report(&unavailable.into()));
     }
@@ -133,6 +136,9 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
             // Help goes to standard output and exits with 0; a usage error goes to standard error and exits
             // with 2. A closed pipe changes neither status.
             _ = error.print();
+            if error.use_stderr() {
+                json_failure::print_usage_error(&error);
+            }
             return Parsed::Over(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
     };
@@ -274,7 +280,10 @@ impl Request {
         // A thread may be blocked forever reading standard input, so do not wait for it.
         runtime.shutdown_background();
         match result {
-            Ok(code) => code,
+            Ok(code) => {
+                json_failure::print_exit(code);
+                code
+            }
             Err(error) => failure::report(&error),
         }
     }

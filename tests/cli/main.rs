@@ -11,6 +11,7 @@ mod exec;
 mod fixtures;
 mod golden;
 mod images;
+mod json_failures;
 mod logs;
 mod manual;
 mod node;

@@ -215,17 +215,21 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(20));
     endpoint.connect_with_connector(connector).await.map_err(|error| {
-        Failure::new(format!("could not communicate with the node: {}", root_cause(&error))).into()
+        Failure::new(format!("could not communicate with the node: {}", root_cause(&error)))
+            .kind(tonic::Code::Unavailable)
+            .into()
     })
 }
 
 /// Connects to the first server that responds. Renews the login well before it expires, and after a key rotation.
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
     let unreachable = |error: nodectl_pki::Error| {
-        Failure::new(format!("could not reach any server: {error}")).hint(format!(
-            "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
-            addresses.join(", ")
-        ))
+        Failure::new(format!("could not reach any server: {error}")).kind(tonic::Code::Unavailable).hint(
+            format!(
+                "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
+                addresses.join(", ")
+            ),
+        )
     };
     let channel =
         mesh::channel_for_login(addresses.clone(), &login.credentials).await.map_err(unreachable)?;
@@ -357,6 +361,10 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
         _ => Failure::new(format!("could not connect to unix://{at}: {error}"))
             .hint("check the path: the socket is api.sock in the node's data directory"),
     }
+    .kind(match error.kind() {
+        io::ErrorKind::PermissionDenied => tonic::Code::PermissionDenied,
+        _ => tonic::Code::Unavailable,
+    })
     .into()
 }
 

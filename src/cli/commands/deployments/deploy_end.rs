@@ -59,6 +59,9 @@ pub fn finish(
         let serving = if done { Some(deployment.release) } else { deployment.previous };
         let status = states::deployment_status(deployment.status);
         let message = deployment.message.clone();
+        if !done {
+            crate::json_failure::note_failed_result(&message);
+        }
         out.json_line(&rollout.result_line(status, serving, message, took_ms(&deployment), log_tail))?;
         return Ok(if done { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
