@@ -1,5 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod delays;
 mod listeners;
 mod member;
 mod mounts;

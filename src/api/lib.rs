@@ -339,6 +339,8 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         .add_service(node_drills)
         .add_service(database_members)
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
+        .add_service(bounded!(v1::history_server::HistoryServer<Api>))
+        .add_service(bounded!(v1::server_history_server::ServerHistoryServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
         .add_service(bounded!(v1::self_service_server::SelfServiceServer<Api>))

@@ -15,6 +15,8 @@ pub mod files;
 #[doc(hidden)]
 pub mod outbound;
 #[doc(hidden)]
+pub mod query_values;
+#[doc(hidden)]
 pub mod requests;
 #[doc(hidden)]
 pub mod shared_socket;

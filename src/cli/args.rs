@@ -390,7 +390,7 @@ pub enum Verb {
     Registry(super::commands::images::registry::RegistryVerb),
     /// Explain the state of an app, instance or node
     #[command(
-        after_help = "Examples:\n  nodectl why shop\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
+        after_help = "Examples:\n  nodectl why shop\n  nodectl why shop --since 12h\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
     )]
     Why(WhyArguments),
     /// Convert a Docker Compose file to manifests

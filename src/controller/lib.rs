@@ -36,6 +36,8 @@ pub mod drills;
 #[doc(hidden)]
 pub mod fault;
 #[doc(hidden)]
+pub mod history;
+#[doc(hidden)]
 pub mod jobs;
 #[doc(hidden)]
 pub mod keys;

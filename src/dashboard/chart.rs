@@ -1,17 +1,22 @@
 //! Time series as SVG line charts.
 
+use crate::widgets;
 use maud::{Markup, html};
+use nodectl_proto::v1::HistoryMark;
 
 const WIDTH: u64 = 720;
 const HEIGHT: f64 = 100.0;
+/// The parts of a chart that can be clicked.
+const SLICES: u64 = 24;
 
 /// The time axis that several charts share.
 pub(super) struct Chart<'a> {
     pub end_ms: u64,
     pub window_ms: u64,
     pub step_ms: u64,
-    /// Times to mark, each with a description.
-    pub markers: &'a [(u64, &'a str)],
+    pub marks: &'a [HistoryMark],
+    /// The app whose requests a click opens; empty for no links.
+    pub app: &'a str,
 }
 
 impl Chart<'_> {
@@ -25,14 +30,35 @@ impl Chart<'_> {
         html! { figure {
             figcaption { span class="dim" { (title) } strong { (latest) } }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label={ (title) ", " (summary) } {
-                @for (at, description) in self.markers {
-                    @if let Some(x) = self.x(*at) {
-                        path class="marker" d={ "M" (x) " 0V" (HEIGHT) } { title { (description) } }
+                @if !self.app.is_empty() { (self.links(points)) }
+                @for mark in self.marks {
+                    @if let Some(x) = self.x(mark.at_ms) {
+                        path class="marker" data-kind=(mark.kind) d={ "M" (x) " 0V" (HEIGHT) } {
+                            title { (widgets::rfc_3339(mark.at_ms)) " " (mark.message) }
+                        }
                     }
                 }
                 path class="line" d=(self.path(points, peak)) {}
             }
-            p class="dim" { span { "−" (self.window_ms / 60_000) " min" } span { (summary) } span { "now" } }
+            p class="dim" { span { "−" (length(self.window_ms)) } span { (summary) } span { "now" } }
+        } }
+    }
+
+    /// A link to the request log for each slice that has a value above zero.
+    fn links(&self, points: &[(u64, f64)]) -> Markup {
+        let slice_ms = self.window_ms.div_ceil(SLICES).next_multiple_of(self.step_ms);
+        let used = points.iter().filter(|(_, value)| *value > 0.0);
+        let mut starts: Vec<u64> = used.map(|(at_ms, _)| at_ms - at_ms % slice_ms).collect();
+        starts.dedup();
+
+        html! { @for from_ms in starts {
+            @let left = self.x(from_ms).unwrap_or(0);
+            @let right = self.x(from_ms + slice_ms).unwrap_or(0);
+            a href=(requests_url(self.app, from_ms, from_ms + slice_ms)) tabindex="-1" aria-hidden="true" {
+                rect x=(left) width=(right - left) height=(HEIGHT) {
+                    title { "Requests from " (widgets::rfc_3339(from_ms)) }
+                }
+            }
         } }
     }
 
@@ -57,13 +83,27 @@ impl Chart<'_> {
     }
 }
 
+pub(super) fn requests_url(app: &str, from_ms: u64, until_ms: u64) -> String {
+    let from = from_ms.to_string();
+    let until = until_ms.to_string();
+    widgets::url(&format!("apps/{app}"), &[("tab", "requests"), ("from", &from), ("until", &until)])
+}
+
+fn length(ms: u64) -> String {
+    match ms / 60_000 {
+        minutes @ 0..=60 => format!("{minutes} min"),
+        minutes @ 61..=1440 => format!("{} h", minutes / 60),
+        minutes => format!("{} d", minutes / 1440),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_line_has_gaps_where_samples_are_missing() {
-        let chart = Chart { end_ms: 1720, window_ms: 720, step_ms: 10, markers: &[] };
+        let chart = Chart { end_ms: 1720, window_ms: 720, step_ms: 10, marks: &[], app: "" };
         let points = [(900, 1.0), (1000, 0.0), (1010, 2.0), (1500, 1.0)];
         assert_eq!(chart.path(&points, 2.0), "M0 98h0L10 8M500 53h0");
         assert_eq!(chart.path(&[(1000, 0.0)], 0.0), "M0 98h0");

@@ -28,7 +28,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const LINGER: Duration = Duration::from_secs(30);
 const STALE_AFTER_MS: u64 = 10_000;
 const EVENTS_MAX: usize = 2000;
-const DEPLOYS_MAX: usize = 500;
 
 #[derive(Clone, Default)]
 pub(super) struct Snapshot {
@@ -40,8 +39,6 @@ pub(super) struct Snapshot {
     pub cluster: Option<Arc<v1::ClusterStatusReply>>,
     /// Oldest first.
     pub events: imbl::Vector<Arc<v1::Event>>,
-    /// Kept apart from `events`, where a large rollout would displace them.
-    pub deploys: imbl::Vector<Arc<v1::Event>>,
     /// When the leader last confirmed the answering server's state.
     pub confirmed_at_ms: Option<u64>,
     unconfirmed: Option<String>,
@@ -290,9 +287,6 @@ impl Feed {
                     (request.after_index, request.after_sub) = (batch.index, batch.sub);
                     self.snapshot.send_modify(|it| {
                         for event in batch.events.into_iter().map(Arc::new) {
-                            if event.kind == "deployed" {
-                                push_bounded(&mut it.deploys, event.clone(), DEPLOYS_MAX);
-                            }
                             push_bounded(&mut it.events, event, EVENTS_MAX);
                         }
                     });

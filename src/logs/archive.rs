@@ -3,6 +3,7 @@
 //! ```text
 //!   log-archive/output/APP/            the output of the app's containers
 //!   log-archive/access/APP/            its requests, while a sink ships them
+//!   log-archive/requests/CLASS/APP/    its requests for searches, within a budget
 //!   log-archive/copies/ID.NAME/APP/    the last minutes of another node
 //!   log-archive/sinks/NAME.json        how far a sink has got
 //! ```
@@ -10,6 +11,7 @@
 //! `APP` is `APP.TENANT` outside the default tenant.
 
 use crate::block::{Batch, Channel, Cursor, Source};
+use crate::requests::RequestClass;
 use crate::retention::Policy;
 use crate::segment::{list_directory, replace};
 use crate::sink::Status;
@@ -60,6 +62,7 @@ pub(crate) struct Key {
 pub(crate) enum Kind {
     Output,
     Access,
+    Requests(RequestClass),
     /// Of the node `ID.NAME`.
     Copy(String),
 }
@@ -74,6 +77,7 @@ impl Key {
         match &self.kind {
             Kind::Output => format!("output/{}", self.app),
             Kind::Access => format!("access/{}", self.app),
+            Kind::Requests(class) => format!("requests/{}/{}", class.directory(), self.app),
             Kind::Copy(origin) => format!("copies/{origin}/{}", self.app),
         }
     }
@@ -109,6 +113,7 @@ impl Archive {
     /// Opens the stored streams that are not open yet. Continues after an error, and returns the last.
     pub fn load(&self, now_ms: u64) -> Result<(), Error> {
         let mut kinds = vec![Kind::Output, Kind::Access];
+        kinds.extend(RequestClass::ALL.map(Kind::Requests));
         kinds.extend(list_directory(&self.dir.join("copies"))?.into_iter().map(Kind::Copy));
 
         let mut result = Ok(());
@@ -237,8 +242,13 @@ impl Archive {
             return Ok(stream.clone());
         }
 
-        // A copy takes its sequence numbers from the original.
-        let origin = if matches!(key.kind, Kind::Copy(_)) { 0 } else { now_ms.saturating_mul(NANOS_PER_MS) };
+        let now_nanos = now_ms.saturating_mul(NANOS_PER_MS);
+        let origin = match key.kind {
+            // A copy takes its sequence numbers from the original.
+            Kind::Copy(_) => 0,
+            Kind::Requests(class) => now_nanos.saturating_add(class.sequence_offset()),
+            Kind::Output | Kind::Access => now_nanos,
+        };
         let stream = Arc::new(Mutex::new(Stream::open(self.dir.join(key.path()), origin)?));
         streams.insert(key.clone(), stream.clone());
         Ok(stream)

@@ -40,6 +40,9 @@ pub struct Source {
     /// When the release was created. It tells apart apps that had the same name.
     #[prost(uint64, tag = "6")]
     pub created_ms: u64,
+    /// Only in the history of requests: the app's number, which a rename keeps.
+    #[prost(uint32, tag = "7")]
+    pub app_number: u32,
 }
 
 impl Source {

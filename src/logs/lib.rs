@@ -17,6 +17,7 @@ mod merge;
 mod pattern;
 mod query;
 mod refill;
+mod requests;
 mod retention;
 mod search;
 mod segment;
@@ -31,7 +32,8 @@ pub use block::{Channel, Line, Source};
 pub use copy::{CopyInfo, CopyPositions};
 pub use merge::{Merge, Surplus};
 pub use pattern::{Matcher, Pattern};
-pub use query::{Gap, Query, Summary, Tail, TailScope};
+pub use query::{Gap, Query, RequestFilter, Summary, Tail, TailScope};
+pub use requests::{RequestClass, Requests};
 pub use retention::{Disk, Limits, Policy};
 pub use search::{Page, Search, TAIL_LINES_MAX};
 

@@ -26,6 +26,16 @@ pub struct Query {
     pub from: u64,
     pub pattern: Pattern,
     pub tail: Option<Tail>,
+    /// Search the app's requests instead of its output.
+    pub requests: Option<RequestFilter>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestFilter {
+    /// A later app may get the same number, so the search must not begin before the app's creation.
+    pub app_number: u32,
+    /// Only failed and slow requests.
+    pub only_problems: bool,
 }
 
 impl Query {
@@ -35,6 +45,7 @@ impl Query {
             && self.instance.is_none_or(|instance| instance == source.instance)
             && self.release.is_none_or(|release| release == source.release)
             && source.created_ms >= self.created_ms
+            && self.requests.is_none_or(|filter| filter.app_number == source.app_number)
     }
 
     pub fn overlaps(&self, from_nanos: u64, until_nanos: u64) -> bool {
@@ -78,6 +89,8 @@ pub struct Summary {
     pub gaps: Vec<Gap>,
     /// The copies of other nodes that this node has for the app.
     pub copies: Vec<CopyInfo>,
+    /// The lines are requests. A node older than 0.5 ignores [`Query::requests`], and sends output.
+    pub has_requests: bool,
 }
 
 /// A period in which lines were lost.

@@ -1,10 +1,11 @@
 //! Retention: the limits, and the deletion of the segments that exceed them.
 //!
 //! Above the node's limit, the largest stream loses its oldest segment. A flood therefore evicts only itself
-//! until every app has an equal share.
+//! until every app has an equal share. The history of requests is limited apart, and never evicts output.
 
 use crate::archive::{Archive, Key, Kind, Shared};
 use crate::query::Gap;
+use crate::requests::RequestClass;
 use crate::stream::Stream;
 use crate::{Error, NANOS_PER_MS, copy, lock};
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,8 @@ impl Archive {
         let used: u64 = streams.iter().map(|(_, stream)| lock(stream).bytes()).sum();
         let available = used.saturating_add(disk.free_bytes).saturating_sub(FREE_BYTES_MIN);
         let node_bytes = policy.node_bytes.min(available.max(SHRUNK_BYTES_MIN));
+        let (requests, streams): (Vec<_>, Vec<_>) =
+            streams.into_iter().partition(|(key, _)| matches!(key.kind, Kind::Requests(_)));
 
         let mut result = Ok(());
         for (key, stream) in &streams {
@@ -76,7 +79,22 @@ impl Archive {
         result = limit_total(streams.iter().filter(is_copy), node_bytes / 4).and(result);
         result = limit_total(streams.iter(), node_bytes).and(result);
 
+        // Requests get the space that output leaves, but some even if it leaves none.
+        let output_bytes: u64 = streams.iter().map(|(_, stream)| lock(stream).bytes()).sum();
+        let request_bytes = node_bytes.saturating_sub(output_bytes).clamp(node_bytes / 20, node_bytes / 4);
+        for class in RequestClass::ALL {
+            let share = class.share_of(request_bytes);
+            let of_class = requests.iter().filter(|(key, _)| key.kind == Kind::Requests(class));
+            for (key, stream) in of_class.clone() {
+                let limits = policy.of(&key.app);
+                let limits = Limits { bytes: class.share_of(limits.bytes), ..limits };
+                result = limit_stream(&mut lock(stream), key, limits, share, now_ms).and(result);
+            }
+            result = limit_total(of_class, share).and(result);
+        }
+
         drop(streams);
+        drop(requests);
         self.remove_empty_streams(now_ms);
         Ok(result?)
     }

@@ -1,4 +1,4 @@
-//! Searches one stream in time order, in bounded steps.
+//! Searches an app's streams in time order, in bounded steps.
 //!
 //! Blocks are in order of collection, so their periods may overlap. One queue holds segments, blocks and
 //! matched lines by their earliest time, and each is expanded only when it reaches the front. Memory therefore
@@ -9,7 +9,7 @@
 use crate::archive::{Archive, Key, Kind};
 use crate::block::{Batch, Line, Meta};
 use crate::pattern::Matcher;
-use crate::query::{Gap, Query, Summary, Tail, TailScope};
+use crate::query::{Gap, Query, RequestFilter, Summary, Tail, TailScope};
 use crate::segment::{Block, Segment, SegmentFile};
 use crate::{Error, NANOS_PER_MS, lock};
 use std::cmp::Reverse;
@@ -69,27 +69,15 @@ impl Archive {
         let expired_ms = now_ms.saturating_sub(self.policy().of(&query.app).age_ms);
         query.since_nanos = query.since_nanos.max(expired_ms.saturating_mul(NANOS_PER_MS));
 
-        let key = Key::new(query.copy_of.clone().map_or(Kind::Output, Kind::Copy), &query.app);
-        let shared = self.stream(&key, now_ms)?;
-        let failure = if key.kind == Kind::Output { self.catch_up(&query.app, now_ms).err() } else { None };
-
-        let stream = lock(&shared);
-        let mut files = stream.files(query.from, query.since_nanos)?;
+        let (mut files, mut summary) = match query.requests {
+            Some(filter) => self.request_files(&query, filter, now_ms)?,
+            None => self.output_files(&query, now_ms)?,
+        };
         files.retain(|file| query.overlaps(file.segment.min_nanos, file.segment.max_nanos));
-        let mut gaps = stream.gaps().to_vec();
-        if let Some(error) = failure {
-            let from_nanos = stream.segments().next_back().map_or(0, |segment| segment.max_nanos);
-            gaps.push(Gap { from_nanos, until_nanos: u64::MAX, reason: error.to_string() });
-        }
-        // An empty stream may be replaced by one with other numbers.
-        let end = stream.segments().next_back().map_or(query.from, |segment| segment.end);
-        drop(stream);
-
-        gaps.retain(|gap| {
+        summary.gaps.retain(|gap| {
             query.overlaps(gap.from_nanos, gap.until_nanos)
                 && gap.until_nanos / NANOS_PER_MS >= query.created_ms
         });
-        let summary = Summary { end, gaps, copies: self.copies_of(&query.app), counts: BTreeMap::new() };
         let newest = query.tail.map(|tail| Newest { tail, groups: BTreeMap::new() });
 
         let mut search = Search {
@@ -103,6 +91,46 @@ impl Archive {
         };
         search.queue_files();
         Ok(search)
+    }
+
+    fn output_files(&self, query: &Query, now_ms: u64) -> Result<(Vec<SegmentFile>, Summary), Error> {
+        let key = Key::new(query.copy_of.clone().map_or(Kind::Output, Kind::Copy), &query.app);
+        let shared = self.stream(&key, now_ms)?;
+        let failure = if key.kind == Kind::Output { self.catch_up(&query.app, now_ms).err() } else { None };
+
+        let stream = lock(&shared);
+        let files = stream.files(query.from, query.since_nanos)?;
+        let mut gaps = stream.gaps().to_vec();
+        if let Some(error) = failure {
+            let from_nanos = stream.segments().next_back().map_or(0, |segment| segment.max_nanos);
+            gaps.push(Gap { from_nanos, until_nanos: u64::MAX, reason: error.to_string() });
+        }
+        // An empty stream may be replaced by one with other numbers.
+        let end = stream.segments().next_back().map_or(query.from, |segment| segment.end);
+        drop(stream);
+
+        Ok((files, Summary { end, gaps, copies: self.copies_of(&query.app), ..Summary::default() }))
+    }
+
+    fn request_files(
+        &self,
+        query: &Query,
+        filter: RequestFilter,
+        now_ms: u64,
+    ) -> Result<(Vec<SegmentFile>, Summary), Error> {
+        let mut files = Vec::new();
+        let mut summary = Summary { has_requests: true, ..Summary::default() };
+
+        // Just after start-up, the streams may not be open yet.
+        if let Err(error) = self.load(now_ms) {
+            summary.gaps.push(Gap { from_nanos: 0, until_nanos: u64::MAX, reason: error.to_string() });
+        }
+        for shared in self.request_streams(&query.app, filter) {
+            let stream = lock(&shared);
+            files.extend(stream.files(0, query.since_nanos)?);
+            summary.gaps.extend_from_slice(stream.gaps());
+        }
+        Ok((files, summary))
     }
 
     fn catch_up(&self, app: &str, now_ms: u64) -> Result<(), Error> {

@@ -137,6 +137,7 @@ impl Spool {
 
         let is_cut = bytes.len() as u64 == CHUNK_BYTES;
         let source = batch.add_source(&Source {
+            app_number: 0,
             process: slot.process.clone(),
             slot: slot.number,
             instance: container.instance,

@@ -50,6 +50,8 @@ pub use edge::listeners::Protocol as ListenerProtocol;
 pub use edge::proxy_protocol::ProxyHeader;
 pub use process::main;
 pub use routing::access_log::{AccessEntry, AccessPage, AccessQuery};
+#[doc(hidden)]
+pub use routing::backlog::{RequestClass, ServiceBacklog};
 pub use stats::{InstanceStats, LATENCY_BOUNDS_US, ServiceStats, Stats};
 #[doc(hidden)]
 pub use upstream::http1::fuzz::parse_response;

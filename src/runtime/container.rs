@@ -413,6 +413,12 @@ impl Container {
         }
     }
 
+    /// The time for which its CPU limit has held it back; `None` if the kernel does not tell.
+    #[doc(hidden)]
+    pub fn throttled_us(&self) -> Option<u64> {
+        self.shared.order.cgroup.throttled_us()
+    }
+
     /// Freezes its processes until the result is dropped, but for no longer than `limit`. Pauses of one
     /// container must not overlap.
     #[doc(hidden)]

@@ -14,6 +14,7 @@ pub(super) mod edits;
 pub(super) mod failover;
 pub(super) mod forge;
 pub(super) mod git;
+pub(super) mod history;
 pub(super) mod images;
 pub(super) mod ingress;
 pub(super) mod jobs;

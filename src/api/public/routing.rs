@@ -72,8 +72,8 @@ impl Api {
         }
         let mut reply = v1::AccessLogReply { cursors: request.cursors, ..Default::default() };
 
-        // Older entries belong to a removed tenant of the same name.
-        let created_ms = state.tenant_created_at(&scope.tenant).map_or(0, |at| at.unix_ms);
+        // Older entries belong to a removed app of the same name.
+        let created_ms = app.created_at.unix_ms;
         let mut calls = Vec::new();
         for node in state.nodes.values() {
             let (id, name) = (node.id, node.name.to_string());

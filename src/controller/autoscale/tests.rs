@@ -160,12 +160,12 @@ impl Simulation {
                     cpu_us: cpu_us + 1,
                     memory_bytes: 1 << 20,
                     requests: instance.is_ready().then_some(requests / 1000),
-                    in_flight: 0,
+                    ..Default::default()
                 }
             });
 
             let (clock_ms, instances) = (self.second * 1000, instances.collect());
-            let report = v1::UsageReport { clock_ms, has_proxy: true, instances, traffic: Vec::new() };
+            let report = v1::UsageReport { clock_ms, has_proxy: true, instances, ..Default::default() };
             self.history.record(&self.world.state, node, report);
         }
         self.history.tick(&self.world.state, Duration::from_secs(self.second), self.world.now);

@@ -1,8 +1,8 @@
-//! Recent CPU, memory and request metrics, in memory.
+//! Recent CPU, memory and request metrics, in memory. The module `history` keeps 30 days on disk.
 //!
 //! ```text
 //!  each node, each second ── UsageReport ──► every server's History ─┬─► autoscaler, on the leader
-//!                                                                    └─► top, charts and alerts
+//!                                                                    └─► top and alerts
 //! ```
 //!
 //! Every server hears every node, so any of them answers and a new leader has the history already.
@@ -16,6 +16,7 @@ mod series;
 mod tests;
 mod warm_up;
 
+use crate::history::Store;
 #[doc(hidden)]
 pub use current::Query;
 use current::Totals;
@@ -27,8 +28,10 @@ use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber}
 use nodectl_model::instance::Instance;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
-use series::{Counts, Series};
+pub(crate) use series::Counts;
+use series::Series;
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use warm_up::{Stage, WarmUps};
@@ -47,7 +50,10 @@ const LOAD_WINDOW: Duration = Duration::from_secs(5);
 
 /// A shared handle to this server's samples.
 #[derive(Clone, Debug, Default)]
-pub struct History(Arc<Mutex<Samples>>);
+pub struct History {
+    samples: Arc<Mutex<Samples>>,
+    store: Option<Arc<Store>>,
+}
 
 #[derive(Debug, Default)]
 struct Samples {
@@ -73,9 +79,24 @@ pub struct RequestTotals {
 }
 
 impl History {
+    /// A history that also passes its reports to a [`Store`] in `dir`.
+    #[doc(hidden)]
+    pub fn stored_in(dir: PathBuf) -> Self {
+        Self { samples: Arc::default(), store: Some(Arc::new(Store::new(dir))) }
+    }
+
+    #[doc(hidden)]
+    pub fn store(&self) -> Option<Arc<Store>> {
+        self.store.clone()
+    }
+
     /// Stores a node's report. Entries about unknown apps, or other nodes' instances, are ignored.
     #[doc(hidden)]
     pub fn record(&self, state: &ClusterState, node: NodeId, mut report: v1::UsageReport) {
+        if let Some(store) = &self.store {
+            store.record(state, node, &report);
+        }
+
         let mut samples = self.lock();
         let (clock, tick) = (samples.clock, samples.tick);
         for traffic in std::mem::take(&mut report.traffic) {
@@ -168,7 +189,7 @@ impl History {
     }
 
     fn lock(&self) -> MutexGuard<'_, Samples> {
-        self.0.lock().expect("no panic while it is locked")
+        self.samples.lock().expect("no panic while it is locked")
     }
 }
 

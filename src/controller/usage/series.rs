@@ -37,11 +37,11 @@ pub(super) struct Traffic {
     pub counts: Counts,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counts {
-    requests: u32,
-    errors: u32,
-    latency: [u32; LATENCY_BUCKETS],
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub requests: u32,
+    pub errors: u32,
+    pub latency: [u32; LATENCY_BUCKETS],
 }
 
 /// One step. The floats are NaN where nothing was measured, which is smaller than `Option`.
@@ -149,7 +149,7 @@ fn average(points: &[Point]) -> v1::UsageFigures {
         errors_per_second: over_time(|point| point.errors as f32 / point.seconds),
         latency_p50_ms: over_requests(|point| point.p50_ms),
         latency_p95_ms: over_requests(|point| point.p95_ms),
-        in_flight: None,
+        ..Default::default()
     }
 }
 
@@ -173,7 +173,7 @@ impl Counts {
     }
 
     /// Interpolates within a bucket. The last bucket has no upper bound and gives its lower one.
-    fn latency_ms(&self, quantile: f64) -> Option<f64> {
+    pub fn latency_ms(&self, quantile: f64) -> Option<f64> {
         let total: f64 = self.latency.iter().map(|count| f64::from(*count)).sum();
         let (mut rank, mut lower_us) = (total * quantile, 0.0);
         for (bucket, count) in self.latency.iter().map(|count| f64::from(*count)).enumerate() {

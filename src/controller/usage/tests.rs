@@ -53,6 +53,7 @@ impl Fixture {
             memory_bytes: MEMORY_BYTES,
             requests: Some(self.second * 10),
             in_flight: 3,
+            ..Default::default()
         });
 
         let traffic = [None, Some(1)].map(|release| v1::TrafficSample {
@@ -62,7 +63,13 @@ impl Fixture {
             counted: Some(v1::Counted { requests: 10, errors: 1, latency: vec![0, 0, 0, 0, 10], waiting: 0 }),
         });
         let clock_ms = self.second * 1000;
-        v1::UsageReport { clock_ms, has_proxy: true, instances: instances.collect(), traffic: traffic.into() }
+        v1::UsageReport {
+            clock_ms,
+            has_proxy: true,
+            instances: instances.collect(),
+            traffic: traffic.into(),
+            machine: None,
+        }
     }
 
     fn run(&mut self, seconds: u64, reporting: &[NodeId]) {

@@ -6,7 +6,7 @@ use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
-const TABS: [(&str, &str); 11] = [
+const TABS: [(&str, &str); 13] = [
     ("", "Status"),
     ("logs", "Logs"),
     ("releases", "Deploys"),
@@ -18,6 +18,8 @@ const TABS: [(&str, &str); 11] = [
     ("uptests", "Uptests"),
     ("shell", "Shell"),
     ("events", "Events"),
+    ("requests", "Requests"),
+    ("incidents", "Incidents"),
 ];
 
 pub(super) async fn render(context: &Context, target: &str) -> Page {
@@ -25,7 +27,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let Some(status) = context.app(app) else { return Page::not_found(&format!("There is no app {app}.")) };
 
     let tab = match context.field("tab") {
-        "logs" | "shell" | "events" => context.field("tab"),
+        "logs" | "shell" | "events" | "requests" | "incidents" => context.field("tab"),
         // The other tabs change things that only the database's own page may change.
         _ if status.is_database => "",
         "builds" => "releases",
@@ -34,6 +36,8 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let quoted = widgets::quote(target);
     let (command, body) = match tab {
         "logs" => super::logs::render(context, target),
+        "requests" => Box::pin(super::history::requests(context, app)).await,
+        "incidents" => Box::pin(super::history::incidents(context, app)).await,
         "settings" => {
             (format!("nodectl app export -a {app}"), Box::pin(super::settings::render(context, status)).await)
         }
@@ -59,12 +63,12 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     Page::new(target, &command, parts)
 }
 
-/// A rare tab appears once the app uses it. Links lead to the shell and the events.
+/// A rare tab appears once the app uses it. Links lead to the shell, the events and the history.
 fn is_offered(status: &v1::AppStatus, tab: &str) -> bool {
     let spec = states::spec(status);
     match tab {
         "" | "logs" => true,
-        "shell" | "events" => false,
+        "shell" | "events" | "requests" | "incidents" => false,
         _ if status.is_database => false,
         "volumes" => states::has_volumes(status),
         "jobs" => spec.is_some_and(|spec| !spec.jobs.is_empty()),
@@ -134,7 +138,9 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         super::alerts::summary(context, app).await,
         rollout::render(context, status).await,
         super::usage::charts(context, app).await,
-        section("Placement", topology::legend(), topology::render(context, instances.clone(), false)),
+        html! { @if !context.has_one_node() {
+            (section("Placement", topology::legend(), topology::render(context, instances.clone(), false)))
+        } },
         topology::instance_table(context, &instances),
         why(context, target).await,
         activity::recent(context, target),

@@ -14,6 +14,7 @@ mod connections;
 mod databases;
 mod dependencies;
 mod git_push;
+mod history;
 mod jobs;
 mod logs;
 mod new_app;
@@ -223,6 +224,11 @@ impl Context {
             .flat_map(|status| &status.nodes)
             .map(|node| (node.id.as_str(), node))
             .collect()
+    }
+
+    /// Zones and placement mean nothing then.
+    fn has_one_node(&self) -> bool {
+        self.snapshot.status.as_ref().is_some_and(|status| status.nodes.len() == 1)
     }
 
     /// The leader's name, unless it may be out of date.

@@ -138,6 +138,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let instances: Vec<_> =
         context.apps().iter().flat_map(|app| &app.instances).filter(|it| it.node_id == node.id).collect();
 
+    let reserved = view(context, node).and_then(|view| view.used).unwrap_or_default();
     let request = v1::SimulateRequest { lose_nodes: vec![name.to_owned()], ..Default::default() };
     let parts = vec![
         widgets::heading(name, facts, actions),
@@ -146,6 +147,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
                 ul class="attention" { @for it in &conditions { (overview::condition(it).1) } }
             }
         },
+        Box::pin(super::usage::node_charts(context, node, reserved)).await,
         topology::instance_table(context, &instances),
         app::why(context, name).await,
         section("If this node is lost", html! {}, simulation(context, request).await),

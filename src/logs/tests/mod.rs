@@ -3,6 +3,7 @@
 mod collection;
 mod exporter;
 mod refill;
+mod requests;
 mod retention;
 mod search;
 mod sinks;

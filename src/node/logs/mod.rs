@@ -2,6 +2,7 @@
 //!
 //! None of it is essential to the node, and none of it can delay an app: shims only write their files.
 
+pub(crate) mod backlog;
 mod collect;
 mod config;
 mod copy;
@@ -41,6 +42,8 @@ pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, archive: Arc<Archive>)
     tasks.spawn_until_shutdown("log collector", Policy::Finite, collector);
     let requests = requests::run(archive.clone(), configs.clone(), context.supervisor.clone());
     tasks.spawn_until_shutdown("access log", Policy::Finite, requests);
+    let backlog = backlog::run(archive.clone(), context.supervisor.clone());
+    tasks.spawn_until_shutdown("request history", Policy::Finite, backlog);
 
     if let Some(cluster) = &context.cluster {
         let copies = copy::run(archive.clone(), configs.clone(), cluster.dialer.clone());

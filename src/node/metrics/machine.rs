@@ -1,6 +1,7 @@
-//! The metrics of the node's machine: its memory, and the disk of its data directory.
+//! The metrics of the node's machine: its CPU, its memory, and the disk of its data directory.
 
 use super::page::{Family, Value};
+use nodectl_proto::v1;
 use nodectl_runtime::cgroup::memory;
 use prometheus_client::registry::Unit;
 use std::path::Path;
@@ -23,4 +24,21 @@ pub(super) fn families(data_dir: &Path) -> Vec<Family> {
         gauge("nodectl_machine_disk_available", "Free space on that file system", free_bytes),
     ];
     gauges.into_iter().flatten().collect()
+}
+
+/// `None` if the kernel does not give one of the values.
+pub(super) fn sample(data_dir: &Path) -> Option<v1::MachineSample> {
+    let disk = rustix::fs::statvfs(data_dir).ok()?;
+    let ticks = busy_ticks(&std::fs::read_to_string("/proc/stat").ok()?)?;
+    Some(v1::MachineSample {
+        cpu_us: ticks.saturating_mul(1_000_000 / rustix::param::clock_ticks_per_second()),
+        memory_bytes: memory::total_bytes()?.saturating_sub(memory::available_bytes()?),
+        disk_bytes: disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize),
+    })
+}
+
+/// The sum of the columns user, nice, system, irq and softirq; see proc_stat(5).
+fn busy_ticks(stat: &str) -> Option<u64> {
+    let columns: Vec<&str> = stat.lines().next()?.split_whitespace().collect();
+    [1, 2, 3, 6, 7].into_iter().map(|column: usize| columns.get(column)?.parse::<u64>().ok()).sum()
 }

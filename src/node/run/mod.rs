@@ -40,6 +40,7 @@ struct Node {
     containers: containers::Host,
     runtime: Runtime,
     floating: crate::network::floating::Floating,
+    logs: std::sync::Arc<nodectl_logs::Archive>,
     /// Holds the directory's lock.
     _data_dir: DataDir,
 }

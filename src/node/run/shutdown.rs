@@ -56,8 +56,9 @@ impl Node {
         shutdown.cancel();
         let _ = std::fs::remove_file(self.context.socket());
 
-        let Node { context, containers, runtime, .. } = self;
+        let Node { context, containers, runtime, logs, .. } = self;
         let Context { state_source, network, supervisor, run_dir, .. } = context;
+        crate::logs::backlog::collect_last(logs, &supervisor).await;
         waited_for("in-flight requests", supervisor.shutdown()).await;
         waited_for("containers to stop", containers.stop_all()).await;
         if let StateSource::Worker(link) = &state_source {

@@ -170,14 +170,16 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let floating = host.floating.clone();
     floating.spawn(&mut tasks);
     health::staging::spawn(&mut tasks, &host);
-    crate::logs::spawn(&mut tasks, &context, host.logs.clone());
+    let logs = host.logs.clone();
+    crate::logs::spawn(&mut tasks, &context, logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
     spawn_leader_loops(&mut tasks, &context, &host, &images, ledger, http);
     serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener, options.leave_running)?;
     spawn_membership(&mut tasks, &context);
 
     let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };
-    let node = Node { context, agent, agent_shutdown, containers, runtime, floating, _data_dir: data_dir };
+    let node =
+        Node { context, agent, agent_shutdown, containers, runtime, floating, logs, _data_dir: data_dir };
     Ok(Started { node, tasks, failures, up })
 }
 

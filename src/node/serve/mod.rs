@@ -47,7 +47,7 @@ pub(crate) fn create_host(
         data_dir: context.data_dir.clone(),
         http_port,
         logs: Arc::new(nodectl_logs::Archive::new(&context.data_dir, nodectl_base::clock::now().unix_ms)),
-        usage: Default::default(),
+        usage: nodectl_controller::usage::History::stored_in(context.data_dir.join("history")),
         ingress,
         git: nodectl_api::git::Receiver::new(context.data_dir.join("git")),
         program: context.program.path().to_path_buf(),

@@ -7,6 +7,7 @@ use super::{convert, descriptors, wire};
 use crate::edge::Edge;
 use crate::edge::listeners::{Listener, ListenerSet};
 use crate::hop::{Pinger, Tls};
+use crate::routing::backlog::Backlogs;
 use crate::stats::Stats;
 use crate::worker::{self, ToWorker};
 use crate::{AccessPage, AccessQuery, Limits};
@@ -255,6 +256,9 @@ impl Control {
             }
             wire::Body::AskStats(number) => Some(wire::Body::Stats(self.stats().await.to_wire(number.value))),
             wire::Body::AccessQuery(query) => Some(wire::Body::AccessPage(self.access_log(&query).await)),
+            wire::Body::TakeBacklogs(number) => {
+                Some(wire::Body::Backlogs(self.take_backlogs(number.value).await))
+            }
             wire::Body::Identity(identity) => {
                 self.take_identity(identity);
                 None
@@ -434,6 +438,16 @@ impl Control {
             page.add(entries.await.unwrap_or_default());
         }
         page
+    }
+
+    async fn take_backlogs(&self, request: u64) -> Backlogs {
+        let mut services = Vec::new();
+        for worker in &self.workers {
+            let (reply, backlogs) = oneshot::channel();
+            worker.send(ToWorker::TakeBacklogs { reply });
+            services.extend(backlogs.await.unwrap_or_default());
+        }
+        Backlogs { request, services }
     }
 
     fn broadcast(&self, mut message: impl FnMut() -> ToWorker) {

@@ -452,6 +452,7 @@ impl Call<'_> {
         std::mem::take(&mut exchanged.attempt).answered(status, now);
         active.record(|outcome| {
             outcome.status = Some(status.as_u16());
+            outcome.response_after = Some(now - self.began);
             outcome.cause = status.is_server_error().then(|| "the app returned this status".to_owned());
         });
 

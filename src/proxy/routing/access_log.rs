@@ -1,17 +1,21 @@
 //! The access log: each worker keeps the latest requests of each service in memory, and the node asks for them.
 //!
 //! Recording copies a few fields into a reused record. JSON is produced only when the log is read.
+//! `backlog.rs` selects the requests that the node archives.
 
+use super::backlog::{Backlog, RequestClass, Verdict};
 use super::forwarded::Origin;
 use super::trace;
 use crate::tick;
 use http::Version;
 use http::header::{REFERER, USER_AGENT};
 use http::request::Parts;
+use nodectl_base::query_values;
 use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use prost::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -28,6 +32,10 @@ const MAX_FIELD_BYTES: usize = 512;
 const MAX_PAGE_BYTES: usize = 2 << 20;
 /// The conventional status for a client that left before the response.
 const CLIENT_CLOSED: u16 = 499;
+/// A bound of the latency histogram, so that the metrics count the same requests as slow.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+const VERSIONS: [Version; 5] =
+    [Version::HTTP_11, Version::HTTP_2, Version::HTTP_10, Version::HTTP_09, Version::HTTP_3];
 
 thread_local! {
     static HELD: Cell<usize> = const { Cell::new(0) };
@@ -73,6 +81,40 @@ pub struct AccessEntry {
     pub json: String,
 }
 
+/// A finished request, as it travels to the node.
+#[derive(Clone, PartialEq, Message)]
+pub struct LoggedRequest {
+    #[prost(uint64, tag = "1")]
+    pub at_unix_nanos: u64,
+    #[prost(enumeration = "RequestClass", tag = "2")]
+    pub class: i32,
+    #[prost(uint64, optional, tag = "3")]
+    pub instance: Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub release: Option<u64>,
+    #[prost(uint64, tag = "5")]
+    pub(super) duration_us: u64,
+    #[prost(uint64, optional, tag = "6")]
+    pub(super) response_us: Option<u64>,
+    #[prost(uint32, tag = "7")]
+    pub(super) status: u32,
+    #[prost(uint64, tag = "8")]
+    pub(super) bytes: u64,
+    #[prost(string, optional, tag = "9")]
+    pub(super) cause: Option<String>,
+    /// An IPv6 address, or a mapped IPv4 address.
+    #[prost(bytes = "vec", tag = "10")]
+    pub(super) client: Vec<u8>,
+    #[prost(bool, tag = "11")]
+    pub(super) is_https: bool,
+    /// An index into `VERSIONS`.
+    #[prost(uint32, tag = "12")]
+    pub(super) version: u32,
+    /// As in `Record`.
+    #[prost(bytes = "vec", tag = "13")]
+    pub(super) text: Vec<u8>,
+}
+
 impl AccessQuery {
     pub(crate) fn selects(&self, key: &ProcessKey) -> bool {
         key.app.tenant.as_str() == self.tenant
@@ -108,6 +150,7 @@ pub struct AccessLog {
     requests: RefCell<VecDeque<Box<Record>>>,
     failures: RefCell<VecDeque<Box<Record>>>,
     next_warning_ms: Cell<u64>,
+    pub backlog: Rc<Backlog>,
 }
 
 /// Allocated once and then reused, so that only a pointer travels with a request and into its ring.
@@ -133,6 +176,8 @@ pub struct Outcome {
     pub bytes: u64,
     pub backend: Option<(InstanceId, ReleaseNumber)>,
     pub cause: Option<String>,
+    /// The time to the head of the app's response.
+    pub response_after: Option<Duration>,
 }
 
 /// A request in progress. It is logged when this is dropped.
@@ -257,6 +302,7 @@ impl Drop for Pending {
 
         record.at_unix_nanos = now_unix_nanos();
         record.duration = tick::now().saturating_duration_since(record.began);
+        self.log.backlog.offer(record.verdict(), record.at_unix_nanos, tick::now_ms(), || record.to_logged());
         self.log.push(record);
     }
 }
@@ -270,26 +316,84 @@ fn keep_for_reuse(record: Box<Record>) {
 }
 
 impl Record {
+    fn verdict(&self) -> Verdict {
+        let Outcome { status, cause, response_after, .. } = &self.outcome;
+        if cause.is_some() || *status >= Some(500) {
+            Verdict::Failed
+        } else if self.duration <= SLOW_AFTER {
+            Verdict::Ordinary
+        } else if response_after.is_none_or(|after| after > SLOW_AFTER) {
+            Verdict::SlowHead
+        } else if *status == Some(http::StatusCode::SWITCHING_PROTOCOLS.as_u16()) {
+            Verdict::Ordinary
+        } else {
+            Verdict::SlowBody
+        }
+    }
+
+    fn to_logged(&self) -> LoggedRequest {
+        let Outcome { status, bytes, backend, cause, response_after } = &self.outcome;
+        let client = match self.origin.ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+        LoggedRequest {
+            at_unix_nanos: self.at_unix_nanos,
+            class: RequestClass::Sample.into(),
+            instance: backend.map(|(instance, _)| instance.0),
+            release: backend.map(|(_, release)| release.0),
+            duration_us: self.duration.as_micros() as u64,
+            response_us: response_after.map(|after| after.as_micros() as u64),
+            status: status.unwrap_or(CLIENT_CLOSED).into(),
+            bytes: *bytes,
+            cause: cause.clone(),
+            client: client.octets().into(),
+            is_https: self.origin.is_https,
+            version: VERSIONS.iter().position(|version| *version == self.version).unwrap_or(0) as u32,
+            text: self.text.clone(),
+        }
+    }
+
     fn to_json(&self, key: &ProcessKey) -> String {
-        let Outcome { status, bytes, backend, cause } = &self.outcome;
+        self.to_logged().fields(key.app.app.as_str(), key.process.as_str()).to_string()
+    }
+}
+
+impl LoggedRequest {
+    /// Returns the JSON object for the archive, which has no query values.
+    pub fn to_stored_json(&self, app: &str, process: &str) -> String {
+        let mut json = self.fields(app, process);
+        for name in ["path", "referer"] {
+            json[name] = json[name].as_str().map(query_values::hide).into();
+        }
+        json.to_string()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.text.len() + self.client.len() + self.cause.as_ref().map_or(0, String::len)
+    }
+
+    fn fields(&self, app: &str, process: &str) -> serde_json::Value {
+        let client = self.client.first_chunk::<16>().map(|octets| Ipv6Addr::from(*octets).to_canonical());
         let mut json = serde_json::json!({
-            "app": key.app.app.as_str(),
-            "process": key.process.as_str(),
-            "client": self.origin.ip,
-            "scheme": self.origin.scheme(),
-            "protocol": format!("{:?}", self.version),
-            "status": status.unwrap_or(CLIENT_CLOSED),
-            "bytes": bytes,
-            "duration_ms": self.duration.as_micros() as f64 / 1000.0,
-            "instance": backend.map(|(instance, _)| instance.0),
-            "release": backend.map(|(_, release)| release.0),
-            "cause": cause,
+            "app": app,
+            "process": process,
+            "client": client,
+            "scheme": if self.is_https { "https" } else { "http" },
+            "protocol": VERSIONS.get(self.version as usize).map(|version| format!("{version:?}")),
+            "status": self.status,
+            "bytes": self.bytes,
+            "duration_ms": self.duration_us as f64 / 1000.0,
+            "response_ms": self.response_us.map(|us| us as f64 / 1000.0),
+            "instance": self.instance,
+            "release": self.release,
+            "cause": self.cause,
         });
 
         for (name, value) in TEXT_FIELDS.into_iter().zip(self.text.split(|byte| *byte == b'\n')) {
             json[name] = (!value.is_empty()).then(|| String::from_utf8_lossy(value)).into();
         }
-        json.to_string()
+        json
     }
 }
 

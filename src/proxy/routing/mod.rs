@@ -2,6 +2,7 @@
 //! Matching itself is `model::routes::matcher`.
 
 pub mod access_log;
+pub mod backlog;
 mod basic_auth;
 pub mod compress;
 pub mod forwarded;

@@ -8,6 +8,7 @@ use super::edge::Edge;
 use super::edge::accept::{AcceptLoops, dispatch};
 use super::edge::listeners::{ListenerSet, Protocol};
 use super::hop::{self, Hops, Tls};
+use super::routing::backlog;
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Service, ServiceState, Table};
 use super::upstream::backend::{Backend, Key, Way};
@@ -55,6 +56,9 @@ pub enum ToWorker {
     AccessLog {
         query: AccessQuery,
         reply: oneshot::Sender<Vec<AccessEntry>>,
+    },
+    TakeBacklogs {
+        reply: oneshot::Sender<Vec<backlog::ServiceBacklog>>,
     },
     /// The identity for future handshakes.
     Identity(Arc<Tls>),
@@ -211,6 +215,7 @@ async fn obey(
             }
             ToWorker::Stats { reply } => drop(reply.send(worker.stats())),
             ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
+            ToWorker::TakeBacklogs { reply } => drop(reply.send(backlog::take())),
             ToWorker::Edge(edge) => drop(worker.edge.replace(edge)),
             ToWorker::Listeners { worker_index, listeners } => added.update(&worker, worker_index, listeners),
             ToWorker::Accept => {
@@ -422,6 +427,7 @@ impl Worker {
             },
             |key| {
                 let lasting = former.remove(key).unwrap_or_default();
+                lasting.log.backlog.set_owner(key, table.internal.get(&key.app).map_or(0, |app| app.number));
                 services.insert(key.clone(), lasting.clone());
                 lasting
             },

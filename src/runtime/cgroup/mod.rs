@@ -250,6 +250,15 @@ impl CgroupPath {
         }
     }
 
+    /// The time for which the CPU limit has held the group back.
+    pub(crate) fn throttled_us(&self) -> Option<u64> {
+        let stat = fs::read_to_string(self.file("cpu", "cpu.stat")).ok()?;
+        match self.layout {
+            Layout::V2 => value_of(&stat, "throttled_usec"),
+            Layout::V1 => Some(value_of(&stat, "throttled_time")? / 1000),
+        }
+    }
+
     /// Sets the cgroup's CPU weight relative to its siblings, in thousandths of a core.
     ///
     /// # Errors

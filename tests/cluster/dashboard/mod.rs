@@ -14,7 +14,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 32] = [
+const PAGES: [&str; 34] = [
     "",
     "apps",
     "new",
@@ -47,6 +47,8 @@ const PAGES: [&str; 32] = [
     "apps/shop?tab=jobs",
     "apps/shop?tab=uptests",
     "apps/shop?tab=events",
+    "apps/shop?tab=requests",
+    "apps/shop?tab=incidents&range=7d",
 ];
 
 /// A running `nodectl dashboard` with its own login.

@@ -5,6 +5,7 @@ mod archives;
 mod backups;
 mod copies;
 mod dumps;
+mod history;
 mod keys;
 pub mod lab;
 mod monitoring;

@@ -3,6 +3,7 @@
 use crate::public::workloads::target;
 use crate::stream::{Reply, stopped};
 use crate::{Api, Fault, View, Watch, auth, tenant};
+use futures_util::StreamExt;
 use nodectl_model::event::{Event, EventRing};
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::syntax::target::Target;
@@ -35,15 +36,26 @@ impl v1::events_server::Events for Api {
         }
 
         let place = EventCursor { index: request.after_index, sub: request.after_sub };
-        let mut reader = Reader { tenant, only, place, is_first: true };
+        let since_ms = request.since_ms.unwrap_or(0);
+        let mut reader = Reader { tenant, only, place, since_ms, is_first: true };
+
+        let mut past = Vec::new();
+        if request.since_ms.is_some() {
+            let view = self.view(request.stale || request.follow).await?;
+            let app = reader.only.as_ref().map(|only| &only.app);
+            let (events, gap) = self.events_since(&view, &reader.tenant, app, since_ms).await?;
+            past = reader.past_batches(&view, events, gap);
+        }
+        let past = futures_util::stream::iter(past.into_iter().map(Ok));
+
         if !request.follow {
             let view = self.view(request.stale).await?;
             let batches = std::iter::from_fn(move || reader.next(&view, true)).map(Ok);
-            return Ok(Response::new(self.until_stopped(futures_util::stream::iter(batches))));
+            return Ok(Response::new(self.until_stopped(past.chain(futures_util::stream::iter(batches)))));
         }
 
         let watch = self.store.watch();
-        Ok(Response::new(self.until_stopped(follow(reader, watch))))
+        Ok(Response::new(self.until_stopped(past.chain(follow(reader, watch)))))
     }
 }
 
@@ -87,10 +99,40 @@ struct Reader {
     tenant: TenantName,
     only: Option<Target>,
     place: EventCursor,
+    since_ms: u64,
     is_first: bool,
 }
 
 impl Reader {
+    /// Puts the wanted `events` into batches, and continues after `view`.
+    fn past_batches(&mut self, view: &View, mut events: Vec<Arc<Event>>, gap: bool) -> Vec<v1::EventBatch> {
+        let created = view.state.tenant_created_at(&self.tenant).filter(|_| !auth::is_administrator());
+        events.retain(|event| {
+            EventCursor::of(event) > self.place && Some(event.at) >= created && self.wants(event)
+        });
+
+        let mut batches = Vec::new();
+        let mut batch = v1::EventBatch { gap, ..v1::EventBatch::default() };
+        let mut bytes = 0;
+        for event in events {
+            let message = v1::Event::from(&*event);
+            bytes += message.encoded_len();
+            batch.events.push(message);
+            if bytes >= BATCH_BYTES_MAX {
+                batches.push(v1::EventBatch {
+                    index: event.index,
+                    sub: event.sub,
+                    ..std::mem::take(&mut batch)
+                });
+                bytes = 0;
+            }
+        }
+
+        self.place = self.place.max(EventCursor { index: view.state.index, sub: u32::MAX });
+        batches.push(v1::EventBatch { index: self.place.index, sub: self.place.sub, ..batch });
+        batches
+    }
+
     /// Returns the next batch of a view, or `None` if it has no more events. With `always`, the first batch
     /// is returned even if empty, since it carries the position to resume from.
     fn next(&mut self, view: &View, always: bool) -> Option<v1::EventBatch> {
@@ -130,7 +172,7 @@ impl Reader {
             (None, Some(tenant)) => tenant == self.tenant && auth::has_role(&tenant, None, Role::Viewer),
             (None, None) => auth::is_administrator(),
         };
-        if !is_visible {
+        if !is_visible || event.at.unix_ms < self.since_ms {
             return false;
         }
         let Some(only) = &self.only else { return true };

@@ -1,5 +1,6 @@
 //! The Logs service: search, retention and sinks. The archives are on the nodes; see `peer/logs.rs`.
 
+mod access;
 mod nodes;
 mod request;
 mod search;

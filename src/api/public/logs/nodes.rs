@@ -52,6 +52,7 @@ impl Nodes {
         app: &AppKey,
         query: Query,
     ) -> Result<Opened, Fault> {
+        let wants_requests = query.requests.is_some();
         let mut pages = match self.channel(node.id) {
             None => {
                 let archive = self.api.host.log_archive();
@@ -69,6 +70,11 @@ impl Nodes {
 
         while let Some(page) = next_page(&mut pages).await? {
             if let Some(summary) = page.summary {
+                if wants_requests && !summary.has_requests {
+                    let reason =
+                        "the node runs a nodectl older than 0.5, which keeps only its latest requests";
+                    return Err(Fault::Unavailable(reason.into()));
+                }
                 let first = futures_util::stream::iter([Ok(Page { summary: None, lines: page.lines })]);
                 return Ok(Opened { summary, pages: first.chain(pages).boxed() });
             }
@@ -136,6 +142,7 @@ async fn read_unarchived(
             attempt: 0,
             release: state.instance(kept.instance).map_or(0, |instance| instance.release.0),
             created_ms: u64::MAX,
+            app_number: 0,
         };
         if !query.selects(&source) {
             continue;

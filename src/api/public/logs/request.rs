@@ -48,18 +48,7 @@ impl Api {
         };
         query.pattern.compile().map_err(to_fault)?;
 
-        let age_ms = settings::policy(&state).of(&query.app).age_ms;
-        let expired_ms = self.store.now().unix_ms.saturating_sub(age_ms);
-        // A minute's grace, so that `--since 7d` is not told about its first moments.
-        let asks_too_early = |ms: u64| ms.max(query.created_ms).saturating_add(60_000) < expired_ms;
-        let expired =
-            request.since_ms.or(request.until_ms).is_some_and(asks_too_early).then(|| v1::MissingLogs {
-                node: String::new(),
-                from_ms: request.since_ms,
-                until_ms: Some(expired_ms),
-                reason: "they are older than the retention period; see `nodectl log-retention show`".into(),
-            });
-
+        let expired = expired_part(&request, &state, &app, self.store.now().unix_ms);
         Ok(Plan {
             unknown_target: target::instances(&state, &app.tenant, &target).err(),
             node: Some(request.node).filter(|name| !name.is_empty()),
@@ -116,7 +105,29 @@ impl Api {
     }
 }
 
-fn check_request(request: &v1::SearchLogsRequest, state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+/// The part of the requested period that is older than the retention period.
+pub(super) fn expired_part(
+    request: &v1::SearchLogsRequest,
+    state: &ClusterState,
+    app: &AppKey,
+    now_ms: u64,
+) -> Option<v1::MissingLogs> {
+    let expired_ms = now_ms.saturating_sub(settings::policy(state).of(&app.dotted()).age_ms);
+    // A minute's grace, so that `--since 7d` is not told about its first moments.
+    let asks_too_early = |ms: u64| ms.max(created_ms(state, app)).saturating_add(60_000) < expired_ms;
+    request.since_ms.or(request.until_ms).is_some_and(asks_too_early).then(|| v1::MissingLogs {
+        node: String::new(),
+        from_ms: request.since_ms,
+        until_ms: Some(expired_ms),
+        reason: "they are older than the retention period; see `nodectl log-retention show`".into(),
+    })
+}
+
+pub(super) fn check_request(
+    request: &v1::SearchLogsRequest,
+    state: &ClusterState,
+    key: &AppKey,
+) -> Result<(), Fault> {
     if request.since_ms.zip(request.until_ms).is_some_and(|(since, until)| since > until) {
         return Err(Fault::Invalid("--since is later than --until, so no line can match".into()));
     }

@@ -47,17 +47,39 @@ impl v1::usage_server::Usage for Api {
         let (request, state) = (request.into_inner(), self.store.view().state);
         let window =
             if request.window_ms == 0 { RETENTION } else { Duration::from_millis(request.window_ms) };
-        let merged = if request.app.is_empty() { OVERVIEW_STEPS_MERGED } else { 1 };
-        let history = self.host.usage();
+        let window_ms = window.as_millis() as u64;
+        let mut apps = select(&state, &request.tenant, &request.app)?;
+        apps.truncate(OVERVIEW_APPS_MAX);
 
-        let apps = select(&state, &request.tenant, &request.app)?.into_iter().take(OVERVIEW_APPS_MAX);
-        let series = apps.map(|app| v1::UsageSeries {
-            app: app.key.app.to_string(),
-            points: history.points(&app.key, window, merged),
-        });
-        let step_ms = History::step(merged).as_millis() as u64;
-        Ok(Response::new(v1::UsageHistoryReply { step_ms, series: series.collect() }))
+        let history = self.host.usage();
+        // On a full disk, the last hour is only in memory.
+        let is_stored = history.store().is_some_and(|store| !store.is_failing() || window > RETENTION);
+        let reply = if !request.node.is_empty() {
+            self.node_chart(&state, &request.node, window_ms).await?
+        } else if !is_stored {
+            let merged = if request.app.is_empty() { OVERVIEW_STEPS_MERGED } else { 1 };
+            chart_from_memory(&history, &apps, window, merged)
+        } else if request.app.is_empty() {
+            self.overview_chart(&apps, window_ms).await?
+        } else {
+            self.app_chart(&state, apps[0], window_ms).await?
+        };
+        Ok(Response::new(reply))
     }
+}
+
+fn chart_from_memory(
+    history: &History,
+    apps: &[&App],
+    window: Duration,
+    merged: u32,
+) -> v1::UsageHistoryReply {
+    let series = apps.iter().map(|app| v1::UsageSeries {
+        app: app.key.app.to_string(),
+        points: history.points(&app.key, window, merged),
+    });
+    let step_ms = History::step(merged).as_millis() as u64;
+    v1::UsageHistoryReply { step_ms, series: series.collect(), marks: Vec::new() }
 }
 
 /// The named app, or all apps of the tenant that the caller may see.

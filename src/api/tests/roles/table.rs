@@ -18,7 +18,7 @@ const ALLOWED: &[(&str, &str)] = &[
          Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
          SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
-    ("viewer deployer app owner", "Logs/Search Logs/GetRetention"),
+    ("viewer deployer app owner", "Logs/Search Logs/GetRetention History/Requests History/Incidents"),
     ("viewer deployer owner", "Priorities/GetLimit"),
     ("viewer deployer app owner other", "SelfService/Get SelfService/CreateTenant"),
     ("owner", "SelfService/RemoveTenant SelfService/ListDestinations"),

@@ -1,23 +1,40 @@
 //! `nodectl logs --access`: the requests that the proxies served for an app.
+//!
+//! The proxies hold the latest requests in memory. A search merges those with the archive, which has older ones.
 
 use super::logs::LogsArguments;
+use super::logs::search::describe;
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};
-use crate::failure::Failure;
+use crate::failure::{Failure, is_unsupported};
 use crate::output::{Out, Tone, escapes, plain, say, units};
+use crate::time::At;
+use nodectl_base::query_values;
+use nodectl_proto::v1::history_client::HistoryClient;
 use nodectl_proto::v1::routing_client::RoutingClient;
-use nodectl_proto::v1::{AccessLogEntry, AccessLogReply, AccessLogRequest};
+use nodectl_proto::v1::{AccessLogEntry, AccessLogReply, AccessLogRequest, RequestHistoryRequest};
 use regex::{Regex, RegexBuilder};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+struct Printer<'a> {
+    args: &'a LogsArguments,
+    out: &'a Out,
+    pattern: Option<Regex>,
+    /// Until the past requests end: the number of `--tail`, and the last lines so far.
+    tail: Option<(usize, VecDeque<String>)>,
+}
+
 pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Client) -> anyhow::Result<()> {
     let pattern = args.grep.as_ref().map(|text| compile(text, args)).transpose()?;
+    let tail = args.tail.map(|count| (count as usize, VecDeque::new()));
+    let mut printer = Printer { args, out, pattern, tail };
+    let mut reads_archive = args.since.is_some() || args.has_filters();
+
     // With a filter, the last entries are chosen here.
-    let mut tail = args.tail.map(|tail| tail as usize);
     let limit = args.tail.filter(|_| !args.has_filters());
     let mut message = AccessLogRequest {
         target,
@@ -42,12 +59,13 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
             say(Tone::Warn, &format!("requests served by {node} are missing: {error}"));
         }
 
-        let mut lines = Vec::<String>::new();
-        for entry in reply.entries {
-            lines.extend(format_selected(args, pattern.as_ref(), out, entry)?);
+        let mut latest = VecDeque::from(reply.entries);
+        if std::mem::take(&mut reads_archive) {
+            let archived = print_archived(client, &message.target, &mut latest, &reply.cursors, &mut printer);
+            archived.await.map_err(in_words)?;
         }
-        let skipped = tail.take().map_or(0, |tail| lines.len().saturating_sub(tail));
-        lines.iter().skip(skipped).try_for_each(|line| out.line(line))?;
+        latest.into_iter().try_for_each(|entry| printer.add(entry))?;
+        printer.end_tail()?;
         if !args.follow || args.until.is_some_and(|until| until.ms() < asked_ms) {
             return Ok(());
         }
@@ -55,6 +73,55 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
         (message.cursors, message.tail, unavailable) = (reply.cursors, None, reply.unavailable);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Prints the archived requests up to each node's cursor, and between them those of `latest`.
+async fn print_archived(
+    client: &Client,
+    target: &str,
+    latest: &mut VecDeque<AccessLogEntry>,
+    cursors: &BTreeMap<String, u64>,
+    printer: &mut Printer<'_>,
+) -> anyhow::Result<()> {
+    let args = printer.args;
+    let message = RequestHistoryRequest {
+        target: target.to_owned(),
+        since_ms: args.since.map(At::ms),
+        until_ms: args.until.map(At::ms),
+        release: args.release,
+        node: args.node.clone().unwrap_or_default(),
+        tail: args.tail.filter(|_| args.grep.is_none()),
+        ..Default::default()
+    };
+    let mut replies = match HistoryClient::new(client.channel().await?).requests(message).await {
+        Err(status) if is_unsupported(&status) => {
+            say(
+                Tone::Warn,
+                "warning: older requests may be missing: keeping them needs nodectl 0.5 on the servers",
+            );
+            return Ok(());
+        }
+        replies => replies?.into_inner(),
+    };
+
+    while let Some(reply) = replies.message().await? {
+        reply.missing.iter().for_each(|missing| say(Tone::Warn, &describe(missing)));
+        for line in reply.lines {
+            let at_unix_nanos = line.at_unix_nanos;
+            while let Some(earlier) = latest.pop_front_if(|entry| entry.at_unix_nanos < at_unix_nanos) {
+                printer.add(earlier)?;
+            }
+
+            let mut simultaneous = latest.iter().take_while(|entry| entry.at_unix_nanos == at_unix_nanos);
+            let comes_from_proxy = simultaneous.any(|entry| entry.node == line.node)
+                || cursors.get(&line.node).is_some_and(|cursor| at_unix_nanos > *cursor);
+            if !comes_from_proxy {
+                let json = String::from_utf8_lossy(&line.line).into_owned();
+                printer.add(AccessLogEntry { at_unix_nanos, node: line.node, json })?;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn fetch(client: &Client, message: AccessLogRequest) -> anyhow::Result<AccessLogReply> {
@@ -69,25 +136,50 @@ fn compile(text: &str, args: &LogsArguments) -> anyhow::Result<Regex> {
     })
 }
 
-/// `None` if a filter excludes the entry. The pattern applies to the line of text, also for JSON output.
-fn format_selected(
-    args: &LogsArguments,
-    pattern: Option<&Regex>,
-    out: &Out,
-    entry: AccessLogEntry,
-) -> anyhow::Result<Option<String>> {
-    let at_ms = entry.at_unix_nanos / 1_000_000;
-    let mut fields: Map<String, Value> = serde_json::from_str(&entry.json)?;
-    fields.insert("at".into(), units::rfc3339(at_ms).into());
-    fields.insert("node".into(), entry.node.clone().into());
+impl Printer<'_> {
+    fn add(&mut self, entry: AccessLogEntry) -> anyhow::Result<()> {
+        let Some(line) = self.format_selected(entry)? else { return Ok(()) };
+        let Some((count, lines)) = &mut self.tail else { return self.out.line(line) };
+        lines.push_back(line);
+        if lines.len() > *count {
+            lines.pop_front();
+        }
+        Ok(())
+    }
 
-    let fields = Value::Object(fields);
-    let text = to_text(&fields);
-    let is_selected = args.until.is_none_or(|until| at_ms <= until.ms())
-        && args.node.as_ref().is_none_or(|node| *node == entry.node)
-        && args.release.is_none_or(|release| fields["release"].as_u64() == Some(release))
-        && pattern.is_none_or(|pattern| pattern.is_match(&text));
-    Ok(is_selected.then(|| if out.is_json() { escapes::harmless_json(fields.to_string()) } else { text }))
+    fn end_tail(&mut self) -> anyhow::Result<()> {
+        self.tail.take().into_iter().flat_map(|(_, lines)| lines).try_for_each(|line| self.out.line(line))
+    }
+
+    /// `None` if a filter excludes the entry. The pattern applies to the line of text, also for JSON output.
+    fn format_selected(&self, entry: AccessLogEntry) -> anyhow::Result<Option<String>> {
+        let args = self.args;
+        let at_ms = entry.at_unix_nanos / 1_000_000;
+        let mut fields: Map<String, Value> = serde_json::from_str(&entry.json)?;
+        fields.insert("at".into(), units::rfc3339(at_ms).into());
+        fields.insert("node".into(), entry.node.clone().into());
+
+        let mut fields = Value::Object(fields);
+        let is_selected = args.until.is_none_or(|until| at_ms <= until.ms())
+            && args.node.as_ref().is_none_or(|node| *node == entry.node)
+            && args.release.is_none_or(|release| fields["release"].as_u64() == Some(release))
+            && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&to_text(&fields)));
+        if !is_selected {
+            return Ok(None);
+        }
+
+        // A request looks the same in a period's results before and after it has left the proxy's memory.
+        if args.since.is_some() || args.until.is_some() {
+            for name in ["path", "referer"] {
+                fields[name] = fields[name].as_str().map(query_values::hide).into();
+            }
+        }
+        Ok(Some(if self.out.is_json() {
+            escapes::harmless_json(fields.to_string())
+        } else {
+            to_text(&fields)
+        }))
+    }
 }
 
 fn to_text(fields: &Value) -> String {

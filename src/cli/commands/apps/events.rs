@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::client::follow::{Backoff, in_words};
 use crate::output::{Out, OutputArguments, Tone, plain, say, units};
 use crate::target::TargetArguments;
+use crate::time::{self, At};
 use crate::{target, views};
 use clap::Args;
 use nodectl_proto::v1::{Event, EventBatch, WatchEventsRequest};
@@ -21,6 +22,9 @@ pub struct EventsArguments {
     /// Show only events after this position (N or N.SUB)
     #[arg(long, value_name = "N", value_parser = parse_position)]
     pub after: Option<Position>,
+    /// Show events from this time on, up to 30 days back: 12h, yesterday, 2026-11-21T13:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    pub since: Option<At>,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -58,6 +62,7 @@ pub async fn run(args: EventsArguments, client: Client) -> anyhow::Result<()> {
     }
     let target = chosen.map(|chosen| chosen.target.to_string()).unwrap_or_default();
     out.note_age(args.stale);
+    At::explain(args.since, "--since", &out);
 
     let mut position = args.after.unwrap_or_default();
     let mut backoff = Backoff::default();
@@ -69,6 +74,7 @@ pub async fn run(args: EventsArguments, client: Client) -> anyhow::Result<()> {
             follow: args.follow,
             target: target.clone(),
             stale: args.stale,
+            since_ms: args.since.map(At::ms),
         };
         match stream(&out, &client, request, &mut position, &mut backoff).await {
             Ok(()) => return Ok(()),
@@ -85,9 +91,12 @@ async fn stream(
     position: &mut Position,
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
+    let since_ms = request.since_ms.unwrap_or(0);
     let mut stream = client.events().await?.watch(request).await?.into_inner();
-    while let Some(batch) = stream.message().await? {
+    while let Some(mut batch) = stream.message().await? {
         backoff.succeeded();
+        // A server older than 0.5 ignores the time.
+        batch.events.retain(|event| event.at_ms >= since_ms);
         show(out, &batch)?;
         *position = Position { index: batch.index, sub: batch.sub };
     }

@@ -1,7 +1,7 @@
 //! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
 //! node restarts without losing or repeating lines. `search.rs` reads the archives, for a period or a filter.
 
-mod search;
+pub(super) mod search;
 
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};

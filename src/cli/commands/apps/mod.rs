@@ -7,6 +7,7 @@ pub(crate) mod copy;
 pub(crate) mod edit;
 pub(crate) mod events;
 pub(crate) mod exec;
+mod incidents;
 pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod logs;

@@ -4,6 +4,7 @@ use crate::client::{Client, request};
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, plain};
 use crate::target::{TargetArguments, parse_app};
+use crate::time::{self, At};
 use crate::{target, views};
 use clap::Args;
 use nodectl_proto::v1::network_client::NetworkClient;
@@ -20,6 +21,14 @@ pub struct WhyArguments {
     /// Explain whether the app may connect to this one
     #[arg(long, value_name = "[TENANT/]APP")]
     pub to: Option<String>,
+    /// List when the app was slow, failing or down since this time: 12h, 7d, "yesterday 22:00"
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(conflicts_with = "to")]
+    pub since: Option<At>,
+    /// End the range of --since at this time [default: now]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(requires = "since")]
+    pub until: Option<At>,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -40,6 +49,10 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
             chosen.target.to_string()
         }
     };
+
+    if let Some(since) = args.since {
+        return super::incidents::run(&out, &client, &thing, since, args.until).await;
+    }
 
     out.note_age(args.stale);
     if let Some(to) = args.to {

@@ -2,6 +2,7 @@
 //! proxy's wake-up calls; every server keeps a history, which the leader's autoscaler reads.
 
 mod sampler;
+mod store;
 mod wake;
 
 use crate::member::Cluster;
@@ -23,7 +24,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluster>) {
     let servers =
         Servers { node: host.node, raft: host.state_source.store().cloned(), cluster: cluster.cloned() };
-    let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
+    let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone(), host.data_dir.clone());
     let reports = report(sampler, servers.clone(), host.usage.clone());
     tasks.spawn_until_shutdown("usage-reports", Policy::Essential, reports);
 
@@ -32,6 +33,10 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
     if let Some(raft) = host.state_source.store() {
         let history = keep_history(raft.clone(), host.usage.clone());
         tasks.spawn_until_shutdown("usage-history", Policy::Essential, history);
+        if let Some(store) = host.usage.store() {
+            let stored = store::run(raft.clone(), store, tasks.shutdown.clone());
+            tasks.spawn("stored-history", Policy::Finite, stored);
+        }
     }
 }
 
@@ -61,6 +66,8 @@ fn ticks() -> Interval {
 }
 
 async fn report(mut sampler: Sampler, servers: Servers, history: History) -> anyhow::Result<()> {
+    // Requests are counted from the first sample on.
+    sampler.sample().await?;
     // Half an interval apart from the history's ticks, so that each tick gets exactly one local report.
     tokio::time::sleep(INTERVAL / 2).await;
 

@@ -1,11 +1,13 @@
 //! Builds this node's usage report from its cgroups and its proxy's counters.
 
+use crate::metrics::machine;
 use nodectl_agent::containers;
-use nodectl_model::ids::{ProcessKey, ReleaseNumber};
+use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use nodectl_model::routes::counted::Counted;
 use nodectl_proto::v1;
 use nodectl_proxy::{Stats, Supervisor};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,43 +21,59 @@ pub(super) struct Sampler {
     containers: containers::Host,
     supervisor: Arc<Supervisor>,
     started: Instant,
+    sampled: Instant,
+    data_dir: PathBuf,
     /// `None` before the first sample: an adopted proxy's earlier requests are not recent.
     previous: Option<Counters>,
 }
 
 impl Sampler {
-    pub fn new(containers: containers::Host, supervisor: Arc<Supervisor>) -> Self {
-        Self { containers, supervisor, started: Instant::now(), previous: None }
+    pub fn new(containers: containers::Host, supervisor: Arc<Supervisor>, data_dir: PathBuf) -> Self {
+        let started = Instant::now();
+        Self { containers, supervisor, started, sampled: started, data_dir, previous: None }
     }
 
     pub async fn sample(&mut self) -> anyhow::Result<v1::UsageReport> {
         let containers = self.containers.clone();
-        let running = tokio::task::spawn_blocking(move || containers.usage()).await?;
+        let data_dir = self.data_dir.clone();
+        let since = std::mem::replace(&mut self.sampled, Instant::now());
+        let read = move || (sample_instances(&containers, since), machine::sample(&data_dir));
+        let (mut instances, machine) = tokio::task::spawn_blocking(read).await?;
         let stats =
             tokio::time::timeout(PROXY_TIMEOUT, self.supervisor.stats()).await.ok().and_then(Result::ok);
         let clock_ms = self.started.elapsed().as_millis() as u64;
 
-        let instances = running.into_iter().map(|(id, attempt, used)| {
-            let served = stats.as_ref().and_then(|stats| stats.instances.get(&(id, attempt)));
-            v1::InstanceSample {
-                instance: id.0,
-                attempt,
-                cpu_us: used.cpu_us,
-                memory_bytes: used.memory_bytes,
-                requests: served.map(|served| served.requests),
-                in_flight: served.map_or(0, |served| u32::try_from(served.in_flight).unwrap_or(u32::MAX)),
+        for sample in &mut instances {
+            let key = (InstanceId(sample.instance), sample.attempt);
+            if let Some(served) = stats.as_ref().and_then(|stats| stats.instances.get(&key)) {
+                sample.requests = Some(served.requests);
+                sample.in_flight = u32::try_from(served.in_flight).unwrap_or(u32::MAX);
             }
-        });
+        }
 
-        let instances = instances.collect();
         let mut traffic = Vec::new();
         if let Some(current) = stats.as_ref().map(counters) {
             traffic = self.previous.as_ref().map(|previous| increase(previous, &current)).unwrap_or_default();
             self.previous = Some(current);
         }
 
-        Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic })
+        Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic, machine })
     }
+}
+
+/// Without the proxy's counters. `since` is the time of the previous sample.
+fn sample_instances(containers: &containers::Host, since: Instant) -> Vec<v1::InstanceSample> {
+    let samples = containers.usage().into_iter().map(|(id, attempt, used)| v1::InstanceSample {
+        instance: id.0,
+        attempt,
+        cpu_us: used.cpu_us,
+        memory_bytes: used.memory_bytes,
+        throttled_us: containers.throttled_us(id, attempt).unwrap_or(0),
+        oom_kills: used.oom_kills,
+        was_paused: containers.was_paused_since(id, since),
+        ..Default::default()
+    });
+    samples.collect()
 }
 
 fn counters(stats: &Stats) -> Counters {

@@ -14,7 +14,7 @@ use super::{convert, handover};
 use crate::edge::handle::EdgeHandle;
 use crate::edge::listeners::ListenerSet;
 use crate::stats::Stats;
-use crate::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error};
+use crate::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, ServiceBacklog};
 use nodectl_model::ids::{InstanceId, ProcessKey, ViewVersion};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::counted::Sums;
@@ -55,6 +55,7 @@ enum SupervisorRequest {
     Gate { instance: InstanceId, attempt: u32, drain: Duration, reply: oneshot::Sender<GateClosed> },
     Stats { reply: oneshot::Sender<Stats> },
     AccessLog { query: AccessQuery, reply: oneshot::Sender<AccessPage> },
+    TakeBacklogs { reply: oneshot::Sender<Vec<ServiceBacklog>> },
     EndKeepAlive { duration: Duration },
     Shutdown { reply: oneshot::Sender<()> },
 }
@@ -125,6 +126,7 @@ impl Supervisor {
             waiting_gates: BTreeMap::new(),
             waiting_stats: BTreeMap::new(),
             waiting_logs: BTreeMap::new(),
+            waiting_backlogs: BTreeMap::new(),
             logged_trouble: BTreeMap::new(),
             next_request: 1,
         };
@@ -216,6 +218,17 @@ impl Supervisor {
     pub async fn access_log(&self, query: AccessQuery) -> Result<AccessPage, Error> {
         let (reply, response) = oneshot::channel();
         send_request(&self.requests, SupervisorRequest::AccessLog { query, reply }, response, ANSWER_TIMEOUT)
+            .await
+    }
+
+    /// Takes the requests that wait to be archived. Each is returned once.
+    ///
+    /// # Errors
+    /// As [`Self::stats`]. A proxy older than 0.5 does not answer.
+    #[doc(hidden)]
+    pub async fn take_backlogs(&self) -> Result<Vec<ServiceBacklog>, Error> {
+        let (reply, response) = oneshot::channel();
+        send_request(&self.requests, SupervisorRequest::TakeBacklogs { reply }, response, ANSWER_TIMEOUT)
             .await
     }
 

@@ -9,7 +9,7 @@ use super::{Event, GateClosed, SupervisorRequest, blocking};
 use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
 use crate::stats::Stats;
-use crate::{AccessPage, AccessQuery, Config};
+use crate::{AccessPage, AccessQuery, Config, ServiceBacklog};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ViewVersion};
 use nodectl_model::routes::RoutingTable;
@@ -56,6 +56,7 @@ pub(super) struct Task {
     pub(super) waiting_gates: BTreeMap<u64, (wire::CloseGate, oneshot::Sender<GateClosed>)>,
     pub(super) waiting_stats: BTreeMap<u64, oneshot::Sender<Stats>>,
     pub(super) waiting_logs: BTreeMap<u64, oneshot::Sender<AccessPage>>,
+    pub(super) waiting_backlogs: BTreeMap<u64, oneshot::Sender<Vec<ServiceBacklog>>>,
     /// The time of the last log line about each instance and attempt.
     pub(super) logged_trouble: BTreeMap<(u64, u32), Instant>,
     pub(super) next_request: u64,
@@ -273,6 +274,11 @@ impl Task {
                 self.waiting_logs.insert(request, reply);
                 wire::Body::AccessQuery(AccessQuery { request, ..query })
             }
+            SupervisorRequest::TakeBacklogs { reply } => {
+                self.waiting_backlogs.retain(|_, reply| !reply.is_closed());
+                self.waiting_backlogs.insert(request, reply);
+                wire::Body::TakeBacklogs(wire::Number { value: request })
+            }
             SupervisorRequest::EndKeepAlive { duration } => {
                 wire::Body::EndKeepAlive(wire::Number { value: duration.as_millis() as u64 })
             }
@@ -297,6 +303,11 @@ impl Task {
             Some(wire::Body::AccessPage(page)) => {
                 if let Some(reply) = self.waiting_logs.remove(&page.request) {
                     let _ = reply.send(page);
+                }
+            }
+            Some(wire::Body::Backlogs(backlogs)) => {
+                if let Some(reply) = self.waiting_backlogs.remove(&backlogs.request) {
+                    let _ = reply.send(backlogs.services);
                 }
             }
             Some(wire::Body::Trouble(wire::Trouble { instance, attempt, reason })) => {

@@ -325,7 +325,7 @@ pub struct Boot {
 pub struct Frame {
     #[prost(
         oneof = "Body",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30, 265, 266"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30, 265, 266, 560, 561"
     )]
     pub body: Option<Body>,
 }
@@ -367,7 +367,11 @@ pub enum Body {
     /// No on-demand certificate is coming for this name.
     #[prost(message, tag = "265")]
     CertificateRefused(HostName),
+    #[prost(message, tag = "560")]
+    TakeBacklogs(Number),
     // From the proxy.
+    #[prost(message, tag = "561")]
+    Backlogs(crate::routing::backlog::Backlogs),
     /// A client waits for an on-demand certificate.
     #[prost(message, tag = "266")]
     CertificateWanted(HostName),

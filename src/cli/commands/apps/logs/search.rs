@@ -65,7 +65,7 @@ pub(super) async fn stream(
     Ok(true)
 }
 
-fn describe(missing: &MissingLogs) -> String {
+pub fn describe(missing: &MissingLogs) -> String {
     let node = if missing.node.is_empty() { String::new() } else { format!(" of {}", missing.node) };
     let period = match (missing.from_ms.map(units::rfc3339), missing.until_ms.map(units::rfc3339)) {
         (Some(from), Some(until)) => format!(" from {from} to {until}"),

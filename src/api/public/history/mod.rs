@@ -1,0 +1,33 @@
+//! The History service, and the stored history behind charts, `why` and `events --since`.
+
+mod charts;
+mod events;
+mod incidents;
+mod paths;
+mod read;
+
+use crate::Api;
+use crate::stream::Reply;
+use nodectl_proto::v1;
+use tonic::{Request, Response, Status};
+
+// Both methods read this server's own state, so that they work without a quorum.
+#[tonic::async_trait]
+impl v1::history_server::History for Api {
+    type RequestsStream = Reply<v1::SearchLogsReply>;
+
+    async fn requests(
+        &self,
+        request: Request<v1::RequestHistoryRequest>,
+    ) -> Result<Response<Self::RequestsStream>, Status> {
+        let replies = self.search_requests(request.into_inner())?;
+        Ok(Response::new(self.until_stopped(replies)))
+    }
+
+    async fn incidents(
+        &self,
+        request: Request<v1::IncidentsRequest>,
+    ) -> Result<Response<v1::IncidentsReply>, Status> {
+        Ok(Response::new(self.find_incidents(request.into_inner()).await?))
+    }
+}

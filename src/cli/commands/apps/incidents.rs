@@ -1,0 +1,164 @@
+//! `nodectl why --since`: the periods in which an app was slow, failing or down.
+
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status, is_unsupported};
+use crate::output::{Out, Tone, plain, units};
+use crate::time::At;
+use nodectl_proto::v1::history_client::HistoryClient;
+use nodectl_proto::v1::{Incident, IncidentPath, IncidentsReply, IncidentsRequest, TimePeriod};
+use serde_json::{Value, json};
+
+pub async fn run(
+    out: &Out,
+    client: &Client,
+    target: &str,
+    since: At,
+    until: Option<At>,
+) -> anyhow::Result<()> {
+    At::explain(Some(since), "--since", out);
+    At::explain(until, "--until", out);
+    let app = target.split_once('/').map_or(target, |(app, _)| app);
+    if app != target {
+        out.note(format!("the history covers all processes of {app}"));
+    }
+
+    let message = IncidentsRequest {
+        app: app.to_owned(),
+        since_ms: Some(since.ms()),
+        until_ms: until.map(At::ms),
+        ..Default::default()
+    };
+    let reply = match HistoryClient::new(client.channel().await?).incidents(request(message)).await {
+        Ok(reply) => reply.into_inner(),
+        Err(status) if is_unsupported(&status) => {
+            let failure = Failure::new("this server keeps no history").kind(tonic::Code::Unimplemented);
+            return Err(failure.hint("--since needs nodectl 0.5 on the servers").into());
+        }
+        Err(status) => return Err(from_status(status)),
+    };
+
+    if out.is_json() { out.json(&to_json(app, &reply)) } else { print(out, app, &reply) }
+}
+
+fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
+    let incidents = match reply.incidents.len() + reply.omitted as usize {
+        0 => "no incidents".to_owned(),
+        1 => "1 incident".to_owned(),
+        count => format!("{count} incidents"),
+    };
+    let range = describe_period(reply.range.unwrap_or_default());
+    out.line(format!(
+        "{app} had {incidents} from {range} (requests: {}, 5xx: {})",
+        reply.requests, reply.errors
+    ))?;
+    if reply.omitted > 0 {
+        out.line(format!(
+            "these are the worst {}; for the others, choose a shorter range",
+            reply.incidents.len()
+        ))?;
+    }
+    for period in &reply.unmeasured {
+        out.line(format!("no server recorded metrics from {}", describe_period(*period)))?;
+    }
+
+    for incident in &reply.incidents {
+        print_incident(out, incident)?;
+    }
+    if let Some(period) = reply.incidents.last().and_then(|incident| incident.period) {
+        let since = units::rfc3339(period.from_ms);
+        let until = units::rfc3339(period.until_ms);
+        out.next(format!("nodectl logs {app} --access --since {since} --until {until}"));
+    }
+    Ok(())
+}
+
+fn print_incident(out: &Out, incident: &Incident) -> anyhow::Result<()> {
+    let period = incident.period.unwrap_or_default();
+    let heading = format!("{}: {}", describe_period(period), incident.symptoms.join(", "));
+    out.line("")?;
+    out.line(out.paint.paint(Tone::Bold, &plain(&heading)))?;
+    out.line(format!("  {}", plain(&incident.summary)))?;
+
+    if !incident.paths.is_empty() {
+        out.line("  worst paths:")?;
+    }
+    for path in &incident.paths {
+        out.line(format!("    {}", plain(&describe_path(path))))?;
+    }
+
+    out.line(if incident.coincided.is_empty() { "  no recorded event coincided" } else { "  coincided:" })?;
+    let width = incident.coincided.iter().map(|mark| mark.kind.len()).max().unwrap_or(0);
+    for mark in &incident.coincided {
+        let at = time_near(mark.at_ms, period.from_ms);
+        out.line(plain(&format!("    {at}  {:<width$}  {}", mark.kind, mark.message)))?;
+    }
+
+    incident.warnings.iter().try_for_each(|warning| out.line(format!("  warning: {}", plain(warning))))
+}
+
+fn describe_path(path: &IncidentPath) -> String {
+    let mut counts = Vec::new();
+    if path.errors > 0 {
+        counts.push(format!("{} failed", path.errors));
+    }
+    if path.slow_requests > 0 {
+        counts.push(format!("{} slow, up to {}", path.slow_requests, units::duration(path.slowest_ms)));
+    }
+    format!("{} {}: {}", path.method, path.path, counts.join(", "))
+}
+
+fn describe_period(period: TimePeriod) -> String {
+    format!("{} to {} UTC", time_near(period.from_ms, 0), time_near(period.until_ms, period.from_ms))
+}
+
+/// `2026-11-21 13:10:21`, without the date if that is also the date of `other_ms`.
+fn time_near(at_ms: u64, other_ms: u64) -> String {
+    const DAY_MS: u64 = 86_400_000;
+    let skipped = if at_ms / DAY_MS == other_ms / DAY_MS { 11 } else { 0 };
+    units::rfc3339(at_ms).replace('T', " ").chars().take(19).skip(skipped).collect()
+}
+
+fn to_json(app: &str, reply: &IncidentsReply) -> Value {
+    json!({
+        "target": app,
+        "range": reply.range.map(period_to_json),
+        "step_ms": reply.step_ms,
+        "requests": reply.requests,
+        "errors": reply.errors,
+        "incidents": reply.incidents.iter().map(incident_to_json).collect::<Value>(),
+        "omitted": reply.omitted,
+        "unmeasured": reply.unmeasured.iter().copied().map(period_to_json).collect::<Value>(),
+    })
+}
+
+fn incident_to_json(incident: &Incident) -> Value {
+    let paths = incident.paths.iter().map(|path| {
+        json!({
+            "method": path.method,
+            "path": path.path,
+            "errors": path.errors,
+            "slow_requests": path.slow_requests,
+            "slowest_ms": path.slowest_ms,
+        })
+    });
+    let coincided = incident
+        .coincided
+        .iter()
+        .map(|mark| json!({"at": units::rfc3339(mark.at_ms), "kind": mark.kind, "message": mark.message}));
+
+    json!({
+        "period": incident.period.map(period_to_json),
+        "symptoms": incident.symptoms,
+        "summary": incident.summary,
+        "requests": incident.requests,
+        "errors": incident.errors,
+        "slow_requests": incident.slow_requests,
+        "paths": paths.collect::<Value>(),
+        "coincided": coincided.collect::<Value>(),
+        "warnings": incident.warnings,
+    })
+}
+
+fn period_to_json(period: TimePeriod) -> Value {
+    json!({"from": units::rfc3339(period.from_ms), "until": units::rfc3339(period.until_ms)})
+}

@@ -1,0 +1,252 @@
+//! Finds the periods in which an app was slow, failing or down, and the events that coincided. Pure.
+
+use super::marks::Mark;
+use super::{HOUR_MS, Point};
+use nodectl_proto::v1;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The points should begin this long before the range, to show the usual latency and traffic.
+pub const BASELINE_MS: u64 = HOUR_MS;
+/// A p95 latency below this is never slow.
+pub const NOTICEABLE_MS: f64 = 250.0;
+/// A step with enough requests is also slow if its p95 latency is this many times the usual one.
+const SLOWER_FACTOR: f64 = 4.0;
+const REQUESTS_MIN: u32 = 10;
+const BUSIER_FACTOR: f64 = 2.0;
+/// Bad steps that are at most this far apart form one incident.
+const JOIN_MS: u64 = 30_000;
+/// A change coincides from this long before an incident, because its effect may wait for a request.
+const CHANGE_LEAD_MS: u64 = 120_000;
+/// For events that act at once. A node is also declared down only some time after its loss.
+const EVENT_MARGIN_MS: u64 = 15_000;
+/// A shorter time without an instance is an ordinary start, during which requests wait.
+const DOWN_MS_MIN: u32 = 3000;
+const THROTTLED_MS_MIN: u32 = 500;
+const INCIDENTS_MAX: usize = 20;
+const MARKS_OF_A_KIND_MAX: usize = 4;
+
+/// An app's history around a range.
+pub struct Timeline<'a> {
+    pub range: v1::TimePeriod,
+    pub step_ms: u64,
+    pub points: &'a BTreeMap<u64, Point>,
+    /// Oldest first.
+    pub marks: &'a [Mark],
+}
+
+/// Consecutive bad steps.
+struct Period {
+    from_ms: u64,
+    until_ms: u64,
+    is_slow: bool,
+}
+
+impl Timeline<'_> {
+    /// The incidents have no paths yet.
+    pub fn report(&self) -> v1::IncidentsReply {
+        let usual_p95_ms = median(self.points.values().filter_map(p95_ms));
+        let mut periods = self.bad_periods(usual_p95_ms);
+
+        let omitted = periods.len().saturating_sub(INCIDENTS_MAX) as u32;
+        periods.sort_by_cached_key(|period| Reverse((severity(&self.total(period)), period.from_ms)));
+        periods.truncate(INCIDENTS_MAX);
+        periods.sort_by_key(|period| period.from_ms);
+
+        v1::IncidentsReply {
+            range: Some(self.range),
+            step_ms: self.step_ms,
+            requests: self.steps().map(|(_, point)| u64::from(point.requests())).sum(),
+            errors: self.steps().map(|(_, point)| u64::from(point.errors())).sum(),
+            incidents: periods.iter().map(|period| self.describe(period, usual_p95_ms)).collect(),
+            omitted,
+            unmeasured: self.unmeasured(),
+        }
+    }
+
+    fn steps(&self) -> impl Iterator<Item = (u64, &Point)> {
+        let steps = self.points.iter().map(|(at_ms, point)| (*at_ms, point));
+        steps.filter(|(at_ms, _)| at_ms + self.step_ms > self.range.from_ms && *at_ms < self.range.until_ms)
+    }
+
+    fn total(&self, period: &Period) -> Point {
+        Point::sum(self.points.range(period.from_ms..period.until_ms).map(|(_, point)| point))
+    }
+
+    fn bad_periods(&self, usual_p95_ms: Option<f64>) -> Vec<Period> {
+        let limit_ms = usual_p95_ms.map_or(f64::MAX, |usual| (usual * SLOWER_FACTOR).max(NOTICEABLE_MS));
+        let mut periods = Vec::<Period>::new();
+
+        for (from_ms, point) in self.steps() {
+            let is_slower = point.requests() >= REQUESTS_MIN && p95_ms(point).is_some_and(|ms| ms > limit_ms);
+            let is_slow = point.slow_steps > 0 || is_slower;
+            if symptoms(point, is_slow).is_empty() {
+                continue;
+            }
+
+            let until_ms = from_ms + self.step_ms;
+            match periods.last_mut().filter(|last| from_ms <= last.until_ms + JOIN_MS) {
+                Some(last) => {
+                    last.until_ms = until_ms;
+                    last.is_slow |= is_slow;
+                }
+                None => periods.push(Period { from_ms, until_ms, is_slow }),
+            }
+        }
+        periods
+    }
+
+    fn describe(&self, period: &Period, usual_p95_ms: Option<f64>) -> v1::Incident {
+        let total = self.total(period);
+        let mut coincided = self.coinciding_marks(period);
+        coincided.extend(self.throttling(period));
+        coincided.extend(self.more_traffic(period));
+        coincided.sort_by_key(|mark| mark.at_ms);
+
+        v1::Incident {
+            period: Some(v1::TimePeriod { from_ms: period.from_ms, until_ms: period.until_ms }),
+            symptoms: symptoms(&total, period.is_slow),
+            summary: summary(&total, period.is_slow, usual_p95_ms),
+            requests: total.requests().into(),
+            errors: total.errors().into(),
+            slow_requests: total.slow_requests().into(),
+            coincided,
+            ..Default::default()
+        }
+    }
+
+    /// Of a frequent kind, only the marks that are nearest to the start of the period, on either side.
+    fn coinciding_marks(&self, period: &Period) -> Vec<v1::HistoryMark> {
+        let mut by_kind = BTreeMap::<(&str, bool), Vec<&Mark>>::new();
+        for mark in self.marks {
+            let is_change = matches!(mark.kind, "deploy" | "setting" | "scale" | "stop" | "database");
+            let lead_ms = if is_change { CHANGE_LEAD_MS } else { EVENT_MARGIN_MS };
+            let lag_ms = if matches!(mark.kind, "node-lost" | "database") { EVENT_MARGIN_MS } else { 0 };
+            if mark.until_ms.saturating_add(lead_ms) >= period.from_ms
+                && mark.at_ms < period.until_ms + lag_ms
+            {
+                by_kind.entry((mark.kind, mark.at_ms < period.from_ms)).or_default().push(mark);
+            }
+        }
+
+        let mut selected = Vec::<v1::HistoryMark>::new();
+        for mut marks in by_kind.into_values() {
+            let more = marks.len().saturating_sub(MARKS_OF_A_KIND_MAX);
+            marks.sort_by_key(|mark| mark.at_ms.abs_diff(period.from_ms));
+            selected.extend(marks.into_iter().take(MARKS_OF_A_KIND_MAX).cloned().map(v1::HistoryMark::from));
+            if let Some(last) = selected.last_mut().filter(|_| more > 0) {
+                last.message += &format!(" (and {more} more of this kind)");
+            }
+        }
+        selected
+    }
+
+    fn throttling(&self, period: &Period) -> Option<v1::HistoryMark> {
+        // A slow request counts when it ends, which may be a step after it was held back.
+        let mut steps = self.points.range(period.from_ms.saturating_sub(EVENT_MARGIN_MS)..period.until_ms);
+        let total = Point::sum(steps.clone().map(|(_, point)| point));
+        let (at_ms, _) = steps.find(|(_, point)| point.throttled_ms >= THROTTLED_MS_MIN)?;
+        let message = format!(
+            "instances were throttled at their CPU limit for {}",
+            duration(total.throttled_ms.into())
+        );
+        Some(v1::HistoryMark { at_ms: *at_ms, kind: "cpu-throttling".into(), message })
+    }
+
+    /// Compares the busiest step with the hour before. A few requests to an idle app are not a surge.
+    fn more_traffic(&self, period: &Period) -> Option<v1::HistoryMark> {
+        let earlier = self.points.range(period.from_ms.saturating_sub(BASELINE_MS)..period.from_ms);
+        let earlier = Point::sum(earlier.map(|(_, point)| point));
+        let usual = earlier.requests_per_second();
+        let steps = self.points.range(period.from_ms..period.until_ms);
+        let (at_ms, busiest) = steps.rev().max_by_key(|(_, point)| point.requests())?;
+        let peak = f64::from(busiest.requests()) * 1000.0 / self.step_ms as f64;
+
+        (earlier.observed_ms > 0 && peak >= usual.max(1.0) * BUSIER_FACTOR).then(|| v1::HistoryMark {
+            at_ms: *at_ms,
+            kind: "traffic".into(),
+            message: format!("traffic rose to {peak:.1} requests a second, from an average of {usual:.1}"),
+        })
+    }
+
+    fn unmeasured(&self) -> Vec<v1::TimePeriod> {
+        let mut gaps = Vec::new();
+        let mut from_ms = self.range.from_ms;
+        for until_ms in self.steps().map(|(at_ms, _)| at_ms).chain([self.range.until_ms]) {
+            if until_ms >= from_ms + self.step_ms {
+                gaps.push(v1::TimePeriod { from_ms, until_ms });
+            }
+            from_ms = until_ms + self.step_ms;
+        }
+        gaps
+    }
+}
+
+/// The errors, slow requests and kills in a point, as clauses.
+pub fn problems(total: &Point) -> Vec<String> {
+    let of_all = |count: u32| format!("{count} of {}", plural(total.requests(), "request"));
+    let clauses = [
+        (total.errors(), format!("{} failed with a 5xx status", of_all(total.errors()))),
+        (total.slow_requests(), format!("{} took over 1 s", of_all(total.slow_requests()))),
+        (total.restarts, plural(total.restarts, "unexpected exit")),
+        (total.oom_kills, format!("{} (out of memory)", plural(total.oom_kills, "OOM kill"))),
+    ];
+    clauses.into_iter().filter(|(count, _)| *count > 0).map(|(_, clause)| clause).collect()
+}
+
+fn symptoms(point: &Point, is_slow: bool) -> Vec<String> {
+    let all = [
+        ("down", point.down_ms >= DOWN_MS_MIN),
+        ("failing", point.failing_steps > 0),
+        ("slow", is_slow),
+        ("crashed", point.restarts > 0 || point.oom_kills > 0),
+    ];
+    all.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name.to_owned()).collect()
+}
+
+fn summary(total: &Point, is_slow: bool, usual_p95_ms: Option<f64>) -> String {
+    let mut clauses = problems(total);
+    if total.down_ms >= DOWN_MS_MIN {
+        clauses.insert(0, format!("a process had no ready instance for {}", duration(total.down_ms.into())));
+    }
+    if let Some((own_ms, usual_ms)) = p95_ms(total).zip(usual_p95_ms)
+        && is_slow
+        && (own_ms > usual_ms * SLOWER_FACTOR || clauses.is_empty())
+    {
+        clauses.push(format!(
+            "p95 latency was about {}, and is usually {}",
+            duration(own_ms),
+            duration(usual_ms)
+        ));
+    }
+    clauses.join("; ")
+}
+
+/// A second of downtime weighs as much as one bad request, and a crash as much as ten.
+fn severity(total: &Point) -> u64 {
+    let crashes = total.restarts.max(total.oom_kills).saturating_mul(10);
+    [total.errors(), total.slow_requests(), total.down_ms / 1000, crashes].into_iter().map(u64::from).sum()
+}
+
+fn p95_ms(point: &Point) -> Option<f64> {
+    point.counts.latency_ms(0.95)
+}
+
+/// The lower median.
+fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values.get(values.len().saturating_sub(1) / 2).copied()
+}
+
+fn plural(count: u32, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn duration(ms: f64) -> String {
+    match ms {
+        ..1000.0 => format!("{} ms", ms.ceil()),
+        1000.0..120_000.0 => format!("{:.1} s", ms / 1000.0),
+        _ => format!("{:.0} min", ms / 60_000.0),
+    }
+}

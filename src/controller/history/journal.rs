@@ -1,0 +1,148 @@
+//! A subject's events on disk, as lines of JSON.
+//!
+//! Each topic has its own pair of files, so that a crash loop or a frequent job cannot evict the deploys. A full
+//! file replaces the older one of its pair.
+
+use nodectl_model::event::{Event, EventKind};
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, TenantName};
+use nodectl_model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+/// The kinds of observations: facts that a server notices, and that are not events of the cluster.
+pub(super) const OOM_KILL: &str = "oom-kill";
+pub(super) const CRASH: &str = "crash";
+pub(super) const BACKUP_PAUSE: &str = "backup-pause";
+pub(super) const NODE_LOST: &str = "node-lost";
+/// Stands for the entries that were deleted, and has the time of the last one.
+const TRUNCATED: &str = "truncated";
+
+const TOPICS: [&str; 4] = ["changes", "instances", "crashes", "routine"];
+/// About 1,500 entries.
+const FILE_BYTES: u64 = 256_000;
+/// Servers make the same observation within this time.
+const SAME_OBSERVATION_MS: u64 = 5000;
+
+/// An event, or an observation. Ordered by time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    pub(super) at_ms: u64,
+    /// Zero for an observation.
+    index: u64,
+    sub: u32,
+    pub(super) kind: String,
+    pub(super) target: String,
+    pub(super) message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<u128>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<TenantName>,
+}
+
+impl Entry {
+    pub(super) fn of(event: &Event) -> Self {
+        Self {
+            at_ms: event.at.unix_ms,
+            index: event.index,
+            sub: event.sub,
+            kind: event.kind.as_str().to_owned(),
+            target: event.target.clone(),
+            message: event.message.clone(),
+            instance: event.instance.map(|id| id.0),
+            node: event.node.map(|id| id.0),
+            tenant: event.tenant.clone(),
+        }
+    }
+
+    pub(super) fn observation(at_ms: u64, kind: &str, target: String, message: String) -> Self {
+        Self { at_ms, kind: kind.to_owned(), target, message, ..Self::default() }
+    }
+
+    /// `app` is the subject's current name. Returns `None` for an observation.
+    pub fn into_event(self, app: Option<AppKey>) -> Option<Event> {
+        Some(Event {
+            index: self.index,
+            sub: self.sub,
+            at: Timestamp::from_unix_ms(self.at_ms),
+            kind: EventKind::from_name(&self.kind)?,
+            app,
+            instance: self.instance.map(InstanceId),
+            target: self.target,
+            node: self.node.map(NodeId),
+            message: self.message,
+            tenant: self.tenant,
+        })
+    }
+
+    /// Whether this is an observation that another server's sorted `entries` have too.
+    pub(super) fn is_observed_in(&self, entries: &[Entry]) -> bool {
+        let first =
+            entries.partition_point(|other| other.at_ms < self.at_ms.saturating_sub(SAME_OBSERVATION_MS));
+        let mut near = entries[first..]
+            .iter()
+            .take_while(|other| other.at_ms.abs_diff(self.at_ms) <= SAME_OBSERVATION_MS);
+        self.index == 0 && near.any(|other| other.kind == self.kind && other.target == self.target)
+    }
+
+    fn topic(&self) -> &'static str {
+        match self.kind.as_str() {
+            OOM_KILL | CRASH => "crashes",
+            BACKUP_PAUSE | "job" | "scaled" | "uptest" | "alert" | "volume-changed" => "routine",
+            kind if kind.starts_with("instance-") => "instances",
+            _ => "changes",
+        }
+    }
+}
+
+pub(super) fn append(dir: &Path, entries: &[Entry]) -> io::Result<()> {
+    for entry in entries {
+        let path = dir.join(entry.topic()).with_extension("jsonl");
+        if append_line(&path, entry)? < FILE_BYTES {
+            continue;
+        }
+
+        let older = path.with_extension("1.jsonl");
+        let deleted_ms = read_file(&older)?.iter().map(|entry| entry.at_ms).max();
+        fs::rename(&path, &older)?;
+        if let Some(at_ms) = deleted_ms {
+            append_line(&path, &Entry { at_ms, kind: TRUNCATED.to_owned(), ..Entry::default() })?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns all entries, unordered, and the time of the last one that was deleted.
+pub(super) fn read(dir: &Path) -> io::Result<(Vec<Entry>, Option<u64>)> {
+    let mut entries = Vec::new();
+    for topic in TOPICS {
+        for extension in ["1.jsonl", "jsonl"] {
+            entries.extend(read_file(&dir.join(topic).with_extension(extension))?);
+        }
+    }
+
+    let truncated_ms = entries.extract_if(.., |entry| entry.kind == TRUNCATED).map(|entry| entry.at_ms).max();
+    Ok((entries, truncated_ms))
+}
+
+/// Returns the new size of the file.
+fn append_line(path: &Path, entry: &Entry) -> io::Result<u64> {
+    // The newline comes first, so that a line that was cut short does not spoil the next.
+    let line = format!("\n{}", serde_json::to_string(entry)?);
+    let mut file = File::options().append(true).create(true).open(path)?;
+    file.write_all(line.as_bytes())?;
+    Ok(file.metadata()?.len())
+}
+
+/// Skips the lines that a full disk or a power cut has damaged.
+fn read_file(path: &Path) -> io::Result<Vec<Entry>> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        bytes => bytes?,
+    };
+    Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
+}

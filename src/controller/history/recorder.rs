@@ -1,0 +1,333 @@
+//! Turns usage reports, the cluster's state and its events into points and journal entries. Does no I/O.
+
+use super::journal::{BACKUP_PAUSE, CRASH, Entry, NODE_LOST, OOM_KILL};
+use super::point::{FIRST_SLOW_BUCKET, Point, slow_requests};
+use super::{Excerpt, Resolution, Subject};
+use crate::usage::Counts;
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::event::EventRing;
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey};
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::Reason;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::wanted;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Samples and ticks come every second. After a longer wait than this, the time between them is unknown.
+const STALE_AFTER_MS: u64 = 5000;
+
+/// The last recorded event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    /// A restored cluster numbers its log anew.
+    incarnation: u64,
+    index: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Recorder {
+    position: Position,
+    instances: BTreeMap<InstanceId, Tracked>,
+    /// Each node's last CPU counter, after the node's clock at that time.
+    machines: BTreeMap<NodeId, (u64, u64)>,
+    lost_nodes: BTreeSet<NodeId>,
+    /// The time of the first tick.
+    started_ms: u64,
+    unwritten: Unwritten,
+}
+
+#[derive(Debug, Default)]
+struct Unwritten {
+    /// The time of the last tick; zero before the first.
+    now_ms: u64,
+    subjects: BTreeMap<Subject, Excerpt>,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    subject: Subject,
+    instance: Arc<Instance>,
+    ended_attempts: u32,
+    /// The last attempt with a recorded OOM kill. Both its counter and its exit can tell of that kill.
+    killed_attempt: u32,
+    /// The last sample, after its time.
+    sample: Option<(u64, v1::InstanceSample)>,
+}
+
+impl Recorder {
+    pub fn after(position: Position) -> Self {
+        Self { position, ..Self::default() }
+    }
+
+    pub fn take(&mut self) -> (BTreeMap<Subject, Excerpt>, Position) {
+        (std::mem::take(&mut self.unwritten.subjects), self.position)
+    }
+
+    pub fn unwritten_of(&self, subject: Subject) -> (BTreeMap<u64, Point>, Vec<Entry>) {
+        let excerpt = self.unwritten.subjects.get(&subject);
+        excerpt.map(|excerpt| (excerpt.points.clone(), excerpt.entries.clone())).unwrap_or_default()
+    }
+
+    pub fn record(&mut self, state: &ClusterState, node: NodeId, report: &v1::UsageReport) {
+        if self.unwritten.now_ms == 0 || !state.nodes.contains_key(&node) {
+            return;
+        }
+
+        for (subject, counts) in traffic_by_app(state, &report.traffic) {
+            self.unwritten.add(subject, Point { counts, ..Point::default() });
+        }
+        for sample in &report.instances {
+            let tracked = self.instances.get_mut(&InstanceId(sample.instance));
+            if let Some(tracked) = tracked.filter(|tracked| tracked.instance.node == node) {
+                tracked.record_sample(*sample, &mut self.unwritten);
+            }
+        }
+        if let Some(machine) = &report.machine {
+            self.record_machine(node, report.clock_ms, machine);
+        }
+    }
+
+    /// Returns whether a step has ended. The time since the last tick counts for the step of that tick, as the
+    /// reports of that time did.
+    pub fn tick(&mut self, state: &ClusterState, events: &EventRing, now_ms: u64) -> bool {
+        if self.started_ms == 0 {
+            self.started_ms = now_ms;
+            self.unwritten.now_ms = now_ms;
+        }
+        let previous_ms = self.unwritten.now_ms;
+        let elapsed_ms = now_ms.saturating_sub(previous_ms).min(STALE_AFTER_MS);
+
+        self.record_events(state, events);
+        self.record_lost_nodes(state);
+        self.instances.retain(|id, _| state.instance(*id).is_some());
+        self.machines.retain(|id, _| state.nodes.contains_key(id));
+        for app in state.apps.values() {
+            self.record_app(state, app, narrow(elapsed_ms));
+        }
+
+        self.unwritten.now_ms = now_ms;
+        Resolution::Fine.start_of(previous_ms) != Resolution::Fine.start_of(now_ms)
+    }
+
+    fn record_machine(&mut self, node: NodeId, clock_ms: u64, sample: &v1::MachineSample) {
+        let Some((earlier_ms, earlier_us)) = self.machines.insert(node, (clock_ms, sample.cpu_us)) else {
+            return;
+        };
+        let Some(elapsed_ms) = clock_ms.checked_sub(earlier_ms).filter(|ms| *ms <= STALE_AFTER_MS) else {
+            return;
+        };
+        let point = Point {
+            observed_ms: narrow(elapsed_ms),
+            measured_ms: narrow(elapsed_ms),
+            cpu_ms: increase_ms(earlier_us, sample.cpu_us),
+            peak_memory_kib: narrow(sample.memory_bytes >> 10),
+            peak_disk_mib: narrow(sample.disk_bytes >> 20),
+            ..Point::default()
+        };
+        self.unwritten.add(Subject::Node(node.0), point);
+    }
+
+    fn record_events(&mut self, state: &ClusterState, events: &EventRing) {
+        let after = if self.position.incarnation == state.incarnation { self.position.index } else { 0 };
+        if state.index <= after {
+            return;
+        }
+
+        for event in events.after(after, u32::MAX) {
+            let subject = match event.app.as_ref().map(|key| state.app(key)) {
+                None => Subject::Cluster,
+                Some(Some(app)) if app.created_at <= event.at => Subject::of(app),
+                // Its app was removed.
+                Some(_) => continue,
+            };
+            self.unwritten.subjects.entry(subject).or_default().entries.push(Entry::of(event));
+        }
+        self.position = Position { incarnation: state.incarnation, index: state.index };
+    }
+
+    /// Uses the instances of the last tick, because the scheduler may have replaced them already.
+    fn record_lost_nodes(&mut self, state: &ClusterState) {
+        let known = std::mem::take(&mut self.lost_nodes);
+        for node in state.nodes.values().filter(|node| node.status != NodeStatus::Up) {
+            self.lost_nodes.insert(node.id);
+            if known.contains(&node.id) {
+                continue;
+            }
+            for tracked in self.instances.values().filter(|tracked| tracked.instance.node == node.id) {
+                self.unwritten.note(tracked, NODE_LOST, format!("its node {} is down", node.name));
+            }
+        }
+    }
+
+    fn record_app(&mut self, state: &ClusterState, app: &App, elapsed_ms: u32) {
+        let subject = Subject::of(app);
+        let mut is_running = false;
+        let mut memory_bytes = None::<u64>;
+
+        for instance in state.instances_of(&app.key) {
+            // An older instance has counters and exits from before this recorder.
+            let is_new = instance.created_at.unix_ms > self.started_ms;
+            let tracked = self.instances.entry(instance.id).or_insert_with(|| Tracked {
+                subject,
+                instance: instance.clone(),
+                ended_attempts: if is_new { 0 } else { ended_attempts(instance) },
+                killed_attempt: 0,
+                sample: is_new.then(|| (self.unwritten.now_ms, v1::InstanceSample::default())),
+            });
+            tracked.record_exits(instance, &mut self.unwritten);
+
+            if matches!(instance.observed.phase, Phase::Starting | Phase::Running | Phase::Stopping) {
+                is_running = true;
+                if let Some(sample) = tracked.recent_sample(self.unwritten.now_ms) {
+                    memory_bytes = Some(memory_bytes.unwrap_or(0).saturating_add(sample.memory_bytes));
+                }
+            }
+        }
+
+        let point = Point {
+            observed_ms: elapsed_ms,
+            measured_ms: if memory_bytes.is_some() || !is_running { elapsed_ms } else { 0 },
+            peak_memory_kib: narrow(memory_bytes.unwrap_or(0) >> 10),
+            down_ms: if is_down(state, app) { elapsed_ms } else { 0 },
+            ..Point::default()
+        };
+        self.unwritten.add(subject, point);
+    }
+}
+
+impl Tracked {
+    fn recent_sample(&self, now_ms: u64) -> Option<v1::InstanceSample> {
+        self.sample.filter(|(at_ms, _)| now_ms.abs_diff(*at_ms) <= STALE_AFTER_MS).map(|(_, sample)| sample)
+    }
+
+    fn record_sample(&mut self, sample: v1::InstanceSample, unwritten: &mut Unwritten) {
+        let known_attempt = self.sample.map_or(sample.attempt, |(_, known)| known.attempt);
+        // The runtime reports zero for a counter that it cannot read.
+        if sample.attempt < known_attempt || sample.cpu_us == 0 {
+            return;
+        }
+        let earlier = match sample.attempt > known_attempt {
+            true => v1::InstanceSample::default(),
+            false => self.recent_sample(unwritten.now_ms).unwrap_or(sample),
+        };
+        self.sample = Some((unwritten.now_ms, sample));
+
+        let was_killed = sample.oom_kills > earlier.oom_kills && sample.attempt > self.ended_attempts;
+        if was_killed {
+            self.killed_attempt = sample.attempt;
+            unwritten.note(self, OOM_KILL, "a process was killed: out of memory".to_owned());
+        }
+        if sample.was_paused && !earlier.was_paused {
+            unwritten.note(self, BACKUP_PAUSE, "paused for a backup of its volumes".to_owned());
+        }
+
+        let point = Point {
+            cpu_ms: increase_ms(earlier.cpu_us, sample.cpu_us),
+            throttled_ms: increase_ms(earlier.throttled_us, sample.throttled_us),
+            oom_kills: was_killed.into(),
+            ..Point::default()
+        };
+        unwritten.add(self.subject, point);
+    }
+
+    fn record_exits(&mut self, instance: &Arc<Instance>, unwritten: &mut Unwritten) {
+        let earlier = std::mem::replace(&mut self.instance, instance.clone());
+        let ended = ended_attempts(&self.instance);
+        let restarts = ended.saturating_sub(self.ended_attempts);
+        self.ended_attempts += restarts;
+
+        let observed = &self.instance.observed;
+        let is_expected = observed.has_completed() || self.instance.desired == Desired::Stop;
+        if restarts == 0 || is_expected {
+            return;
+        }
+        // After a reboot, a new attempt starts without a failure, and still shows an earlier exit.
+        let has_failed = observed.phase == Phase::Backoff
+            || observed.last_exit != earlier.observed.last_exit
+            || observed.failures > earlier.observed.failures;
+        let Some(exit) = observed.last_exit.as_ref().filter(|_| has_failed) else { return };
+
+        let is_oom = match exit {
+            Exit::OutOfMemory { .. } => true,
+            Exit::Unhealthy(reason) => {
+                Reason::OutOfMemory.is_in(reason) || Reason::MemoryPressure.is_in(reason)
+            }
+            _ => false,
+        };
+        unwritten.note(self, if is_oom { OOM_KILL } else { CRASH }, exit.to_string());
+        let oom_kills = u32::from(is_oom && self.killed_attempt != ended);
+        unwritten.add(self.subject, Point { restarts, oom_kills, ..Point::default() });
+    }
+}
+
+impl Unwritten {
+    fn add(&mut self, subject: Subject, point: Point) {
+        let points = &mut self.subjects.entry(subject).or_default().points;
+        points.entry(Resolution::Fine.start_of(self.now_ms)).or_default().add(&point);
+    }
+
+    fn note(&mut self, tracked: &Tracked, kind: &str, message: String) {
+        let entry = Entry::observation(self.now_ms, kind, tracked.instance.name(), message);
+        self.subjects.entry(tracked.subject).or_default().entries.push(entry);
+    }
+}
+
+fn ended_attempts(instance: &Instance) -> u32 {
+    let observed = &instance.observed;
+    if observed.phase == Phase::Backoff { observed.attempt } else { observed.attempt.saturating_sub(1) }
+}
+
+/// Whether a process that should run has no ready instance. A first deploy, a stop and a wake-up do not count.
+fn is_down(state: &ClusterState, app: &App) -> bool {
+    let serving = app.serving.filter(|_| !app.stopped && !app.removing);
+    let Some(release) = serving.and_then(|number| state.release(&app.key, number)) else { return false };
+
+    release.spec.processes.iter().any(|(name, spec)| {
+        let instances = || state.instances_of(&app.key).filter(|instance| instance.process == *name);
+        if spec.once || instances().any(|it| state.serves(it) || it.observed.has_completed()) {
+            return false;
+        }
+
+        let key = ProcessKey { app: app.key.clone(), process: name.clone() };
+        let is_waking = state.autoscaled_process(&key).is_some_and(|process| process.policy.min == 0)
+            && instances().all(|instance| instance.observed.last_exit.is_none());
+        !is_waking && wanted(state, app, name) > 0
+    })
+}
+
+/// The responses that clients got, and the slow requests whose clients gave up. Only the counters of releases
+/// have the latter, and without them an app that hangs would look idle.
+fn traffic_by_app(state: &ClusterState, traffic: &[v1::TrafficSample]) -> BTreeMap<Subject, Counts> {
+    let mut responses = BTreeMap::<Subject, Counts>::new();
+    let mut attempts = BTreeMap::<Subject, Counts>::new();
+    for sample in traffic {
+        let Some(Ok(key)) = sample.app.clone().map(AppKey::try_from) else { continue };
+        let Some((app, counted)) = state.app(&key).zip(sample.counted.as_ref()) else { continue };
+        let sums = if sample.release.is_some() { &mut attempts } else { &mut responses };
+        sums.entry(Subject::of(app)).or_default().add(&Counts::from(counted));
+    }
+
+    for (subject, attempts) in attempts {
+        let counts = responses.entry(subject).or_default();
+        let requests = slow_requests(&attempts).saturating_sub(slow_requests(counts));
+        let slowest = attempts.latency.iter().rposition(|count| *count > 0).unwrap_or(FIRST_SLOW_BUCKET);
+
+        let mut abandoned = Counts { requests, ..Counts::default() };
+        abandoned.latency[slowest] = requests;
+        counts.add(&abandoned);
+    }
+    responses
+}
+
+/// Rounds the counters rather than their difference, so that small increases add up.
+fn increase_ms(earlier_us: u64, later_us: u64) -> u32 {
+    narrow((later_us / 1000).saturating_sub(earlier_us / 1000))
+}
+
+fn narrow(value: u64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,42 @@
+//! The loop that feeds a server's stored history with the cluster's state, and writes it to disk.
+
+use nodectl_base::telemetry::Health;
+use nodectl_controller::history::Store;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Also the wait for the first removal, because the state is incomplete just after start-up.
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(3600);
+
+pub(super) async fn run(
+    raft: nodectl_raft::Handle,
+    store: Arc<Store>,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut health = Health::new("storing the history of metrics and events");
+    let mut last_removal = Instant::now();
+    let mut ticks = super::ticks();
+    loop {
+        let is_last = shutdown.run_until_cancelled(ticks.tick()).await.is_none();
+        let view = raft.view();
+        let has_step_ended = store.tick(&view.state, &view.events, raft.now());
+        if !has_step_ended && !is_last {
+            continue;
+        }
+
+        let removes = last_removal.elapsed() >= REMOVAL_INTERVAL;
+        if removes {
+            last_removal = Instant::now();
+        }
+        let store = store.clone();
+        let written = tokio::task::spawn_blocking(move || {
+            let removed = if removes { store.remove_orphans(&view.state) } else { Ok(()) };
+            store.flush().and(removed)
+        });
+        health.record(written.await?);
+        if is_last {
+            return Ok(());
+        }
+    }
+}
