@@ -28,6 +28,7 @@ pub mod sign_in;
 mod states;
 mod takeover;
 mod widgets;
+mod wording;
 
 pub use loopback::{CODE_LIFETIME, LoopbackSessions};
 pub use takeover::Takeover;

@@ -73,6 +73,7 @@ pub(super) fn list(lines: &[String]) -> Markup {
 
 /// A message from the API, with its `commands` set as code.
 pub(super) fn prose(text: &str) -> Markup {
+    let text = crate::wording::for_browser(text);
     html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
 }
 

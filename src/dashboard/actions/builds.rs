@@ -4,8 +4,8 @@
 
 use super::{Outcome, reply};
 use crate::builds::Build;
-use crate::http;
 use crate::pages::Context;
+use crate::{http, states, wording};
 use ::http::{Response, StatusCode};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -13,10 +13,15 @@ use futures_util::future::BoxFuture;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use nodectl_base::background;
+use nodectl_proto::{rpc, v1};
 use serde_json::json;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
+
+/// A release that was submitted just before the cancellation is recorded within this time.
+const COMMIT_WAIT: Duration = Duration::from_millis(500);
 
 /// `work` writes its output to `build`.
 pub(super) fn detach(
@@ -25,11 +30,53 @@ pub(super) fn detach(
     work: BoxFuture<'static, Result<Outcome, Status>>,
 ) -> Response<Body> {
     let response = follow(context.clone(), &build);
+    let context = context.clone();
     background::spawn(async move {
         let result = build.cancel.clone().unwrap_or_default().run_until_cancelled(work).await;
-        build.finish(result.unwrap_or_else(|| Err(Status::cancelled("the build was cancelled"))));
+        build.finish(match result {
+            Some(result) => result,
+            None => {
+                abort_rollouts(&context, &build).await.and(Err(Status::cancelled("the deploy was cancelled")))
+            }
+        });
     });
     response
+}
+
+/// Closing a deploy's stream stops only its build. The cluster would finish a rollout that has started.
+async fn abort_rollouts(context: &Context, build: &Build) -> Result<(), Status> {
+    tokio::time::sleep(COMMIT_WAIT).await;
+    let apps = context.client.write(rpc::apps::LIST, v1::ListAppsRequest::default()).await?.apps;
+
+    let mut deployed = Vec::new();
+    for status in &apps {
+        let app = states::app_name(status);
+        match deployment_of(build, status).map(v1::Deployment::status) {
+            Some(v1::DeploymentStatus::Running) => {
+                let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
+                context.client.write(rpc::apps::CANCEL_DEPLOYMENT, request).await?;
+                build.write(&format!("aborted the rollout of {app}\n"));
+            }
+            Some(v1::DeploymentStatus::Done) => deployed.push(app),
+            _ => {}
+        }
+    }
+
+    if deployed.is_empty() {
+        return Ok(());
+    }
+    let apps = deployed.join(", ");
+    Err(Status::failed_precondition(format!(
+        "too late to cancel the rollout of {apps}: roll back on the Deploys tab"
+    )))
+}
+
+/// The app's last deployment, if it is newer than the build and comes from a repository or the build's project.
+fn deployment_of<'a>(build: &Build, status: &'a v1::AppStatus) -> Option<&'a v1::Deployment> {
+    let deployment = status.deployment.as_ref().filter(|it| it.started_at_ms >= build.started_at_ms)?;
+    let is_in_project = status.project.as_ref().is_some_and(|project| project.name == build.app);
+    let is_from_repository = status.source.as_ref().is_some_and(|source| !source.url.is_empty());
+    (is_in_project || (states::app_name(status) == build.app && is_from_repository)).then_some(deployment)
 }
 
 fn follow(context: Context, build: &Build) -> Response<Body> {
@@ -44,7 +91,7 @@ fn follow(context: Context, build: &Build) -> Response<Body> {
         Some(match end {
             None => (json!({"output": output}), Some((context, changes, written_bytes))),
             Some((_, Ok(outcome))) => (reply(&context, outcome), None),
-            Some((_, Err(error))) => (json!({"error": error.message()}), None),
+            Some((_, Err(error))) => (json!({"error": wording::for_browser(error.message())}), None),
         })
     });
     let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(format!("{line}\n")))));
@@ -55,7 +102,7 @@ pub(super) fn cancel(context: &Context) -> Result<Outcome, Status> {
     let build = find(context)?;
     let cancel = build.cancel.as_ref().filter(|_| build.is_running());
     cancel.ok_or_else(|| Status::failed_precondition("the build can no longer be cancelled"))?.cancel();
-    Ok(Outcome::Done("Cancelled the build.".to_owned()))
+    Ok(Outcome::Done("Cancelling the deploy.".to_owned()))
 }
 
 /// The reply that the build's form got, or would have got.

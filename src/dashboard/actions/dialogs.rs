@@ -131,8 +131,8 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
         "build-cancel" => {
-            let body = html! { p { "The build stops. A rollout that has started continues." } };
-            ("Stop the build".to_owned(), "job task cancel ID".to_owned(), body)
+            let body = html! { p { "The build stops. If its rollout has started, that is aborted, and the previous release serves." } };
+            ("Stop the deploy".to_owned(), "job task cancel ID".to_owned(), body)
         }
         "key-add" => {
             let body = html! {

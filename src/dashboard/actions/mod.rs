@@ -130,7 +130,7 @@ fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body>
                 Code::FailedPrecondition => StatusCode::CONFLICT,
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             };
-            http::error(status, error.message())
+            http::error(status, &crate::wording::for_browser(error.message()))
         }
     }
 }
@@ -143,6 +143,7 @@ fn reply(context: &Context, outcome: Outcome) -> Value {
         Outcome::Moved(message, location) => (message, Some(location)),
     };
 
+    let message = crate::wording::for_browser(&message);
     let mut reply = json!({"message": message});
     if message.lines().any(widgets::is_warning) {
         let body = widgets::message(&message);

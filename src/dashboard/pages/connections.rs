@@ -26,7 +26,7 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Markup {
     };
     let body = html! {
         @if connections.is_empty() { p class="empty" { "No repository is connected, so a push there deploys nothing." } }
-        (details(&connections))
+        (details(context, &connections))
     };
     section("Source", actions, body)
 }
@@ -35,13 +35,27 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Markup {
 pub(super) async fn without_app(context: &Context) -> Markup {
     let mut connections = list(context, "").await.unwrap_or_default();
     connections.retain(|it| context.app(&it.app).is_none());
-    html! { @if !connections.is_empty() { (section("Connected, but not deployed yet", html! {}, details(&connections))) } }
+    html! { @if !connections.is_empty() { (section("Connected, but not deployed yet", html! {}, details(context, &connections))) } }
 }
 
-fn details(connections: &[v1::RepositoryView]) -> Markup {
+/// Whether the connection's last deploy failed, and a later deploy of the app succeeded.
+fn is_superseded(context: &Context, connection: &v1::RepositoryView) -> bool {
+    let deployment = context.app(&connection.app).and_then(|status| status.deployment.as_ref());
+    connection.status == "failed"
+        && deployment.is_some_and(|it| {
+            it.status() == v1::DeploymentStatus::Done && it.started_at_ms > connection.updated_at_ms
+        })
+}
+
+fn details(context: &Context, connections: &[v1::RepositoryView]) -> Markup {
     html! { ul class="attention" { @for it in connections { li id={ "connection-" (it.app) } {
-        @let tone = if it.problem.is_empty() { Tone::of(&it.status) } else { Tone::Failed };
-        (badge((tone, if it.problem.is_empty() { it.status.as_str() } else { "failing" })))
+        @if !it.problem.is_empty() {
+            (badge((Tone::Failed, "failing")))
+        } @else if is_superseded(context, it) {
+            (badge((Tone::Stopped, "superseded")))
+        } @else {
+            (badge((Tone::of(&it.status), it.status.as_str())))
+        }
         div {
             (it.app) " follows " code { (it.branch) } " of " code { (it.url) }
             @if !it.commit.is_empty() { ", now at " code { (format!("{:.8}", it.commit)) } } ". "

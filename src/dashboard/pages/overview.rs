@@ -41,7 +41,7 @@ pub(super) async fn render(context: &Context) -> Page {
         super::alerts::summary(context, "").await,
         Box::pin(super::dependencies::summary(context)).await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
-        html! { @if is_administrator || !apps.is_empty() {
+        html! { @if (is_administrator || !apps.is_empty()) && !context.has_one_node() {
             (section("Zones", topology::legend(), topology::render(context, instances, is_administrator)))
         } },
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },

@@ -124,13 +124,14 @@ pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> 
             td { (badge(state)) }
             td { "v" (instance.release) }
             td { @if let Some(node) = node { (context.node_link(&node.name)) } }
-            td { @if let Some(node) = node { (node.zone) } }
+            @if !context.has_one_node() { td { @if let Some(node) = node { (node.zone) } } }
             td { @if let Some(at) = observed.started_at_ms { (widgets::time(at)) } }
             td class="wrap dim" { (states::instance_note(&observed)) }
         } }
     });
 
-    let columns = ["Instance", "State", "Release", "Node", "Zone", "Started", "Note"];
+    let mut columns = vec!["Instance", "State", "Release", "Node", "Zone", "Started", "Note"];
+    columns.retain(|column| *column != "Zone" || !context.has_one_node());
     let table = widgets::table(&columns, "No instances.", &mut rows);
     widgets::section("Instances", widgets::filter("Filter instances", context.field("q")), table)
 }

@@ -3,6 +3,7 @@
 use crate::containers::load;
 use crate::harness::{Node, get, on_own_network, wait_for};
 use crate::json_api::Curl;
+use crate::operations::lab::{assert_contains, wait_for_text};
 use crate::stage::SOON;
 use serde_json::json;
 use std::net::TcpStream;
@@ -13,9 +14,10 @@ const ADDRESS: &str = "127.0.0.1:3000";
 pub const TOKEN: &str = "t0ken-for-the-forge";
 
 /// `git` serves the repository to those with the token, and `moved` redirects to another port.
-/// The build of `gated` waits until the server has the file `open`.
+/// The build of `gated` waits until the server has the file `open`. `deaf` never becomes ready.
 const SETUP: &str = r#"
-git init -q -b main shop && cd shop && mkdir api gated
+git init -q -b main shop && cd shop && mkdir api gated deaf
+printf 'FROM base:1\nCMD sleep 900\nSTOPSIGNAL SIGKILL\n' > deaf/Dockerfile
 printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\n' > api/Dockerfile
 printf 'FROM base:1\nRUN until busybox wget -qO- http://%s/open; do busybox sleep 1; done\n' "$ADDRESS" > gated/Dockerfile
 printf 'CMD httpd -f -p $PORT -h /www\nSTOPSIGNAL SIGKILL\n' >> gated/Dockerfile
@@ -89,5 +91,33 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
 
         let audit = node.ok(&["audit"]);
         assert!(audit.contains("GitDeploys/Deploy") && !audit.contains(TOKEN), "{audit}");
+    });
+}
+
+#[test]
+fn cancelling_a_deploy_aborts_its_rollout() {
+    on_own_network(|| {
+        let node = Node::start();
+        let directory = tempfile::tempdir().unwrap();
+        let _forge = Forge::start(directory.path(), ADDRESS);
+        load(&node, "base:1", json!({}));
+
+        let socket = node.data.join("api.sock");
+        let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
+        let curl = curl.header("Origin: https://localhost");
+        let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&directory=deaf&port=80&token={TOKEN}");
+
+        std::thread::scope(|scope| {
+            let deploy = scope.spawn(|| curl.post("/ui/do/plan?from=repository&allow_http=on", &form));
+            wait_for_text("starting", || node.ok(&["events", "-A"]));
+            let page = wait_for_text("/ui/builds/", || curl.get("/ui/apps/deaf").body);
+            let id = &page.split_once("/ui/builds/").unwrap().1[..12];
+            curl.post("/ui/do/build-cancel", &format!("id={id}")).expect(200, "");
+            deploy.join().unwrap().expect(200, "was cancelled");
+        });
+        assert_contains(&node.ok(&["events", "-A"]), "deployment of v1 cancelled");
+
+        assert!(!curl.get("/ui/apps/deaf").body.contains("Placement"));
+        curl.post("/ui/do/repo-connect", &format!("{form}&app=other")).expect(400, "tick the box");
     });
 }
