@@ -178,7 +178,7 @@ mod running {
             let worker = start(&directory.path().join("worker"));
             wait_for("the new feature level", SOON, || {
                 let events = server.ok(&["events", "-A"]);
-                events.contains("feature level raised to 4").then_some(()).ok_or(events)
+                events.contains("feature level raised to 5").then_some(()).ok_or(events)
             });
 
             assert_features_of_0_2_are_intact(&server);
