@@ -57,16 +57,19 @@ pub enum Word {
     Unreachable,
     /// The app closed the connection after part of the request was sent.
     Broken,
+    /// As `Broken`, on a pooled connection, which the app may have closed before the request arrived.
+    Stale,
     /// The app did not respond in time.
     Late,
     /// The request cannot be represented for the app.
     Malformed,
 }
 
-const WORDS: [(Word, &str); 5] = [
+const WORDS: [(Word, &str); 6] = [
     (Word::Gone, "gone"),
     (Word::Unreachable, "unreachable"),
     (Word::Broken, "broken"),
+    (Word::Stale, "stale"),
     (Word::Late, "late"),
     (Word::Malformed, "malformed"),
 ];
@@ -93,8 +96,15 @@ pub fn request(upstream_request: &UpstreamRequest, backend: Key) -> Result<Reque
 
     let name = format!("{}.{}", backend.0, backend.1);
     headers.insert(HOP, HeaderValue::try_from(name)?);
-    if upstream_request.settings != Settings::default() {
-        headers.insert(UPSTREAM, HeaderValue::try_from(encode_settings(upstream_request.settings))?);
+    let mut settings = upstream_request.settings;
+    settings.is_sent_once = upstream_request.is_repeatable();
+    // The only retry must not meet a stale connection.
+    settings.forbids_reuse |= upstream_request.broken.get().last.is_some();
+    if settings == (Settings { is_sent_once: true, ..Settings::default() }) {
+        // The usual case needs no allocation.
+        headers.insert(UPSTREAM, HeaderValue::from_static("once=1"));
+    } else if settings != Settings::default() {
+        headers.insert(UPSTREAM, HeaderValue::try_from(encode_settings(settings))?);
     }
 
     let mut uri = http::uri::Parts::default();
@@ -184,6 +194,7 @@ fn encode_settings(settings: Settings) -> String {
         ("connect", settings.connect_timeout.map(|timeout| timeout.as_millis())),
         // The sender counts the retries of a route that limits them, so the owner must add none.
         ("retries", settings.retries.map(|_| 0)),
+        ("once", settings.is_sent_once.then_some(1)),
         ("reuse", settings.forbids_reuse.then_some(0)),
     ];
     Vec::from_iter(fields.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))))
@@ -204,6 +215,7 @@ fn decode_settings(value: &HeaderValue) -> Settings {
         timeout: field("timeout").map(Duration::from_millis),
         connect_timeout: field("connect").map(Duration::from_millis),
         retries: field("retries").and_then(|retries| retries.try_into().ok()),
+        is_sent_once: field("once") == Some(1),
         forbids_reuse: field("reuse") == Some(0),
         ..Settings::default()
     }

@@ -15,7 +15,7 @@ use crate::http::pages::Problem;
 use crate::http::received::Received;
 use crate::http::signals::Signals;
 use crate::upstream::balance::Balance;
-use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
+use crate::upstream::exchange::{Backends, By, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use ::bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -189,7 +189,7 @@ async fn handle(
     Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None).await {
         Ok(exchanged) => answer(&worker, &sender, exchanged, raw, active),
         Err(failed) => {
-            let mut response = speak(&worker, word_for(&failed), active);
+            let mut response = speak(&worker, word_for(&failed, upstream_request.broken.get().last), active);
             head::set_cause(response.headers_mut(), upstream_request.cause.take());
             response
         }
@@ -228,12 +228,13 @@ fn answer(
     Response::from_parts(parts, Reply::Raw(reply))
 }
 
-fn word_for(failed: &Failed) -> Word {
+fn word_for(failed: &Failed, broken_by: Option<By>) -> Word {
     match failed.problem {
         Problem::NothingReady if !failed.sent => Word::Gone,
         Problem::TimedOut => Word::Late,
         Problem::Malformed(_) => Word::Malformed,
         _ if !failed.sent => Word::Unreachable,
+        _ if broken_by == Some(By::PooledConnection) => Word::Stale,
         _ => Word::Broken,
     }
 }

@@ -182,6 +182,7 @@ pub(super) fn refusal(backend: &Backend, worker: &Worker, word: Word, table: Opt
             Failure::Refused
         }
         Word::Broken => Failure::Broken(By::App),
+        Word::Stale => Failure::Broken(By::PooledConnection),
         Word::Late => Failure::Final(Problem::TimedOut),
         Word::Malformed => Failure::Final(Problem::Malformed("it cannot be represented in HTTP/1.1")),
     }

@@ -7,9 +7,9 @@
 //!       └────────────────── try another ─────────────────┴ broken, or node suspected: idempotent only
 //! ```
 
-use super::backend::{Backend, Lease, Way};
+use super::backend::{Backend, Key, Lease, Way};
 use super::balance::Balance;
-use super::retry::{Decision, FailedAttempt, MAX_ATTEMPTS, Resend, Retries};
+use super::retry::{BrokenAttempts, Decision, FailedAttempt, MAX_ATTEMPTS, Resend, Retries};
 use super::{h2c, http1};
 use crate::by_release::Attempt;
 use crate::hop;
@@ -41,6 +41,8 @@ pub struct UpstreamRequest {
     /// The instance that its sticky cookie names.
     pub pinned: Option<InstanceId>,
     pub settings: upstream::Settings,
+    /// Kept here, so that the limit on retries also holds across a wait for an instance.
+    pub broken: Cell<BrokenAttempts>,
     /// The backend of the last attempt, and its error: for the access log.
     pub last_backend: Cell<Option<(InstanceId, ReleaseNumber)>>,
     pub cause: RefCell<Option<String>>,
@@ -187,6 +189,7 @@ pub async fn exchange(
 ) -> Result<UpstreamResponse, Failed> {
     let release = backends.with(|balance| balance.draw(request.preferred_release));
     let mut retries = Retries::new(release, request.upgrade || request.settings.forbids_reuse);
+    retries.broken = request.broken.get();
 
     for number in 0..MAX_ATTEMPTS {
         if number > 0 {
@@ -228,10 +231,10 @@ pub async fn exchange(
         let decision = retries.handle_failure(FailedAttempt {
             failure,
             backend: backend.key,
-            is_local: backend.is_here(),
             resend: request.resend(),
-            max_retries: request.settings.retries,
+            max_retries: if request.settings.is_sent_once { Some(0) } else { request.settings.retries },
         });
+        request.broken.set(retries.broken);
         match decision {
             Decision::Retry => {}
             Decision::RetryWithinBudget if worker.take_retry_from_budget() => {}
@@ -248,8 +251,20 @@ fn pick(
     request: &UpstreamRequest,
     retries: &Retries,
 ) -> Option<Rc<Backend>> {
-    let pinned = request.pinned.and_then(|instance| balance.pinned(instance, &retries.excluded));
-    pinned.or_else(|| balance.pick(retries.release, &retries.excluded, || worker.random()))
+    let pick_outside = |tried: &[Key]| {
+        let pinned = request.pinned.and_then(|instance| balance.pinned(instance, tried));
+        pinned.or_else(|| balance.pick(retries.release, tried, || worker.random()))
+    };
+
+    // A stale connection is no reason to move a client to another instance or release.
+    let keeps_affinity =
+        retries.broken.last == Some(By::PooledConnection) && (request.pinned.is_some() || balance.is_split());
+    if retries.avoided.is_empty() || keeps_affinity {
+        return pick_outside(&retries.excluded);
+    }
+
+    let tried = [retries.excluded.as_slice(), retries.avoided.as_slice()].concat();
+    pick_outside(if balance.has_other(&tried) { &tried } else { &retries.excluded })
 }
 
 /// Makes one attempt. The paths that a local HTTP/1 app does not need are boxed, to keep every request's future small.

@@ -28,6 +28,8 @@ pub struct Settings {
     pub retries: Option<u8>,
     /// Each HTTP/1 request gets a connection of its own.
     pub forbids_reuse: bool,
+    /// The proxy at the start of the hop repeats the request, so the owner must not.
+    pub is_sent_once: bool,
 }
 
 impl Settings {
@@ -45,6 +47,7 @@ impl Settings {
             has_idle_timeout: options.idle_timeout_ms.is_some(),
             retries: options.retries,
             forbids_reuse: options.reuse_connections == Some(false),
+            is_sent_once: false,
         }
     }
 }

@@ -9,7 +9,9 @@ use nodectl_model::backoff::Backoff;
 use std::time::Duration;
 
 /// Maximum attempts that may fail after the request was sent, in case all backends are broken.
-const MAX_BROKEN: usize = 5;
+const MAX_BROKEN: u8 = 5;
+/// How many of those the app itself may break, because the request may be the cause of its crash.
+const MAX_BROKEN_BY_APP: u8 = 2;
 /// Maximum attempts in total, most of them refused before anything was sent. Allows for a release with many
 /// instances that has just been replaced.
 pub const MAX_ATTEMPTS: usize = 24;
@@ -26,15 +28,25 @@ pub struct Retries {
     pub release: Drawn,
     /// Backends that the next attempt must not use.
     pub excluded: Vec<Key>,
+    /// Backends that broke an attempt, and are used again only if no other is healthy.
+    pub avoided: Vec<Key>,
+    pub broken: BrokenAttempts,
     /// The next attempt bypasses the connection pool.
     pub needs_new_connection: bool,
     /// The excluded backends whose owners have an older table than ours.
     lagging: Vec<Key>,
     table_wait: Duration,
-    broken_attempts: usize,
     closed_attempts: usize,
     problem: Problem,
     is_sent: bool,
+}
+
+/// The attempts of one request that failed after it was sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BrokenAttempts {
+    total: u8,
+    by_app: u8,
+    pub last: Option<By>,
 }
 
 /// An attempt that ended without a response.
@@ -42,7 +54,6 @@ pub struct Retries {
 pub struct FailedAttempt {
     pub failure: Failure,
     pub backend: Key,
-    pub is_local: bool,
     pub resend: Resend,
     /// The route's `retries`.
     pub max_retries: Option<u8>,
@@ -74,7 +85,8 @@ impl Retries {
             needs_new_connection,
             lagging: Vec::new(),
             table_wait: TABLE_WAIT.first,
-            broken_attempts: 0,
+            avoided: Vec::new(),
+            broken: BrokenAttempts::default(),
             closed_attempts: 0,
             problem: Problem::NothingReady,
             is_sent: false,
@@ -148,17 +160,24 @@ impl Retries {
     fn handle_broken(&mut self, attempt: &FailedAttempt, by: By) -> Decision {
         self.problem = Problem::Unreachable;
         self.is_sent = true;
-        self.broken_attempts += 1;
-        if !attempt.is_local {
+        self.broken.total = self.broken.total.saturating_add(1);
+        self.broken.last = Some(by);
+        if by == By::Node {
             self.excluded.push(attempt.backend);
+        } else {
+            self.broken.by_app = self.broken.by_app.saturating_add(1);
+            self.avoided.push(attempt.backend);
         }
         if by == By::App {
             // This release may be faulty, so fall back to the one with the largest share.
             self.release = Drawn::default();
         }
 
-        let max_broken = attempt.max_retries.map_or(MAX_BROKEN, |retries| usize::from(retries) + 1);
-        if attempt.resend != Resend::Always || self.broken_attempts >= max_broken {
+        let is_exhausted = match attempt.max_retries {
+            Some(retries) => self.broken.total > retries,
+            None => self.broken.total >= MAX_BROKEN || self.broken.by_app >= MAX_BROKEN_BY_APP,
+        };
+        if attempt.resend != Resend::Always || is_exhausted {
             return Decision::GiveUp;
         }
 
@@ -167,7 +186,7 @@ impl Retries {
             // each response is not down.
             By::PooledConnection => Decision::Retry,
             // The remaining nodes take over the load of the first that fails.
-            By::Node if self.broken_attempts == 1 => Decision::Retry,
+            By::Node if self.broken.total == 1 => Decision::Retry,
             By::Node | By::App => Decision::RetryWithinBudget,
         }
     }
@@ -182,8 +201,7 @@ mod tests {
     const BACKEND: Key = (InstanceId(1), 0);
 
     fn fail(retries: &mut Retries, failure: Failure, resend: Resend) -> Decision {
-        let attempt =
-            FailedAttempt { failure, backend: BACKEND, is_local: false, resend, max_retries: Some(2) };
+        let attempt = FailedAttempt { failure, backend: BACKEND, resend, max_retries: Some(2) };
         retries.handle_failure(attempt)
     }
 
