@@ -2,6 +2,10 @@
 
 use nodectl_model::reason::Reason;
 
+/// The words that mark a timeout. [`Answer`] is released, so it cannot gain a variant.
+pub(crate) const NO_RESPONSE: &str = "did not answer within";
+pub(crate) const NO_EXIT: &str = "the check did not end within";
+
 /// A health check result. The texts are user-facing and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -25,6 +29,11 @@ impl Answer {
 
     pub fn is_failure(&self) -> bool {
         matches!(self, Answer::Unwell(_) | Answer::Failed(_))
+    }
+
+    pub(crate) fn is_timeout(&self) -> bool {
+        let (Answer::Unwell(reason) | Answer::Failed(reason)) = self else { return false };
+        reason.contains(NO_RESPONSE) || reason.starts_with(NO_EXIT)
     }
 
     /// Names an out-of-memory kill in a failure. A supervisor such as `nodemon` outlives the killed server, so

@@ -1,6 +1,6 @@
 //! Runs a single HTTP, TCP or command health check against an instance.
 
-use super::Answer;
+use super::answer::{Answer, NO_EXIT, NO_RESPONSE};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
@@ -24,7 +24,7 @@ pub enum ConnectError {
     NoListener { port: u16 },
     #[error("port {port}: {error}")]
     Failed { port: u16, error: std::io::Error },
-    #[error("port {port} did not answer within {timeout_ms} ms")]
+    #[error("port {port} {NO_RESPONSE} {timeout_ms} ms")]
     Timeout { port: u16, timeout_ms: u128 },
 }
 
@@ -91,7 +91,7 @@ pub async fn http_over(
     match tokio::time::timeout(timeout, answered).await {
         Ok(Ok(response)) => response,
         Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
-        Err(_) => Answer::Failed(format!("{request_line} did not answer within {} ms", timeout.as_millis())),
+        Err(_) => Answer::Failed(format!("{request_line} {NO_RESPONSE} {} ms", timeout.as_millis())),
     }
 }
 
@@ -130,7 +130,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
         Ok((0, _)) => return Answer::Well,
         Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}"),
         Ok((status, output)) => format!("the check exited with status {status}: {output}"),
-        Err(_) => format!("the check did not end within {} ms", timeout.as_millis()),
+        Err(_) => format!("{NO_EXIT} {} ms", timeout.as_millis()),
     })
 }
 

@@ -311,7 +311,7 @@ impl Engine {
             let (attempt, address) = (track.attempt, track.address());
             let health = with_defaults(&process.health, assignment);
             let liveness = process.liveness.as_ref().map(|liveness| with_defaults(liveness, assignment));
-            let proved = track.ready;
+            let proved = track.ready || track.observed().is_busy();
             effects.push(Effect::Probe(Probe { instance, attempt, address, health, liveness, proved }));
         }
     }
@@ -397,7 +397,7 @@ impl Engine {
         if track.hear(log_tail) { self.report(instance) } else { None }
     }
 
-    fn assignment(&self, instance: InstanceId) -> Option<&Assignment> {
+    pub(crate) fn assignment(&self, instance: InstanceId) -> Option<&Assignment> {
         self.assigned.instances.iter().find(|a| a.instance.id == instance)
     }
 

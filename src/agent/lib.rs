@@ -8,6 +8,7 @@
 //! the effects itself.
 
 mod answer;
+mod busy;
 mod check;
 pub mod containers;
 pub mod engine;
@@ -105,6 +106,15 @@ pub trait Containers: Send + Sync + 'static {
 pub trait Gate: Send + Sync + 'static {
     /// Stops admitting requests, and returns when those in flight finish or after `drain`.
     fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) -> impl Future<Output = ()> + Send;
+    /// Whether the attempt has requests in flight. `None` if that is unknown, as it is outside of routing.
+    #[doc(hidden)]
+    fn has_requests(
+        &self,
+        _instance: InstanceId,
+        _attempt: u32,
+    ) -> impl Future<Output = Option<bool>> + Send {
+        std::future::ready(Some(false))
+    }
 }
 
 /// The destination of status reports.

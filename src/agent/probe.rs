@@ -1,6 +1,8 @@
 //! Schedules health checks: every 100 ms or `start_interval` until the first success, then at the configured interval.
 //! A separate liveness check, if any, starts after that success.
 
+use super::answer::NO_RESPONSE;
+use super::busy::{Timeouts, Traffic, Verdict};
 use super::track::Seen;
 use super::{Answer, Containers};
 use nodectl_model::app::{Check, Health};
@@ -63,6 +65,23 @@ pub async fn run<C: Containers>(
     probe: Probe,
     report: impl Fn(Seen) -> bool + Send + Sync,
 ) {
+    run_with_traffic(containers, probe, None, report).await;
+}
+
+/// As [`run`]. With `traffic`, timeouts do not count toward a restart while the instance may only be busy.
+pub(crate) async fn run_with_traffic<C: Containers>(
+    containers: Arc<C>,
+    probe: Probe,
+    traffic: Option<Traffic>,
+    report: impl Fn(Seen) -> bool + Send + Sync,
+) {
+    let long_check = |health: &Health, timeout: Duration| {
+        let containers = Arc::clone(&containers);
+        let probe = probe.clone();
+        let health = Health { timeout, ..health.clone() };
+        async move { run_check(&*containers, &probe, &health).await }
+    };
+
     let is_up = Notify::new();
     if probe.proved {
         is_up.notify_one();
@@ -71,6 +90,7 @@ pub async fn run<C: Containers>(
     let health = async {
         let mut proved = probe.proved;
         let mut probes_sent = 0u32;
+        let mut timeouts = Timeouts::new(traffic.as_ref());
         if let Some(interval) = probe.health.start_interval.filter(|_| !proved) {
             tokio::time::sleep(interval).await;
         }
@@ -81,7 +101,17 @@ pub async fn run<C: Containers>(
             if !answer.is_failure() {
                 is_up.notify_one();
             }
-            if !report(Seen::Probed(answer)) {
+
+            let verdict = match proved {
+                true => timeouts.judge(&answer, |timeout| long_check(&probe.health, timeout)).await,
+                false => Verdict::Counts(1),
+            };
+            let answers = match (verdict, answer) {
+                (Verdict::Counts(times), answer) => vec![answer; times],
+                (_, Answer::Failed(reason)) => vec![Answer::Unwell(reason)],
+                (_, answer) => vec![answer],
+            };
+            if !answers.into_iter().map(Seen::Probed).all(&report) {
                 return;
             }
             probes_sent = probes_sent.saturating_add(1);
@@ -92,7 +122,17 @@ pub async fn run<C: Containers>(
 
     let life = async {
         is_up.notified().await;
-        while report(Seen::Lives(run_check(&*containers, &probe, liveness).await)) {
+        let mut timeouts = Timeouts::new(traffic.as_ref());
+        loop {
+            let answer = run_check(&*containers, &probe, liveness).await;
+            let answers = match timeouts.judge(&answer, |timeout| long_check(liveness, timeout)).await {
+                Verdict::Counts(times) => vec![answer; times],
+                Verdict::Undecided => Vec::new(),
+                Verdict::Late(answer) => vec![answer],
+            };
+            if !answers.into_iter().map(Seen::Lives).all(&report) {
+                return;
+            }
             tokio::time::sleep(liveness.interval).await;
         }
     };
@@ -123,7 +163,7 @@ async fn check_once(containers: &impl Containers, probe: &Probe, health: &Health
     let check = containers.probe(probe.instance, probe.attempt, probe.address, health);
     let limit = health.timeout + Duration::from_millis(500);
     let answer = tokio::time::timeout(limit, check).await;
-    answer.unwrap_or_else(|_| Answer::Failed(format!("no answer within {} ms", health.timeout.as_millis())))
+    answer.unwrap_or_else(|_| Answer::Failed(format!("it {NO_RESPONSE} {} ms", health.timeout.as_millis())))
 }
 
 #[cfg(test)]

@@ -92,7 +92,9 @@ struct Shared {
 
 impl Reporter {
     pub fn put(&self, instance: InstanceId, observed: Observed) {
-        let Observed { attempt, step, ready, address, .. } = observed;
+        let Observed { attempt, step, address, .. } = observed;
+        // Only the cluster knows whether a busy instance is the last of its process, so the cluster unroutes it.
+        let ready = observed.ready || observed.is_busy();
         let sighting = Sighting { attempt, step, ready, address };
         self.shared.seen.send_if_modified(|seen| seen.insert(instance, sighting.clone()) != Some(sighting));
         if self.queue().put(instance, observed) {

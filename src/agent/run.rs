@@ -1,6 +1,7 @@
 //! The agent's event loop: passes events to the engine and performs its actions. Slow work runs in
 //! separate tasks and returns as a [`Seen`].
 
+use super::busy::Traffic;
 use super::engine::{Effect, Engine, Memory, Moment};
 use super::leases::Confirmed;
 use super::probe::{self, Probe};
@@ -260,7 +261,10 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         let (instance, attempt) = (probe.instance, probe.attempt);
         let seen = self.seen.clone();
         let report = move |event| seen.send((instance, attempt, event)).is_ok();
-        let task = background::spawn(probe::run(self.containers.clone(), probe, report));
+        let traffic =
+            self.engine.assignment(instance).and_then(|it| Traffic::of(it, attempt, self.gate.clone()));
+        let task =
+            background::spawn(probe::run_with_traffic(self.containers.clone(), probe, traffic, report));
         self.probes.insert(instance, AbortOnDropHandle::new(task));
     }
 

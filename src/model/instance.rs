@@ -96,6 +96,12 @@ impl Observed {
         self.phase == Phase::Backoff && self.retry_at.is_none() && self.message == NOT_RESTARTED
     }
 
+    /// Whether it is unready only because its health checks time out, perhaps behind a slow request.
+    #[doc(hidden)]
+    pub fn is_busy(&self) -> bool {
+        self.phase == Phase::Running && !self.ready && crate::reason::Reason::Busy.is_in(&self.message)
+    }
+
     /// Whether it [has exited](Self::has_exited) because its work is done.
     pub fn has_completed(&self) -> bool {
         self.has_exited() && self.failures == 0

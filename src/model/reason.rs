@@ -9,6 +9,8 @@ use std::fmt;
 pub enum Reason {
     /// A change was not rolled out to a stopped app.
     AppStopped,
+    /// A ready instance became unready only because its health checks timed out.
+    Busy,
     /// The kernel killed an instance that was below its own limit.
     MemoryPressure,
     /// An instance did not pass its health check within the grace period.
@@ -32,6 +34,7 @@ impl Reason {
     fn words(self) -> &'static str {
         match self {
             Reason::AppStopped => "is stopped",
+            Reason::Busy => "busy or stuck",
             Reason::MemoryPressure => "memory pressure on its node",
             Reason::NotHealthyInTime => "not healthy within",
             Reason::OutOfMemory => "out of memory",

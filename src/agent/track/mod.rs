@@ -186,7 +186,7 @@ impl Track {
             ready_since: started_at.filter(|_| known && observed.ready),
             // An attempt that was up once stays proved, even if it is not ready now.
             proved: known && observed.phase == Phase::Running,
-            message: String::new(),
+            message: if known && observed.is_busy() { observed.message.clone() } else { String::new() },
             is_hearsay: true,
             has_exited: false,
             is_resuming: false,

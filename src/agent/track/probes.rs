@@ -65,7 +65,8 @@ impl Track {
     }
 
     fn leave_routing(&mut self, reason: &str, now: Timestamp) {
-        if self.ready {
+        // Routing depends on whether the message says "busy", so that change is never delayed.
+        if self.ready || Reason::Busy.is_in(&self.message) != Reason::Busy.is_in(reason) {
             self.message.clear();
         }
         self.ready = false;
@@ -80,6 +81,7 @@ impl Track {
         }
         let Some(process) = process else { return };
 
+        let is_busy = answer.is_timeout() && (self.ready || Reason::Busy.is_in(&self.message));
         let (reason, is_failure) = match answer {
             Answer::Well | Answer::Degraded(_) if self.needs_uptests(process) => return self.await_uptests(),
             Answer::Well | Answer::Degraded(_)
@@ -118,7 +120,8 @@ impl Track {
         self.unwell = self.unwell.saturating_add(1);
         self.failed = if is_failure { self.failed.saturating_add(1) } else { 0 };
         if self.unwell >= process.health.unhealthy {
-            self.leave_routing(&reason, now);
+            let message = if is_busy { format!("{}: {reason}", Reason::Busy) } else { reason.clone() };
+            self.leave_routing(&message, now);
         }
 
         let is_spent = self.failed >= process.health.unhealthy.saturating_mul(LIVENESS_FACTOR);

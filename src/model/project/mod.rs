@@ -240,7 +240,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     let is_sticky = shares.len() > 1 && shares.keys().all(|number| has_sticky_sessions(state, key, *number));
     let mut services: BTreeMap<ProcessName, Standing> = BTreeMap::new();
     for (name, process) in spec.processes.iter().filter(|(_, p)| p.port.is_some()) {
-        let mut standing = standing(state, key, name);
+        let mut standing = standing(state, key, name, &shares);
         // A slot has no instance between one stopping and its replacement being placed.
         let is_empty = standing.service.backends.is_empty() && !standing.is_stuck;
         let on_demand = state.autoscaled_processes(app).any(|of| of.name == name && of.is_on_demand());
@@ -338,11 +338,18 @@ pub(super) fn peer(node: &Node) -> Peer {
 /// After this many consecutive failures, the restart backoff is longer than a request waits.
 const STUCK_AFTER: u32 = 4;
 
-fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName) -> Standing {
+fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName, shares: &Weights) -> Standing {
+    let instances = || state.instances_of(key).filter(|i| i.process == *process);
+    let has_traffic = |release| shares.is_empty() || shares.get(&release).is_some_and(|share| *share > 0);
+    // A request is better off waiting at a busy instance than failing. Postgres members are routed by role.
+    let uses_busy =
+        !instances().any(|i| i.is_ready() && has_traffic(i.release)) && state.postgres(key).is_none();
+
     let mut standing = Standing::default();
-    for instance in state.instances_of(key).filter(|i| i.process == *process) {
+    for instance in instances() {
+        let is_last_resort = uses_busy && instance.desired == Desired::Run && instance.observed.is_busy();
         match instance.observed.address {
-            Some(address) if instance.is_ready() => {
+            Some(address) if instance.is_ready() || is_last_resort => {
                 standing.addresses.push(address);
                 standing.service.backends.push(Backend {
                     instance: instance.id,

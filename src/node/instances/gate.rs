@@ -15,4 +15,9 @@ impl Gate for ProxyGate {
             tracing::debug!(%error, %instance, "could not close the traffic gate");
         }
     }
+
+    async fn has_requests(&self, instance: InstanceId, attempt: u32) -> Option<bool> {
+        let stats = self.0.stats().await.ok()?;
+        Some(stats.instances.get(&(instance, attempt))?.in_flight > 0)
+    }
 }

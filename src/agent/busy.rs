@@ -1,0 +1,136 @@
+//! Tells a busy instance from a deadlocked one when its health checks time out.
+//!
+//! A server with one worker answers a check only after the requests ahead of it. So a timeout with requests in
+//! flight starts a *long check*, which may wait as long as a request. If that times out too, every request ahead
+//! of it has used up its time, and the instance is stuck however many new requests arrive.
+
+use super::{Answer, Gate};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use nodectl_base::background;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The proxy's timeout for a route that sets none.
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The HTTP requests of one attempt.
+pub(crate) struct Traffic {
+    instance: InstanceId,
+    /// The longest of the process's routes.
+    request_timeout: Duration,
+    has_requests: Box<dyn Fn() -> BoxFuture<'static, Option<bool>> + Send + Sync>,
+}
+
+impl Traffic {
+    /// `None` for a process that serves no HTTP.
+    pub fn of<G: Gate>(assignment: &Assignment, attempt: u32, gate: Arc<G>) -> Option<Self> {
+        let spec = &assignment.release.spec;
+        let process = &assignment.instance.process;
+        let routes: Vec<_> = spec.routes.iter().filter(|route| route.process == *process).collect();
+        let is_only_tcp = routes.is_empty() && spec.tcp.iter().any(|service| service.process == *process);
+        if assignment.process()?.port.is_none() || is_only_tcp {
+            return None;
+        }
+
+        let mut timeouts: Vec<_> = routes.iter().map(|route| route.options.timeout_ms).collect();
+        // Other paths arrive through the app's default host.
+        if routes.iter().all(|route| route.path != "/") {
+            timeouts.push(None);
+        }
+        let request_timeout =
+            timeouts.into_iter().map(|ms| ms.map_or(DEFAULT_REQUEST_TIMEOUT, Duration::from_millis)).max()?;
+
+        let instance = assignment.instance.id;
+        let has_requests = Box::new(move || {
+            let gate = Arc::clone(&gate);
+            async move { gate.has_requests(instance, attempt).await }.boxed()
+        });
+        Some(Self { instance, request_timeout, has_requests })
+    }
+}
+
+/// The effect of one check result on a restart.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It counts this many times: more than once to make up for undecided results.
+    Counts(usize),
+    /// The long check is still waiting.
+    Undecided,
+    /// The long check got this result.
+    Late(Answer),
+}
+
+/// The consecutive timeouts of one check.
+pub(crate) struct Timeouts<'a> {
+    traffic: Option<&'a Traffic>,
+    state: State,
+}
+
+enum State {
+    Responsive,
+    /// The instance had no requests when a check last timed out.
+    Idle,
+    Waiting {
+        long_check: AbortOnDropHandle<Answer>,
+        timeouts: usize,
+    },
+    Stuck,
+}
+
+impl<'a> Timeouts<'a> {
+    pub fn new(traffic: Option<&'a Traffic>) -> Self {
+        Self { traffic, state: State::Responsive }
+    }
+
+    /// `check` repeats the check with the given timeout.
+    pub async fn judge<F>(&mut self, answer: &Answer, check: impl FnOnce(Duration) -> F) -> Verdict
+    where
+        F: Future<Output = Answer> + Send + 'static,
+    {
+        let Some(traffic) = self.traffic.filter(|_| answer.is_timeout()) else {
+            self.state = State::Responsive;
+            return Verdict::Counts(1);
+        };
+        let instance = traffic.instance.0;
+
+        match &mut self.state {
+            State::Stuck => Verdict::Counts(1),
+            State::Responsive | State::Idle => {
+                // An instance that left routing without requests has received none since.
+                let was_idle = matches!(self.state, State::Idle);
+                if !(traffic.has_requests)().await.unwrap_or(!was_idle) {
+                    self.state = State::Idle;
+                    return Verdict::Counts(1);
+                }
+
+                tracing::debug!(instance, "a health check timed out behind requests; waiting for them");
+                let long_check = AbortOnDropHandle::new(background::spawn(check(traffic.request_timeout)));
+                self.state = State::Waiting { long_check, timeouts: 1 };
+                Verdict::Undecided
+            }
+            State::Waiting { long_check, timeouts } => {
+                *timeouts += 1;
+                let timeouts = *timeouts;
+                match long_check.now_or_never() {
+                    None => Verdict::Undecided,
+                    Some(Ok(late)) if !late.is_timeout() => {
+                        self.state = State::Responsive;
+                        Verdict::Late(late)
+                    }
+                    Some(_) => {
+                        tracing::info!(
+                            instance,
+                            "an instance answered no health check within its request timeout"
+                        );
+                        self.state = State::Stuck;
+                        Verdict::Counts(timeouts)
+                    }
+                }
+            }
+        }
+    }
+}
