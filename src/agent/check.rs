@@ -1,6 +1,7 @@
 //! Runs a single HTTP, TCP or command health check against an instance.
 
 use super::answer::{Answer, NO_EXIT, NO_RESPONSE};
+use super::visitor;
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
@@ -53,17 +54,37 @@ pub async fn connect_by(
     }
 }
 
-/// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
+/// Sends a GET for `path` as a visitor would. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
 pub async fn http(
     address: SocketAddr,
     path: &str,
     target: &ProbeTarget,
     timeout: Duration,
 ) -> Result<Answer, ConnectError> {
-    Ok(http_over(connect(address, timeout).await?, address, path, target, timeout).await)
+    let host =
+        target.headers.get("host").or(target.host.as_ref()).cloned().unwrap_or_else(|| address.to_string());
+    let page = visitor::Page {
+        request_line: &request_line(address, path),
+        host: &host,
+        path,
+        scheme: target.headers.get(visitor::SCHEME).map(String::as_str),
+    };
+
+    let send = |scheme: Option<visitor::Scheme>| {
+        let mut target = target.clone();
+        let host = &host;
+        async move {
+            let stream = connect(address, timeout).await?;
+            if let (Some(scheme), Ok(client)) = (scheme, stream.local_addr()) {
+                visitor::add_forwarded_headers(&mut target, scheme, host, client.ip());
+            }
+            Ok(exchange(stream, address, path, &target, timeout).await)
+        }
+    };
+    visitor::check(&page, send).await
 }
 
-/// As [`http`], over an open connection to `address`.
+/// Sends one GET, without forwarded headers, over an open connection to `address`.
 pub async fn http_over(
     stream: TcpStream,
     address: SocketAddr,
@@ -71,9 +92,23 @@ pub async fn http_over(
     target: &ProbeTarget,
     timeout: Duration,
 ) -> Answer {
+    exchange(stream, address, path, target, timeout).await.answer
+}
+
+fn request_line(address: SocketAddr, path: &str) -> String {
     // Viewers read the reason for a failure, and a query may contain a credential.
     let shown = path.split_once('?').map_or(path, |(path, _)| path);
-    let request_line = format!("GET {shown} on port {}", address.port());
+    format!("GET {shown} on port {}", address.port())
+}
+
+async fn exchange(
+    stream: TcpStream,
+    address: SocketAddr,
+    path: &str,
+    target: &ProbeTarget,
+    timeout: Duration,
+) -> visitor::Response {
+    let request_line = request_line(address, path);
     let answered = async {
         // A server may send informational responses (RFC 9110, 15.2) forever.
         let (reader, writer) = stream.into_split();
@@ -84,14 +119,25 @@ pub async fn http_over(
         let request = request(address, path, target).map_err(|e| e.to_string())?;
         let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
         drop(connection);
-        let server_status = response.headers().get("server-status").and_then(|value| value.to_str().ok());
-        Ok::<_, String>(Answer::of_http(&request_line, response.status().as_u16(), server_status))
+        let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+        Ok::<_, String>(visitor::Response {
+            answer: Answer::of_http(&request_line, response.status().as_u16(), header("server-status")),
+            is_client_error: response.status().is_client_error(),
+            redirect: header("location").filter(|_| response.status().is_redirection()).map(str::to_owned),
+            sets_cookie: response.headers().contains_key("set-cookie"),
+        })
     };
 
-    match tokio::time::timeout(timeout, answered).await {
-        Ok(Ok(response)) => response,
-        Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
-        Err(_) => Answer::Failed(format!("{request_line} {NO_RESPONSE} {} ms", timeout.as_millis())),
+    let reason = match tokio::time::timeout(timeout, answered).await {
+        Ok(Ok(response)) => return response,
+        Ok(Err(reason)) => format!("{request_line}: {reason}"),
+        Err(_) => format!("{request_line} {NO_RESPONSE} {} ms", timeout.as_millis()),
+    };
+    visitor::Response {
+        answer: Answer::Failed(reason),
+        is_client_error: false,
+        redirect: None,
+        sets_cookie: false,
     }
 }
 
@@ -105,6 +151,7 @@ fn request(
     let defaults = defaults.into_iter().filter(|(name, _)| !target.headers.contains_key(*name));
     let headers = defaults.chain(target.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     headers
+        .filter(|(name, _)| *name != visitor::SCHEME)
         .fold(hyper::Request::get(path), |request, (name, value)| request.header(name, value))
         .body(Empty::new())
 }

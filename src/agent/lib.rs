@@ -23,6 +23,7 @@ pub mod task;
 #[cfg(test)]
 mod tests;
 pub mod track;
+mod visitor;
 pub mod volumes;
 
 pub use answer::Answer;

@@ -4,7 +4,7 @@
 use super::answer::NO_RESPONSE;
 use super::busy::{Timeouts, Traffic, Verdict};
 use super::track::Seen;
-use super::{Answer, Containers};
+use super::{Answer, Containers, visitor};
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
@@ -41,6 +41,9 @@ pub(super) fn with_defaults(health: &Health, assignment: &Assignment) -> Health 
     let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
     let mut health = health.clone();
     health.target.host = health.target.host.or_else(|| host.map(|host| host.replace('*', "health")));
+    if let Some(scheme) = visitor::scheme_of(&health, assignment) {
+        health.target.headers.insert(visitor::SCHEME.to_owned(), scheme.name().to_owned());
+    }
 
     if assignment.release.spec.network.project.is_some() && matches!(health.check, Check::Command { .. }) {
         health.target.port = assignment.process().and_then(|process| process.port);
