@@ -2,6 +2,8 @@
 //! backends. Also rule matching and table deltas. The proxy sees only these types, never the
 //! cluster state.
 
+#[doc(hidden)]
+pub mod assets;
 pub mod counted;
 #[doc(hidden)]
 pub mod instances;

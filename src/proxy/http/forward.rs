@@ -16,7 +16,7 @@ use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::idle_timeout::IdleTimeout;
-use crate::upstream::{pending, sticky};
+use crate::upstream::{assets, pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
 use crate::{access, dashboard, hop, tick, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
@@ -419,6 +419,11 @@ impl Call<'_> {
             Err(failed) if pending::helps(worker, service, request, &failed) => {
                 Box::pin(pending::wait(worker, watched, service, request, self.began, failed)).await
             }
+            Ok(exchanged)
+                if service.backends.has_several_releases && assets::is_missing(request, &exchanged) =>
+            {
+                Ok(Box::pin(assets::find_in_other_release(worker, service, request, exchanged)).await)
+            }
             result => result,
         };
         if result.is_ok() {
@@ -457,12 +462,15 @@ impl Call<'_> {
         });
 
         let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
+        let sets_affinity = !exchanged.is_from_other_release;
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
         service.counters.answered(response.status(), now - self.began);
-        if let Some(name) = service.cookie.as_ref().filter(|_| request.preferred_release != Some(release)) {
+        if let Some(name) =
+            service.cookie.as_ref().filter(|_| sets_affinity && request.preferred_release != Some(release))
+        {
             sticky::set(response.headers_mut(), name, release);
         }
-        if options.sticky && request.pinned != Some(instance) {
+        if options.sticky && sets_affinity && request.pinned != Some(instance) {
             sticky::set_instance(response.headers_mut(), &service.key, instance);
         }
         if let Some(ms) = options.idle_timeout_ms {

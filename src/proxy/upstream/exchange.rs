@@ -120,11 +120,13 @@ pub struct UpstreamResponse {
     pub feed: Option<hop::Feed>,
     /// Records the outcome in the per-release metrics.
     pub attempt: Attempt,
+    /// An asset that the chosen release lacked. It must not change the client's affinity.
+    pub is_from_other_release: bool,
 }
 
 impl UpstreamResponse {
     pub fn new(response: Response<Source>, lease: Lease, feed: Option<hop::Feed>) -> Self {
-        Self { response, lease, feed, attempt: Attempt::default() }
+        Self { response, lease, feed, attempt: Attempt::default(), is_from_other_release: false }
     }
 }
 

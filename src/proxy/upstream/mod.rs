@@ -1,5 +1,6 @@
 //! Per-request settings for the connection to an app, and the parts that only some routes use.
 
+pub(super) mod assets;
 pub(super) mod backend;
 pub(super) mod balance;
 pub(super) mod exchange;

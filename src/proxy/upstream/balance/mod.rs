@@ -36,6 +36,7 @@ pub struct Balance {
     groups: Vec<Group>,
     shared: usize,
     count: usize,
+    pub has_several_releases: bool,
 }
 
 /// Backends that receive one traffic share together.
@@ -66,13 +67,19 @@ impl Balance {
         phase: impl FnOnce() -> u64,
     ) -> Self {
         let count = backends.len();
+        let has_several_releases = backends.windows(2).any(|pair| pair[0].0.release != pair[1].0.release);
         let mut shares: Vec<(ReleaseNumber, i64)> = shares
             .iter()
             .filter(|(_, share)| **share > 0)
             .map(|(of, share)| (*of, (*share).into()))
             .collect();
         if shares.is_empty() {
-            return Self { groups: vec![Group::new(None, 1, backends)], shared: 1, count };
+            return Self {
+                groups: vec![Group::new(None, 1, backends)],
+                shared: 1,
+                count,
+                has_several_releases,
+            };
         }
         shares.sort_by_key(|(release, share)| (-share, *release));
 
@@ -87,7 +94,7 @@ impl Balance {
 
         let shared = groups.len();
         groups.push(Group::new(None, 0, rest));
-        let balance = Self { groups, shared, count };
+        let balance = Self { groups, shared, count, has_several_releases };
         balance.begin_at(phase());
 
         balance
@@ -95,7 +102,31 @@ impl Balance {
 
     /// A balancer for a single backend that was chosen elsewhere.
     pub fn of_one(backend: Rc<Backend>) -> Self {
-        Self { groups: vec![Group::new(None, 1, vec![(backend, true)])], shared: 1, count: 1 }
+        Self {
+            groups: vec![Group::new(None, 1, vec![(backend, true)])],
+            shared: 1,
+            count: 1,
+            has_several_releases: false,
+        }
+    }
+
+    /// A balancer that treats these backends alike.
+    pub fn of(backends: Vec<Rc<Backend>>) -> Self {
+        Self::new(backends.into_iter().map(|backend| (backend, true)).collect(), &BTreeMap::new(), || 0)
+    }
+
+    /// The healthy backends of each other release that may have served a page. A newer release without a share
+    /// has not, and must stay private.
+    pub fn other_releases(&self, release: ReleaseNumber) -> Vec<Vec<Rc<Backend>>> {
+        let mut releases: BTreeMap<ReleaseNumber, Vec<Rc<Backend>>> = BTreeMap::new();
+        for group in &self.groups {
+            for backend in group.iter().filter(|backend| backend.release != release && backend.is_good()) {
+                if group.share > 0 || backend.release < release {
+                    releases.entry(backend.release).or_default().push(Rc::clone(backend));
+                }
+            }
+        }
+        releases.into_values().rev().collect()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Rc<Backend>> {
