@@ -46,6 +46,13 @@ pub(super) fn write_site(to: &mut dyn Write, dir: &Path, items: &[Item]) -> io::
     archive.finish()
 }
 
+/// Single files, by their names in the archive.
+pub(super) fn write_files(to: &mut dyn Write, files: &BTreeMap<PathBuf, PathBuf>) -> io::Result<()> {
+    let mut archive = builder(to);
+    files.iter().try_for_each(|(name, path)| add_file(&mut archive, name, path))?;
+    archive.finish()
+}
+
 fn add(
     archive: &mut Builder<&mut dyn Write>,
     name: &PathBuf,

@@ -23,6 +23,8 @@ mod elf;
 pub mod executor;
 #[doc(hidden)]
 pub mod layer;
+#[doc(hidden)]
+pub mod retained;
 mod server;
 mod site;
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! Chooses the file for a path: index pages, `.html` left out, route prefixes and the single-page fallback.
 
+use super::compress;
 use super::file::{Opened, open};
 use super::path::RequestPath;
+use super::retained::{self, Retained};
 use http::HeaderMap;
 use nodectl_model::manifest::site::{PREFIXES_VARIABLE, SPA_VARIABLE};
+use nodectl_model::routes::assets::is_hashed;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +19,22 @@ pub(super) struct Site {
     /// Relative paths under which the root appears as well.
     prefixes: Vec<PathBuf>,
     is_spa: bool,
+    retained: Option<Retained>,
+    pub compressed: compress::Cache,
 }
 
 impl Site {
     pub fn from_environment(root: File) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
-        Self::new(root, &variable(PREFIXES_VARIABLE), variable(SPA_VARIABLE) == "true")
+        let retained = Retained::beside(&root).filter(|_| variable(retained::VARIABLE) != "false");
+        Self { retained, ..Self::new(root, &variable(PREFIXES_VARIABLE), variable(SPA_VARIABLE) == "true") }
     }
 
     fn new(root: File, prefixes: &str, is_spa: bool) -> Self {
         let prefixes = prefixes.split_whitespace().map(|prefix| PathBuf::from(prefix.trim_matches('/')));
         // A site that has a folder or file of the prefix's name is already laid out for it.
         let prefixes = prefixes.filter(|prefix| matches!(open(&root, prefix), Ok(Opened::Nothing))).collect();
-        Self { root, prefixes, is_spa }
+        Self { root, prefixes, is_spa, retained: None, compressed: compress::Cache::default() }
     }
 
     /// Returns the file to send with its name, or `Folder` if the URL needs a trailing slash.
@@ -51,6 +57,14 @@ impl Site {
                 opened => Some((path.into(), opened)),
             }
         };
+
+        if found.is_none()
+            && let Some(retained) = &self.retained
+            && path.to_str().is_some_and(is_hashed)
+            && let Some(opened) = retained.open(path, nodectl_base::clock::now().unix_ms / 1000)?
+        {
+            return Ok((path.into(), opened));
+        }
 
         let found = match found {
             None if self.is_spa && is_navigation(path, headers) => file(INDEX.into())?,

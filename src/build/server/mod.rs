@@ -6,12 +6,14 @@
 //! connection.rs ─► respond.rs ─► path.rs ─► lookup.rs ─► conditional.rs ─► file.rs (body)
 //! ```
 
+mod compress;
 mod conditional;
 mod connection;
 mod file;
 mod lookup;
 mod path;
 mod respond;
+mod retained;
 mod types;
 
 use rustix::fs::{Mode, OFlags};

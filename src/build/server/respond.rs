@@ -1,5 +1,6 @@
 //! Builds the response to a static-file request.
 
+use super::compress;
 use super::conditional::{Answer, Validators, decide};
 use super::connection::Activity;
 use super::file::{Content, Opened, open};
@@ -7,8 +8,8 @@ use super::lookup::Site;
 use super::path::{PathError, RequestPath, encoded, wanted};
 use super::types::{cache_control, content_type};
 use http::header::{
-    ACCEPT_RANGES, ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
-    LAST_MODIFIED, LOCATION, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, ALLOW, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
+    HeaderValue, LAST_MODIFIED, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, Request, Response, StatusCode};
 use std::fs::File;
@@ -52,7 +53,7 @@ fn find<B>(
     activity: &Rc<Activity>,
 ) -> Response<Content> {
     match site.locate(wanted, request.headers()) {
-        Ok((name, Opened::File(file, validators))) => send(request, &name, file, validators, activity),
+        Ok((name, Opened::File(file, validators))) => send(site, request, &name, file, validators, activity),
         Ok((_, Opened::Folder)) => redirect(request, wanted),
         Ok((_, Opened::Nothing)) => not_found(&site.root, activity),
         Err(error) => {
@@ -63,12 +64,27 @@ fn find<B>(
 }
 
 fn send<B>(
+    site: &Site,
     request: &Request<B>,
     name: &Path,
     file: File,
-    validators: Validators,
+    mut validators: Validators,
     activity: &Rc<Activity>,
 ) -> Response<Content> {
+    let is_compressible = compress::is_compressible(name, validators.length);
+    let mut compressed = None;
+    if is_compressible && compress::is_accepted(request.headers()) {
+        match site.compressed.get(&file, &validators) {
+            Ok(content) => compressed = content,
+            Err(error) => eprintln!("static-server: could not compress {}: {error}", name.display()),
+        }
+    }
+    let is_compressed = compressed.is_some();
+    if is_compressed {
+        // Each encoding has its own tag (RFC 9110 §8.8.3.3).
+        validators.etag.insert_str(1, "gzip-");
+    }
+
     let answer = decide(request.method(), request.headers(), &validators);
     let (status, offset, left) = match answer {
         Answer::Full => (StatusCode::OK, 0, validators.length),
@@ -84,6 +100,7 @@ fn send<B>(
 
     let content = match status {
         StatusCode::NOT_MODIFIED => Content::empty(),
+        _ if is_compressed => Content::Text(compressed),
         _ => Content::File { file, offset, left, activity: activity.clone() },
     };
     let mut response = Response::new(content);
@@ -95,8 +112,15 @@ fn send<B>(
 
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control(name)));
+    if is_compressible {
+        headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
+    }
     if status != StatusCode::NOT_MODIFIED {
-        headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        if is_compressed {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        } else {
+            headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        }
         insert(&mut response, CONTENT_TYPE, content_type(name));
     }
     if let Some(modified) = validators.modified {

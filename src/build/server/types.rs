@@ -1,5 +1,6 @@
 //! Derives the content type and cache policy from a file name.
 
+use nodectl_model::routes::assets::is_hashed;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -25,7 +26,9 @@ pub(super) fn content_type(path: &Path) -> String {
 /// deployment is seen at once; but a name that has its content's hash in it never changes.
 pub(super) fn cache_control(path: &Path) -> &'static str {
     // The address of a page is typed and linked, so a hex string in it is an id, not a content hash.
-    if is_fingerprinted(path) && !content_type(path).contains("html") {
+    if path.to_str().is_some_and(is_hashed)
+        || (is_fingerprinted(path) && !content_type(path).contains("html"))
+    {
         "public, max-age=31536000, immutable"
     } else {
         "no-cache"

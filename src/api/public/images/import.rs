@@ -117,7 +117,10 @@ impl Api {
                     Some(app) => Box::pin(self.store_files(app, archive))
                         .await
                         .map(|(image, pin)| (image, vec![pin]))?,
-                    None => (self.host.build_static(archive, progress.clone()).await?, Vec::new()),
+                    None => {
+                        let name = name.as_deref().unwrap_or_default();
+                        Box::pin(self.build_site(&scope.tenant, name, archive, progress.clone())).await?
+                    }
                 };
                 (vec![(image, Variants::default())], pins)
             }

@@ -4,6 +4,7 @@ mod files;
 mod import;
 mod lookup;
 mod scope;
+mod site_assets;
 pub(crate) mod variants;
 
 pub(crate) use import::{PROGRESS_EVERY, loaded_image};
