@@ -285,8 +285,13 @@ async fn add_variables(context: &Context) -> Result<Outcome, Status> {
         let reply = context.client.write(rpc::edits::SET_SECRET, request).await?;
         (reply.changed_variables, reply.apps, reply.notes)
     } else {
-        let request =
-            v1::ChangeConfigRequest { key: config_key(context), set: variables, roll, ..Default::default() };
+        let request = v1::ChangeConfigRequest {
+            key: config_key(context),
+            set: variables,
+            roll,
+            is_import: true,
+            ..Default::default()
+        };
         let reply = context.client.write(rpc::config::CHANGE, request).await?;
         (reply.changed_variables, reply.apps, reply.notes)
     };

@@ -2,7 +2,7 @@
 
 use super::app_key;
 use crate::public::workloads::redeploy::Roll;
-use crate::public::workloads::{config, release_changes};
+use crate::public::workloads::{config, database_variables, release_changes};
 use crate::{Api, Fault, StoreError, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, check_variable};
@@ -37,6 +37,12 @@ impl Api {
         }
 
         let state = self.view(false).await?.state;
+        let warnings = database_variables::protect(
+            &state,
+            std::slice::from_ref(&key),
+            &mut values,
+            variable.is_empty(),
+        )?;
         let requested = roll.unwrap_or_default();
         check_can_roll(&state, &key, &requested)?;
         let names: Vec<String> = values.keys().cloned().collect();
@@ -53,6 +59,7 @@ impl Api {
 
         let config_key = ConfigKey::of_app(&key);
         let mut notes: Vec<String> = config::mistyped(&state, &config_key).into_iter().collect();
+        notes.extend(warnings);
         notes.extend(names.iter().flat_map(|name| overriding_processes(&state, &key, name)));
         notes
             .extend(changed_variables.iter().filter_map(|name| stored_in_plain(&state, &key, name, &values)));

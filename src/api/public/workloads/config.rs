@@ -1,7 +1,7 @@
 //! The Config service: app variables and shared config sets.
 
 use super::redeploy::Roll;
-use super::{release_changes, target};
+use super::{database_variables, release_changes, target};
 use crate::public::edits::secret::SecretValues;
 use crate::public::edits::variables;
 use crate::{Api, Fault, auth, tenant};
@@ -88,9 +88,15 @@ impl v1::config_server::Config for Api {
 }
 
 impl Api {
-    async fn change_config(&self, request: v1::ChangeConfigRequest) -> Result<v1::ChangeConfigReply, Fault> {
+    async fn change_config(
+        &self,
+        mut request: v1::ChangeConfigRequest,
+    ) -> Result<v1::ChangeConfigReply, Fault> {
         let key = key_of(request.key)?;
         let state = self.view(false).await?.state;
+        let users = key.app().map_or_else(|| touched(&state, &key), |app| vec![app]);
+        let warnings = database_variables::protect(&state, &users, &mut request.set, request.is_import)?;
+
         let is_in_manifest =
             |name: &str| key.app().is_some_and(|app| variables::is_in_manifest(&state, &app, name));
         let (of_manifest, unset): (Vec<String>, Vec<String>) = request.unset.into_iter().partition(|name| {
@@ -179,6 +185,7 @@ impl Api {
             notes: mistyped(&after, &key)
                 .into_iter()
                 .chain(side_effects.filter(|_| has_release))
+                .chain(warnings)
                 .chain(uncovered)
                 .chain(secrets.keys().map(|name| {
                     format!("{name} stays a secret; to make it a plain variable, unset it first")

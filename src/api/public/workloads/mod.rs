@@ -7,6 +7,7 @@ pub mod capacity;
 mod command_output;
 pub(crate) mod config;
 pub(crate) mod copy_warnings;
+pub(crate) mod database_variables;
 pub(crate) mod deploy;
 mod deploy_source;
 pub(crate) mod instances;

@@ -212,6 +212,21 @@ async fn change(
     unset: Vec<String>,
     client: Client,
 ) -> anyhow::Result<ExitCode> {
+    send_change(args, ChangeConfigRequest { set, unset, ..Default::default() }, client).await
+}
+
+/// JSON output has no notes, but a variable that an import skipped must not go unnoticed.
+pub(super) fn warn_of_skipped(notes: &[String]) {
+    for note in notes.iter().filter(|note| note.starts_with("warning: skipping")) {
+        crate::output::say(crate::output::Tone::Warn, note);
+    }
+}
+
+async fn send_change(
+    args: ChangeArguments,
+    message: ChangeConfigRequest,
+    client: Client,
+) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let (key, owner) = args.whose.choose(&out)?;
     let mut requested = args.roll;
@@ -221,9 +236,10 @@ async fn change(
     requested.deploy |= args.whose.set.is_none() && !args.no_deploy;
     requested.check()?;
 
-    let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(requested.request()) };
+    let message = ChangeConfigRequest { key: Some(key), roll: Some(requested.request()), ..message };
     let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
+        warn_of_skipped(&reply.notes);
         out.json_line(&ChangeView {
             changed: reply.changed,
             variables: reply.changed_variables,

@@ -1,12 +1,12 @@
 //! `config import` and `config get`: variables from files, and for scripts.
 
-use super::{ChangeArguments, OwnerArguments, VariableView, change};
+use super::{ChangeArguments, OwnerArguments, VariableView, send_change};
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, say};
 use clap::Args;
 use nodectl_project::dotenv;
-use nodectl_proto::v1::ShowConfigRequest;
+use nodectl_proto::v1::{ChangeConfigRequest, ShowConfigRequest};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -27,7 +27,9 @@ pub struct GetArguments {
 }
 
 pub async fn import(args: ImportArguments, client: Client) -> anyhow::Result<ExitCode> {
-    change(args.common, read_variables(&args.file)?, Vec::new(), client).await
+    let message =
+        ChangeConfigRequest { set: read_variables(&args.file)?, is_import: true, ..Default::default() };
+    send_change(args.common, message, client).await
 }
 
 /// Reads a .env file, or the object that `heroku config --json` prints.
