@@ -3,6 +3,7 @@
 
 pub mod compose;
 pub mod dotenv;
+pub mod frameworks;
 pub mod git_ignore;
 pub mod glob;
 pub mod ignore;

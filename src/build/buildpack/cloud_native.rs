@@ -7,7 +7,7 @@
 //! cached one (Buildpack Interface Specification, "Layer Types"), and every build downloads its runtime.
 
 use super::static_output::{self, Built};
-use super::{Plan, build_template, procfile, set_processes};
+use super::{Plan, build_template, framework, procfile, set_processes};
 use crate::dockerfile::{Image, Options, Workspace};
 use crate::executor::{Result, fail};
 use crate::layer::{Attributes, Writer};
@@ -52,7 +52,11 @@ pub(super) fn build(workspace: Workspace<'_>, plan: &Plan, options: &Options) ->
     let listed = procfile::parse(&files.read_text("workspace/Procfile")?)?;
     let entrypoint = image.config.list("Entrypoint");
     let default = entrypoint.first().and_then(|program| program.strip_prefix("/cnb/process/"));
-    let processes = select(processes(&image), default, &listed, plan);
+    let mut offered = processes(&image);
+    if let Some(line) = framework::start(workspace, plan, &mut image, "workspace")? {
+        offered.insert("web".to_owned(), [vec!["--".to_owned()], procfile::command(line)].concat());
+    }
+    let processes = select(offered, default, &listed, plan);
 
     let built = Built { files: &files, directory: "workspace", processes: &processes };
     if let Some(site) = static_output::image(workspace, plan, &built)? {

@@ -2,6 +2,8 @@
 //! a generated Dockerfile, so it has the same isolation, limits and cache as any other.
 
 mod cloud_native;
+mod framework;
+mod go;
 mod procfile;
 mod selection;
 mod static_output;
@@ -10,6 +12,7 @@ use super::dockerfile::{self, Image, Options, Workspace};
 use super::executor::{Failure, Result, fail};
 use super::layer::{Attributes, Tree, Writer};
 use nodectl_model::manifest::built::PROCESSES_LABEL;
+use nodectl_project::frameworks::{self, Framework};
 use nodectl_project::listing::{self, Listing};
 use nodectl_project::python;
 use serde_json::json;
@@ -20,7 +23,7 @@ use std::path::Path;
 const DEFAULT_STACK: &str = "heroku/heroku:24-build";
 
 /// The inputs of a buildpack build. Empty values select the defaults.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Plan {
     pub buildpacks: Vec<String>,
     pub stack: String,
@@ -41,6 +44,12 @@ pub struct Plan {
     pub is_site: bool,
     /// A release of the app serves, so its source is known to work as it was built before.
     pub is_serving: bool,
+    /// The processes of the release that serves.
+    pub current_processes: BTreeSet<String>,
+    /// The manifest gives `web` its own command.
+    pub has_web_command: bool,
+    /// The framework whose defaults apply. The build sets it.
+    pub framework: Option<&'static Framework>,
 }
 
 impl Plan {
@@ -58,6 +67,16 @@ pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Op
     let source = Tree::open(vec![workspace.context.to_owned()])?;
     // Reports a broken Procfile before the slow part.
     let listed = procfile::parse(&source.read_text("Procfile")?)?;
+
+    let mut plan = plan.clone();
+    let names_web = listed.contains_key("web") || plan.has_web_command;
+    let detected = frameworks::detect(&list(&source)?).filter(|_| !names_web);
+    if let Some(found) = detected
+        && framework::prepare(workspace, found, &mut plan, options)?
+    {
+        plan.framework = Some(found);
+    }
+    let plan = &plan;
 
     let arguments =
         if plan.builder.is_empty() { script_arguments(plan, &source, &listed)? } else { Vec::new() };
@@ -102,8 +121,11 @@ fn build_heroku(
         build_template(workspace, include_str!("heroku.dockerfile"), &json!(arguments), &variables, options)?;
 
     let files = image.tree()?;
-    let listed = procfile::parse(&files.read_text("app/Procfile")?)?;
+    let listed = without_tools(workspace, plan, procfile::parse(&files.read_text("app/Procfile")?)?)?;
     let mut lines = procfile::defaults(&files.read_text("app/.release.yml")?)?;
+    if let Some(line) = framework::start(workspace, plan, &mut image, "app")? {
+        lines.insert("web".to_owned(), line.to_owned());
+    }
     lines.retain(|_, line| plan.uses_default_web(&listed, &procfile::command(line)));
     if lines.is_empty() && !listed.contains_key("web") {
         lines.extend(python_web(workspace, plan, &listed)?.map(|line| ("web".to_owned(), line)));
@@ -117,6 +139,25 @@ fn build_heroku(
     }
     set_processes(workspace, &mut image, &processes);
     Ok(image)
+}
+
+/// Reduces a Procfile that the Go buildpack wrote to the programs that are meant to run.
+fn without_tools(
+    workspace: Workspace<'_>,
+    plan: &Plan,
+    listed: BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>> {
+    let tree = Tree::open(vec![workspace.context.join("app")])?;
+    let source = list(&tree)?;
+    if !go::is_program_list(&source, &listed) {
+        return Ok(listed);
+    }
+
+    let selected = go::select(plan, &source, &listed)?;
+    if let Some(line) = selected.get("web") {
+        framework::announce(workspace, "Go", line);
+    }
+    Ok(selected)
 }
 
 /// The start command of a Python web app, for which buildpacks have no default.
@@ -145,8 +186,7 @@ fn python_web(
         _ => return Ok(None),
     };
 
-    log(format!("-----> Default start command for {}: {}", start.framework, start.command));
-    log("       To change it, put `web: COMMAND` into a Procfile".into());
+    framework::announce(workspace, start.framework, &start.command);
     if start.is_development_server {
         log(" !     That is a development server; add gunicorn to the dependencies for production".into());
     }

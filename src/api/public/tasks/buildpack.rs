@@ -4,7 +4,7 @@ use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::Plan;
 use nodectl_model::ClusterState;
-use nodectl_model::app::AppSpec;
+use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::manifest::built::PROCFILE_VARIABLE;
 use nodectl_model::manifest::{self, Overrides};
@@ -40,7 +40,10 @@ pub(super) fn plan(
     auth::check_app(&app)?;
 
     let current = state.app(&app).and_then(|app| target::base_of(state, app)).map(|release| &*release.spec);
-    plan.is_serving = state.app(&app).is_some_and(|app| app.serving.is_some());
+    let serving = state.app(&app).and_then(|it| state.release(&app, it.serving?));
+    plan.is_serving = serving.is_some();
+    plan.current_processes =
+        serving.iter().flat_map(|release| release.spec.processes.keys()).map(ToString::to_string).collect();
     let web = current.and_then(|spec| spec.processes.iter().find(|(name, _)| name.as_str() == "web"));
     plan.current_web = web.and_then(|(_, process)| process.command.clone());
 
@@ -54,6 +57,8 @@ pub(super) fn plan(
     };
     plan.declared = declared_processes(&spec, source.as_ref().map_or("", |source| source.text.as_str()));
     plan.has_commands = has_commands(&spec);
+    plan.has_web_command =
+        spec.processes.iter().any(|(name, it)| name.as_str() == "web" && has_own_command(it));
     if let Some(first_build) = settings {
         plan.declared = first_build.declared.into_iter().collect();
         plan.has_commands = first_build.has_commands;
@@ -82,8 +87,10 @@ fn declared_processes(spec: &AppSpec, manifest: &str) -> BTreeSet<String> {
 
 fn has_commands(spec: &AppSpec) -> bool {
     let mut processes = spec.processes.values().chain(spec.jobs.iter().map(|job| &job.process));
-    processes.any(|process| {
-        !process.env.contains_key(PROCFILE_VARIABLE)
-            && (process.command.is_some() || process.container.entrypoint.is_some())
-    })
+    processes.any(has_own_command)
+}
+
+fn has_own_command(process: &ProcessSpec) -> bool {
+    !process.env.contains_key(PROCFILE_VARIABLE)
+        && (process.command.is_some() || process.container.entrypoint.is_some())
 }
