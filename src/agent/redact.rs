@@ -5,7 +5,7 @@ use super::containers::Given;
 use zeroize::Zeroizing;
 
 /// Shorter values would match almost any text.
-const SHORTEST: usize = 3;
+pub(crate) const SHORTEST: usize = 3;
 
 /// Replaces each line of each secret value with `[secret NAME]`.
 pub fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {

@@ -43,6 +43,7 @@ pub struct Build {
     pub fetch_image: FetchImage,
 }
 
+#[allow(clippy::large_enum_variant, reason = "there is one for each build")]
 pub enum Method {
     Dockerfile { file_name: String, text: String },
     Buildpack(buildpack::Plan),
@@ -173,7 +174,11 @@ impl Executor for Job {
     }
 
     fn run(&self, command: Command, layer: &Path) -> Result<u32> {
-        let secrets: Vec<_> = self.build.options.secrets.values().cloned().collect();
+        let mut secrets: Vec<_> = self.build.options.secrets.values().cloned().collect();
+        // An imported .env file makes secrets of values such as `1`, which would mask much of the output.
+        if matches!(self.build.method, Method::Buildpack(_)) {
+            secrets.retain(|secret| secret.expose().len() >= crate::redact::SHORTEST);
+        }
         let sandbox = Sandbox {
             runner: &self.runner,
             session: &self.session,

@@ -11,6 +11,7 @@ mod static_output;
 use super::dockerfile::{self, Image, Options, Workspace};
 use super::executor::{Failure, Result, fail};
 use super::layer::{Attributes, Tree, Writer};
+use nodectl_model::app::secret::SecretRef;
 use nodectl_model::manifest::built::PROCESSES_LABEL;
 use nodectl_project::frameworks::{self, Framework};
 use nodectl_project::listing::{self, Listing};
@@ -32,6 +33,10 @@ pub struct Plan {
     pub run_image: String,
     /// The app's config, which buildpacks read from their environment directory.
     pub env: BTreeMap<String, String>,
+    /// The app's secret variables. Their values are among the build's secrets.
+    pub secrets: BTreeMap<String, SecretRef>,
+    /// Stand for those values in the cache key, because a bundler may compile one into its output.
+    pub secret_versions: Vec<String>,
     /// The processes that the manifest has a table or a route for.
     pub declared: BTreeSet<String>,
     /// The manifest gives a process or a job its own command, which needs the app's code.
@@ -255,9 +260,14 @@ fn script_arguments(plan: &Plan, source: &Tree, procfile: &BTreeMap<String, Stri
     Ok(["bash", "/tmp/platform/compile.sh", mode].into_iter().chain(buildpacks).map(str::to_owned).collect())
 }
 
+/// Whether a variable can be a file in the environment directory.
+pub fn is_variable_name(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
+}
+
 /// Writes the scripts, and the environment directory with one file for each variable.
 fn write_platform(context: &Path, plan: &Plan, options: &Options) -> Result<()> {
-    let is_name = |name: &&String| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    let is_name = |name: &&String| is_variable_name(name);
     if let Some(name) = options.args.keys().chain(options.secrets.keys()).find(|name| !is_name(name)) {
         fail!("invalid variable name {name:?}: use letters, digits and underscores");
     }
@@ -269,6 +279,9 @@ fn write_platform(context: &Path, plan: &Plan, options: &Options) -> Result<()> 
     for (name, value) in plan.env.iter().filter(|(name, _)| is_name(name)).chain(&options.args) {
         writer.file(&env.join(name), value.as_bytes(), &Attributes::file(0o644))?;
     }
+
+    let versions = plan.secret_versions.join("\n");
+    writer.file(Path::new("platform/secret-versions"), versions.as_bytes(), &Attributes::file(0o644))?;
 
     for (path, script) in
         [("platform/compile.sh", include_str!("compile.sh")), ("launch.sh", include_str!("launch.sh"))]

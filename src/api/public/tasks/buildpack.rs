@@ -1,6 +1,7 @@
 //! Derives the inputs of a buildpack build from the app that it is for.
 
-use crate::public::workloads::target;
+use super::app_secrets;
+use crate::public::workloads::{privileges, target};
 use crate::{Fault, auth};
 use nodectl_build::buildpack::Plan;
 use nodectl_model::ClusterState;
@@ -66,12 +67,24 @@ pub(super) fn plan(
     }
 
     Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;
-    if let Some(preview) = crate::public::forge::confinement(state, &app)? {
+    let preview = crate::public::forge::confinement(state, &app)?;
+    if let Some(preview) = &preview {
         preview.apply(&mut spec);
     }
     let configured = state.configure(&app, &spec);
-    plan.env =
-        configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env;
+    let configured =
+        configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?;
+    plan.env = configured.spec.env;
+
+    // A manifest can name any secret or database, so it counts only if the caller could also deploy it.
+    let image_app = AppName::new(owner).ok().map(|app| AppKey { tenant: tenant.clone(), app });
+    plan.secrets = match image_app.filter(|other| *other != app) {
+        Some(other) if crate::public::forge::confinement(state, &other)?.is_some() => {
+            app_secrets::current(state, &other)?
+        }
+        _ if preview.is_some() || privileges::check(state, &app, &spec).is_ok() => configured.spec.secrets,
+        _ => app_secrets::current(state, &app)?,
+    };
     Ok(plan)
 }
 

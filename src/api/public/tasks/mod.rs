@@ -7,6 +7,7 @@
 //! The server that receives a call authorizes it. A forwarded call names its tenant and, if it is
 //! not about an existing task, carries the caller's grant.
 
+mod app_secrets;
 mod buildpack;
 mod delegate;
 mod executors;

@@ -189,7 +189,7 @@ impl Api {
         let preview =
             app.as_ref().map(|app| crate::public::forge::confinement(state, app)).transpose()?.flatten();
         let mut options = dockerfile::Options {
-            secrets: self.build_secrets(state, &scope, &spec, preview.as_ref())?,
+            secrets: self.build_secrets(state, &scope, &spec, app.as_ref(), preview.as_ref())?,
             args: spec.args.clone(),
             no_cache: spec.no_cache,
             cache_namespace: scope.cache_namespace(state),
@@ -208,7 +208,9 @@ impl Api {
                 Method::Dockerfile { file_name, text }
             }
             (Some(build_spec::Method::Buildpack(wanted)), _) => {
-                Method::Buildpack(super::buildpack::plan(state, &tenant, &owner, wanted)?)
+                let mut plan = super::buildpack::plan(state, &tenant, &owner, wanted)?;
+                self.add_app_secrets(state, &mut plan, &mut options)?;
+                Method::Buildpack(plan)
             }
             _ => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
@@ -310,11 +312,28 @@ impl Api {
         state: &ClusterState,
         scope: &ImageScope,
         spec: &v1::BuildSpec,
+        app: Option<&AppKey>,
         preview: Option<&Confinement<'_>>,
     ) -> Result<BTreeMap<String, SecretValue>, Fault> {
         let mut secrets = BTreeMap::new();
         for (id, name) in spec.stored_secrets.iter().filter(|(id, _)| !spec.secrets.contains_key(*id)) {
-            let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
+            let is_stored = SecretName::new(name)
+                .is_ok_and(|name| state.secret(&SecretId { tenant: scope.tenant.clone(), name }).is_some());
+            if let Some(app) = app.filter(|_| !is_stored)
+                && let Some(secret) = super::app_secrets::current(state, app)?.get(name)
+            {
+                secrets.insert(id.clone(), self.open_for_build(state, &scope.tenant, secret)?);
+                continue;
+            }
+
+            let name = match SecretName::new(name) {
+                Ok(name) => name,
+                // It may be a variable of the original app, which the preview does not get.
+                Err(_) if preview.is_some() => continue,
+                Err(error) => {
+                    return Err(Fault::Invalid(format!("the app has no secret variable {name}, and {error}")));
+                }
+            };
             match preview {
                 Some(preview) if !preview.allows_secret(&name) => continue,
                 Some(_) => {}
