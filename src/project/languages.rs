@@ -1,6 +1,7 @@
 //! The files that identify the language of an app, and so its buildpacks, and those that tell an app
 //! from a static site.
 
+use super::compose;
 use super::listing::Listing;
 use super::package::{self, Package};
 use super::python;
@@ -9,8 +10,20 @@ use std::path::Path;
 
 pub const NODE: &str = "heroku/nodejs";
 const PYTHON: &str = "heroku/python";
-/// The project files of languages without an official buildpack, by the ends of their names.
-const OTHER_LANGUAGES: [&str; 5] = ["Cargo.toml", "mix.exs", "deno.json", ".csproj", ".fsproj"];
+pub const DOTNET: &str = "heroku/dotnet";
+/// By the ends of their names.
+const DOTNET_FILES: [&str; 5] = [".csproj", ".fsproj", ".vbproj", ".sln", ".slnx"];
+/// The project files of languages without an official buildpack.
+const OTHER_LANGUAGES: [(&str, &str); 8] = [
+    ("Cargo.toml", "Rust"),
+    ("mix.exs", "Elixir"),
+    ("deno.json", "Deno"),
+    ("deno.jsonc", "Deno"),
+    ("gleam.toml", "Gleam"),
+    ("Package.swift", "Swift"),
+    ("shard.yml", "Crystal"),
+    ("build.zig", "Zig"),
+];
 
 /// Files that suggest an official buildpack, in order of precedence. Its `bin/detect` decides.
 pub const LANGUAGES: [(&str, &[&str]); 9] = [
@@ -29,6 +42,24 @@ pub const LANGUAGES: [(&str, &[&str]); 9] = [
 pub fn recognizes(directory: &Path) -> bool {
     let markers = LANGUAGES.iter().flat_map(|(_, files)| *files);
     markers.chain(&["Procfile", ".buildpacks"]).any(|file| directory.join(file).is_file())
+// A solution's Compose file usually builds its projects.
+|| (compose::Options::default_file(directory).is_none() && has_dotnet_file(directory))
+}
+
+/// For a directory that [`recognizes`] rejects: names the language of its source, and how to build it.
+pub fn advice(directory: &Path) -> Option<(&'static str, String)> {
+    if has_dotnet_file(directory) {
+        return Some((".NET", format!("add a Dockerfile, or deploy with --buildpack {DOTNET}")));
+    }
+    let (_, language) = OTHER_LANGUAGES.iter().find(|(file, _)| directory.join(file).is_file())?;
+    let generator =
+        if *language == "Elixir" { " (Phoenix writes one with `mix phx.gen.release --docker`)" } else { "" };
+    Some((language, format!("add a Dockerfile{generator}, or name a buildpack with --buildpack URL")))
+}
+
+fn has_dotnet_file(directory: &Path) -> bool {
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.any(|entry| DOTNET_FILES.iter().any(|end| entry.file_name().to_string_lossy().ends_with(end)))
 }
 
 /// Whether a directory says how it is built or started. An `index.html` in it is then source code.
@@ -52,6 +83,13 @@ pub fn detect(source: &Listing<'_>) -> Vec<(&'static str, &'static str)> {
     if found.len() > 1 && is_only_tooling {
         found.retain(|language| *language != (PYTHON, "pyproject.toml"));
     }
+
+    // Visual Studio also writes a solution for projects in other languages.
+    let is_at_top = |end: &&str| source.paths().any(|path| !path.contains('/') && path.ends_with(end));
+    let has_only_assets = matches!(found[..], [(NODE, _)]) && !source.package("").has_server();
+    let dotnet = DOTNET_FILES.into_iter().find(is_at_top);
+    let dotnet = dotnet.filter(|end| found.is_empty() || (has_only_assets && end.ends_with("proj")));
+    found.extend(dotnet.map(|end| (DOTNET, end)));
     found
 }
 
@@ -64,7 +102,8 @@ pub fn find_server<'a>(source: &'a Listing<'_>) -> Option<&'a str> {
             return package.uses_server_framework() || package.starts_own_code();
         }
         LANGUAGES.iter().any(|(_, files)| files.contains(&name))
-            || OTHER_LANGUAGES.iter().any(|end| name.ends_with(end))
+            || OTHER_LANGUAGES.iter().any(|(file, _)| name == *file)
+            || DOTNET_FILES.iter().any(|end| end.ends_with("proj") && name.ends_with(end))
     };
     source.paths().filter(is_server).min_by_key(|path| path.matches('/').count())
 }

@@ -9,6 +9,7 @@ mod app;
 mod base_images;
 mod canonical;
 mod confine;
+mod development;
 mod directory;
 mod env_file;
 mod health;

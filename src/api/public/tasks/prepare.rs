@@ -331,7 +331,9 @@ impl Api {
                 // It may be a variable of the original app, which the preview does not get.
                 Err(_) if preview.is_some() => continue,
                 Err(error) => {
-                    return Err(Fault::Invalid(format!("the app has no secret variable {name}, and {error}")));
+                    return Err(Fault::Invalid(format!(
+                        "the app has no secret variable {name}, and {error}"
+                    )));
                 }
             };
             match preview {

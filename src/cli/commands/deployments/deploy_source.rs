@@ -153,6 +153,11 @@ pub fn check_dir(dir: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
         return Err(Failure::usage(format!("directory {shown} not found")).into());
     }
 
+    if let Some((language, advice)) = nodectl_project::languages::advice(dir) {
+        let message = format!("{shown} has {language} source, which nodectl does not build by default");
+        return Err(Failure::usage(message).hint(advice).into());
+    }
+
     Err(Failure::usage(format!(
         "nothing to deploy: {shown} has no {MANIFEST}, index.html, Dockerfile or Procfile"
     ))

@@ -6,6 +6,7 @@
 mod checkout;
 mod data;
 pub(crate) mod deploy;
+mod development;
 pub(crate) mod import;
 pub(crate) mod manage;
 mod operation;
@@ -75,13 +76,17 @@ impl ComposeOptions {
             || self.project_name.is_some()
             || !self.profile.is_empty()
             || !self.env_file.is_empty();
+        let is_guessed = what.file.is_empty() && !has_flag;
         if what.image.is_some() || !what.build.is_checkout() {
-            return Ok(Selected { source: self.find(what, has_flag)?, ..Selected::default() });
+            let source = self.find(what, has_flag)?;
+            development::check(source.as_ref().filter(|_| is_guessed), client).await?;
+            return Ok(Selected { source, ..Selected::default() });
         }
 
         let clone = check_out(what)?;
         let root = clone.as_ref().map(|clone| clone.root.as_path());
         let source = checkout::find(self, what, root, has_flag, client).await?;
+        development::check(source.as_ref().filter(|_| is_guessed), client).await?;
         Ok(Selected { source, _checkout: clone, _files: None })
     }
 
