@@ -7,7 +7,7 @@ use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::pages::{self, Problem};
 use super::received::Received;
-use super::{host, spelling, tunnel};
+use super::{host, location, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
 use crate::routing::forwarded::Origin;
@@ -472,6 +472,9 @@ impl Call<'_> {
         }
         if options.sticky && sets_affinity && request.pinned != Some(instance) {
             sticky::set_instance(response.headers_mut(), &service.key, instance);
+        }
+        if status.is_redirection() {
+            location::correct(response.headers_mut(), &request.headers, self.origin.scheme());
         }
         if let Some(ms) = options.idle_timeout_ms {
             response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));

@@ -7,6 +7,7 @@ pub mod framing;
 pub(super) mod guard;
 pub(super) mod headers;
 pub(super) mod host;
+mod location;
 pub(super) mod pages;
 pub(super) mod received;
 pub(super) mod signals;
