@@ -53,6 +53,12 @@ pub(super) fn write_files(to: &mut dyn Write, files: &BTreeMap<PathBuf, PathBuf>
     archive.finish()
 }
 
+pub(super) fn write_text(to: &mut dyn Write, name: &str, text: &str) -> io::Result<()> {
+    let mut archive = builder(to);
+    archive.append_data(&mut header(EntryType::Regular, 0o644, text.len() as u64), name, text.as_bytes())?;
+    archive.finish()
+}
+
 fn add(
     archive: &mut Builder<&mut dyn Write>,
     name: &PathBuf,

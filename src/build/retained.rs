@@ -14,6 +14,7 @@ use nodectl_model::ids::Digest;
 use nodectl_model::routes::assets::is_hashed;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 pub(crate) const DIRECTORY: &str = "retained";
@@ -32,8 +33,11 @@ struct Asset {
 
 /// Whether the image runs the built-in file server.
 pub fn is_site(image: &nodectl_images::Image) -> bool {
-    let entrypoint = image.config.config().as_ref().and_then(|config| config.entrypoint().as_deref());
-    matches!(entrypoint, Some([program, verb, ..]) if program == "/nodectl" && verb == "static-server")
+    matches!(entrypoint(image), [program, verb, ..] if program == "/nodectl" && verb == "static-server")
+}
+
+pub(crate) fn entrypoint(image: &nodectl_images::Image) -> &[String] {
+    image.config.config().as_ref().and_then(|config| config.entrypoint().as_deref()).unwrap_or_default()
 }
 
 /// Returns `site` with the hashed files that only `previous` has, or `None` if there are none.
@@ -69,14 +73,25 @@ pub fn add(store: &Store, site: &Digest, previous: &Digest, now_s: u64) -> Resul
         return Ok(None);
     }
 
-    let image = store.image(site)?;
+    extend(store, site, "assets of earlier releases", &|output| archive::write_files(output, &files))
+        .map(Some)
+}
+
+/// Adds the layer that `write` produces.
+pub(crate) fn extend(
+    store: &Store,
+    image: &Digest,
+    step: &str,
+    write: &dyn Fn(&mut dyn Write) -> io::Result<()>,
+) -> Result<Imported> {
+    let image = store.image(image)?;
     let mut document: serde_json::Value =
         serde_json::from_slice(&image.config_json).map_err(|error| Failure::of(&error))?;
     if let Some(history) = document.get_mut("history").and_then(|history| history.as_array_mut()) {
-        history.push(serde_json::json!({ "created_by": "assets of earlier releases" }));
+        history.push(serde_json::json!({ "created_by": step }));
     }
-    let layer = NewLayer { known: None, write: Box::new(|output| archive::write_files(output, &files)) };
-    Ok(Some(store.extend(&image.layers, &[layer], document)?))
+    let layer = NewLayer { known: None, write: Box::new(write) };
+    Ok(store.extend(&image.layers, &[layer], document)?)
 }
 
 fn files_below(tree: &Tree, directory: &str) -> Result<Vec<(PathBuf, Node)>> {

@@ -3,7 +3,7 @@
 nodectl_command=("$@")
 set --
 export DYNO=${DYNO:-${NODECTL_INSTANCE#*/}}
-for nodectl_script in /app/.profile.d/*.sh /app/.profile; do
+for nodectl_script in /etc/nodectl-profile.sh /app/.profile.d/*.sh /app/.profile; do
     # shellcheck source=/dev/null
     [[ -f $nodectl_script ]] && source "$nodectl_script"
 done

@@ -5,6 +5,7 @@ mod cloud_native;
 mod framework;
 mod go;
 mod procfile;
+pub mod rails_key;
 mod selection;
 mod static_output;
 

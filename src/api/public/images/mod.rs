@@ -1,10 +1,10 @@
 //! The Images service: upload, list, inspect, tag, remove and garbage collection.
 
+mod carry_over;
 mod files;
 mod import;
 mod lookup;
 mod scope;
-mod site_assets;
 pub(crate) mod variants;
 
 pub(crate) use import::{PROGRESS_EVERY, loaded_image};

@@ -181,8 +181,7 @@ impl Api {
                 let input = tracker.observe(input);
                 match runner.build(build, &session, input).await {
                     Ok(image) => {
-                        let extended =
-                            Box::pin(self.with_earlier_assets(&tenant, &task.owner, &image.manifest)).await;
+                        let extended = Box::pin(self.carry_over(&tenant, &task.owner, &image.manifest)).await;
                         let image = extended.unwrap_or(image);
                         Box::pin(self.publish_build(&tenant, &image, tags, &tracker, &session, &mut task))
                             .await

@@ -1,8 +1,11 @@
-//! Gives a newly built static site the hashed files of the release that it will replace.
+//! Gives a newly built image the parts of the serving release that must outlast it: the hashed files of a static
+//! site, and the generated key of a Rails app.
 
 use crate::host::{Loaded, Progress};
 use crate::public::registry::blocking;
 use crate::{Api, Fault};
+use nodectl_build::buildpack::rails_key;
+use nodectl_build::executor::Failure;
 use nodectl_build::retained;
 use nodectl_images::{Imported, Pin};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
@@ -10,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// A deploy must also work when the nodes that hold the previous image are down.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Api {
     /// Builds the site in an uploaded archive. The pins keep the image until it has its `name`.
@@ -23,7 +26,7 @@ impl Api {
     ) -> Result<(Loaded, Vec<Pin>), Fault> {
         let site = self.host.build_static(archive, progress).await?;
         let owner = name.split(':').next().unwrap_or(name);
-        Ok(match self.with_earlier_assets(tenant, owner, &site.digest).await {
+        Ok(match self.carry_over(tenant, owner, &site.digest).await {
             Some(image) => {
                 (Loaded { digest: image.manifest, size_bytes: image.size_bytes, ..site }, vec![image.pin])
             }
@@ -31,8 +34,8 @@ impl Api {
         })
     }
 
-    /// Returns the image to use in place of `image`, if both it and the app named `owner` are static sites.
-    pub(crate) async fn with_earlier_assets(
+    /// Returns the image to use in place of `image`, if the app named `owner` has anything to pass on.
+    pub(crate) async fn carry_over(
         &self,
         tenant: &TenantName,
         owner: &str,
@@ -42,31 +45,40 @@ impl Api {
         let state = self.store.view().state;
         let previous = state.release(&key, state.app(&key)?.serving?)?.image.clone();
 
-        self.retain_assets(image.clone(), previous).await.unwrap_or_else(|error| {
-            tracing::warn!(app = %key, %error, "could not keep the assets of the previous release");
+        self.extend_from(image.clone(), previous).await.unwrap_or_else(|error| {
+            tracing::warn!(app = %key, %error, "could not carry files over from the previous release");
             None
         })
     }
 
-    async fn retain_assets(&self, image: Digest, previous: Digest) -> Result<Option<Imported>, Fault> {
+    async fn extend_from(&self, image: Digest, previous: Digest) -> Result<Option<Imported>, Fault> {
         let Some(store) = self.host.image_store() else { return Ok(None) };
         let local = store.clone();
         let digest = image.clone();
-        if !retained::is_site(&blocking(move || local.image(&digest)).await?) {
+        let (is_site, has_key) = on_disk(move || {
+            Ok((retained::is_site(&local.image(&digest)?), rails_key::read(&local, &digest)?.is_some()))
+        })
+        .await?;
+        if !is_site && !has_key {
             return Ok(None);
         }
 
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.host.fetch_image(&previous)).await;
         let fetched =
             fetched.map_err(|_| Fault::Unavailable(format!("image {previous} did not arrive in time")))??;
-        if !retained::is_site(&fetched.image) {
-            return Ok(None);
-        }
-
         let now_s = self.store.now().unix_ms / 1000;
-        blocking(move || {
-            retained::add(&store, &image, &previous, now_s).map_err(|error| Fault::Internal(error.0))
-        })
-        .await
+        if has_key {
+            on_disk(move || rails_key::keep(&store, &image, &previous)).await
+        } else if retained::is_site(&fetched.image) {
+            on_disk(move || retained::add(&store, &image, &previous, now_s)).await
+        } else {
+            Ok(None)
+        }
     }
+}
+
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Fault> {
+    blocking(move || work().map_err(|failure| Fault::Internal(failure.0))).await
 }
