@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const DEFAULT_STACK: &str = "heroku/heroku:24-build";
+const ARM64_BUILDER: &str = "heroku/builder:24";
 
 /// The inputs of a buildpack build. Empty values select the defaults.
 #[derive(Clone, Default)]
@@ -75,6 +76,14 @@ pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Op
     let listed = procfile::parse(&source.read_text("Procfile")?)?;
 
     let mut plan = plan.clone();
+    let names_buildpacks = !source.read_text(".buildpacks")?.trim().is_empty();
+    if !names_buildpacks && selection::needs_builder(&plan, &list(&source)?, std::env::consts::ARCH) {
+        workspace
+            .executor
+            .log("-----> Using Cloud Native Buildpacks, because the classic ones for this app need amd64");
+        plan.builder = ARM64_BUILDER.to_owned();
+    }
+
     let names_web = listed.contains_key("web") || plan.has_web_command;
     let detected = frameworks::detect(&list(&source)?).filter(|_| !names_web);
     if let Some(found) = detected

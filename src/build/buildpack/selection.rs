@@ -6,6 +6,17 @@ use nodectl_project::listing::Listing;
 use nodectl_project::package::is_node_command;
 use std::collections::BTreeMap;
 
+/// These download their runtime only for amd64.
+const AMD64_ONLY: [&str; 5] = [NODE, "heroku/go", "heroku/gradle", "heroku/java", "heroku/scala"];
+
+/// Whether the build has only default settings, which cannot work on this architecture.
+pub(super) fn needs_builder(plan: &Plan, source: &Listing<'_>, architecture: &str) -> bool {
+    let is_default = plan.builder.is_empty() && plan.stack.is_empty() && plan.buildpacks.is_empty();
+    is_default
+        && architecture == "aarch64"
+        && languages::detect(source).iter().any(|(name, _)| AMD64_ONLY.contains(name))
+}
+
 /// Returns the mode of `compile.sh` and its buildpacks.
 ///
 /// # Errors
