@@ -133,3 +133,41 @@ impl Page<'_> {
         path == self.path || (path.is_empty() && self.path == "/")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn check_fails_only_if_visitors_fail() {
+        const SELF: &str = "301 https://shop/up";
+        // The route's scheme, and the responses to a direct, an HTTP and an HTTPS request.
+        for (scheme, responses, expected) in [
+            (Some("https"), [SELF, SELF, "200"], "Well"),
+            (Some("https"), [SELF, SELF, "500"], "Unwell"),
+            (None, [SELF, SELF, "500"], "Unwell"),
+            (Some("https"), [SELF; 3], "Unwell"),
+            (Some("http"), ["302 /up"; 3], "Unwell"),
+            (Some("http"), [SELF; 3], "Degraded"),
+            (Some("https"), ["302 /up cookie"; 3], "Degraded"),
+            (Some("https"), ["302 https://shop/login"; 3], "Well"),
+            (Some("https"), ["200", "403", "403"], "Well"),
+            (Some("https"), [SELF, SELF, "401"], "Degraded"),
+            (Some("https"), ["404"; 3], "Unwell"),
+        ] {
+            let send = |scheme: Option<Scheme>| {
+                let mut words = responses[scheme.map_or(0, |scheme| scheme as usize + 1)].split(' ');
+                let status: u16 = words.next().unwrap().parse().unwrap();
+                std::future::ready(Ok(Response {
+                    answer: Answer::of_http("GET /up", status, None),
+                    is_client_error: status / 100 == 4,
+                    redirect: words.next().map(str::to_owned),
+                    sets_cookie: words.next().is_some(),
+                }))
+            };
+            let page = Page { request_line: "GET /up", host: "shop", path: "/up", scheme };
+            let answer = format!("{:?}", check(&page, send).await.unwrap());
+            assert!(answer.starts_with(expected), "{scheme:?} {responses:?}: {answer}");
+        }
+    }
+}

@@ -160,3 +160,30 @@ fn a_dynamically_linked_server_runs_in_its_layer() {
     let output = chroot.output().unwrap();
     assert_eq!(output.stdout, b"runs\n", "{output:?}");
 }
+
+#[test]
+fn hashed_files_are_retained_for_three_days() {
+    let Some(shop) = workshop() else { return };
+    let deploy = |name: &str, previous: &Imported, now_s: u64| {
+        fs::remove_dir_all(shop.path("site/assets")).unwrap();
+        fs::create_dir(shop.path("site/assets")).unwrap();
+        fs::write(shop.path(&format!("site/assets/{name}-B3xk9_Qa.js")), name).unwrap();
+        let site = shop.build().unwrap();
+        retained::add(&shop.store, &site.manifest, &previous.manifest, now_s).unwrap().unwrap_or(site)
+    };
+
+    let mut image = shop.build().unwrap();
+    for (name, now_s) in [("a", 0), ("b", 0), ("c", 100_000), ("d", 300_000)] {
+        image = deploy(name, &image, now_s);
+    }
+    let layers = shop.store.unpack(&image.manifest).unwrap();
+    let found = std::process::Command::new("sh")
+        .args(["-c", "find . -type f | sort"])
+        .current_dir(&layers[0])
+        .output();
+    assert_eq!(
+        String::from_utf8(found.unwrap().stdout).unwrap(),
+        "./retained/359200/assets/b-B3xk9_Qa.js\n./retained/559200/assets/c-B3xk9_Qa.js\n"
+    );
+    assert_eq!(deploy("d", &image, 900_000).manifest, image.manifest, "an unchanged site keeps its digest");
+}

@@ -113,3 +113,22 @@ pub fn detect(source: &Listing<'_>) -> Option<&'static Framework> {
         })
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn framework_is_recognized_by_its_dependency_unless_a_script_starts_it() {
+        for (file, text, expected) in [
+            ("composer.json", r#"{"require": {"symfony/framework-bundle": "7"}}"#, Some("Symfony")),
+            ("composer.json", r#"{"require": {"symfony/console": "7"}}"#, None),
+            ("package.json", r#"{"devDependencies": {"@sveltejs/kit": "2"}}"#, Some("SvelteKit")),
+            ("package.json", r#"{"dependencies": {"nuxt": "4"}, "scripts": {"start": "node a.js"}}"#, None),
+            ("package.json", "[", None),
+        ] {
+            let files = [(file, text), ("public/index.php", "")];
+            assert_eq!(detect(&Listing::of_texts(&files)).map(|it| it.name), expected, "{text}");
+        }
+    }
+}

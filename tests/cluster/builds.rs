@@ -1,5 +1,7 @@
 //! Builds from Dockerfiles, buildpacks and repositories, on a real node.
 
+mod frameworks;
+mod sites;
 mod stacks;
 
 use crate::harness::*;

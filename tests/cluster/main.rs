@@ -53,6 +53,7 @@ mod postgres_image;
 mod postgres_members;
 mod postgres_upkeep;
 mod previews;
+mod probes;
 mod projects;
 mod pull;
 mod recovery;

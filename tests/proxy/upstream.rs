@@ -175,3 +175,24 @@ async fn connection_of_a_rejected_upload_is_not_reused() {
     }
     mesh.end().await;
 }
+
+#[tokio::test]
+async fn redirect_to_the_listen_address_gets_the_clients_host() {
+    let mesh = start("{host='shop'}", |mut stream| async move {
+        let head = read_until(&mut stream, "\r\n\r\n").await;
+        let location = &head.split(' ').nth(1).unwrap()[2..];
+        let response = format!("HTTP/1.1 307 \r\nconnection: close\r\nlocation: {location}\r\n\r\n");
+        stream.write_all(response.as_bytes()).await.unwrap();
+    })
+    .await;
+
+    for (sent, expected) in [
+        ("https://0.0.0.0:8080/login?a=1", "http://shop/login?a=1"),
+        ("http://0.0.0.0.example.com/", "http://0.0.0.0.example.com/"),
+        ("http://localhost:8080/done", "http://localhost:8080/done"),
+    ] {
+        let response = get(mesh.address(1), "shop", &format!("/?{sent}")).await;
+        assert!(response.contains(&format!("location: {expected}\r\n")), "{response}");
+    }
+    mesh.end().await;
+}

@@ -119,3 +119,17 @@ fn adopted_unready_instance_is_not_killed_by_the_startup_deadline() {
     story.tracks.insert(ID, Track::adopted(ID, 1, address(), &observed, story.now));
     assert_eq!(answer(&mut story, Answer::Failed("refused".into())).2, [], "its grace was over long ago");
 }
+
+#[test]
+fn only_timeouts_of_a_serving_instance_mark_it_busy() {
+    let mut story = Story::serving();
+    story.bring_up();
+    let mut is_busy_after = |reason: &str| {
+        answer(&mut story, Answer::Failed(reason.into()));
+        story.observed().is_busy()
+    };
+
+    let timeout = "GET / did not answer within 1000 ms";
+    let seen = [timeout, timeout, timeout, "refused", timeout].map(&mut is_busy_after);
+    assert_eq!(seen, [false, false, true, false, false]);
+}

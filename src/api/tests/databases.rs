@@ -163,6 +163,45 @@ async fn attachment_precedes_the_first_deploy_and_outlives_manifests() {
 }
 
 #[tokio::test]
+async fn import_keeps_an_attached_database_and_setting_its_variable_warns() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    world.deployed("app = 'shop'\ndatabases = ['main']").await;
+    let file = [("DATABASE_URL", "postgres://localhost/dev"), ("MODE", "1")]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let roll = Some(v1::RollRequest { deploy: true, ..Default::default() });
+
+    let request = v1::SetAppSecretRequest {
+        app: "shop".into(),
+        variables: file.clone().into(),
+        roll: roll.clone(),
+        ..Default::default()
+    };
+    let reply = v1::edits_client::EditsClient::new(world.channel.clone()).set_secret(request).await.unwrap();
+    assert_eq!(reply.into_inner().changed_variables, ["MODE"]);
+    world.settle();
+
+    for (is_import, warning) in [(true, "skipping DATABASE_URL"), (false, "replaces that of database main")] {
+        assert!(variable(&world, "DATABASE_URL").unwrap().contains("@main.internal"));
+        let key = Some(v1::ConfigKey {
+            tenant: String::new(),
+            owner: Some(v1::config_key::Owner::App("shop".into())),
+        });
+        let request = v1::ChangeConfigRequest {
+            key,
+            set: file.clone().into(),
+            roll: roll.clone(),
+            is_import,
+            ..Default::default()
+        };
+        let reply =
+            v1::config_client::ConfigClient::new(world.channel.clone()).change(request).await.unwrap();
+        assert!(reply.into_inner().notes.concat().contains(warning), "{warning}");
+        world.settle();
+    }
+}
+
+#[tokio::test]
 async fn manifest_names_databases_and_their_variables() {
     let world = world().await;
     for (engine, name) in [("postgres", "main"), ("postgres", "stats"), ("valkey", "cache")] {

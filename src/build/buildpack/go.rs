@@ -64,3 +64,40 @@ fn listens(source: &Listing<'_>, name: &str) -> bool {
     let mut files = source.paths().filter(|path| path.ends_with(".go")).filter(is_own);
     files.any(|path| source.read(path).contains("\"PORT\""))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_web_server_and_named_programs_run() {
+        let new = Plan::default();
+        let names =
+            |text: &str| text.split(' ').map(str::to_owned).collect::<std::collections::BTreeSet<_>>();
+        let serving = Plan {
+            current_web: Some(procfile::command("bin/old")),
+            current_processes: names("web"),
+            ..Plan::default()
+        };
+        let workers = Plan { current_processes: names("mail"), ..Plan::default() };
+        let declared = Plan { declared: names("web mail"), ..Plan::default() };
+        let source = Listing::new(["cmd/shop/main.go".into()], |_| "os.Getenv(\"PORT\")".to_owned());
+
+        for (plan, programs, expected) in [
+            (&new, "release reset server", "web=bin/server"),
+            (&new, "reset web", "web=bin/web"),
+            (&new, "reset shop", "web=bin/shop"),
+            (&new, "api server", "ambiguous"),
+            (&new, "mail reset", "ambiguous"),
+            (&serving, "old server", "web=bin/old"),
+            (&workers, "mail server", "mail=bin/mail"),
+            (&declared, "mail reset server", "mail=bin/mail web=bin/server"),
+        ] {
+            let lines = programs.split(' ').map(|name| (name.to_owned(), format!("bin/{name}"))).collect();
+            let shown = select(plan, &source, &lines).map_or("ambiguous".to_owned(), |selected| {
+                selected.iter().map(|(name, line)| format!("{name}={line}")).collect::<Vec<_>>().join(" ")
+            });
+            assert_eq!(shown, expected, "{programs}");
+        }
+    }
+}

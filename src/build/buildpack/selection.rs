@@ -59,6 +59,24 @@ mod tests {
     use crate::buildpack::procfile;
 
     #[test]
+    fn arm64_uses_a_builder_where_the_default_buildpack_needs_amd64() {
+        for (file, stack, architecture, expected) in [
+            ("package.json", "", "aarch64", true),
+            ("package.json", "", "x86_64", false),
+            ("package.json", "own", "aarch64", false),
+            ("Gemfile", "", "aarch64", false),
+        ] {
+            let plan = Plan { stack: stack.into(), ..Plan::default() };
+            let source = Listing::new([file.into()], |_| String::new());
+            assert_eq!(
+                needs_builder(&plan, &source, architecture),
+                expected,
+                "{file} {stack} {architecture}"
+            );
+        }
+    }
+
+    #[test]
     fn node_is_chained_where_it_only_builds_assets() {
         let (assets, server) =
             (r#"{"scripts": {"build": "vite build"}}"#, r#"{"scripts": {"start": "node ."}}"#);
@@ -66,6 +84,8 @@ mod tests {
         let serving = Plan { is_serving: true, ..Plan::default() };
         for (plan, files, package, processes, expected) in [
             (&new, "go.mod pyproject.toml", "", "", "first go"),
+            (&new, "Shop.csproj", "", "", "first dotnet"),
+            (&new, "Shop.sln requirements.txt", "", "", "first python"),
             (&new, "Gemfile package.json", assets, "", "chain nodejs ruby"),
             (&new, "package.json requirements.txt", server, "web: gunicorn app", "chain nodejs python"),
             (&new, "package.json requirements.txt", server, "web: npm start", "first nodejs"),

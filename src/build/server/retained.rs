@@ -37,3 +37,22 @@ impl Retained {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_is_served_until_it_expires() {
+        let image = tempfile::tempdir().unwrap();
+        std::fs::create_dir(image.path().join("site")).unwrap();
+        std::fs::create_dir_all(image.path().join("retained/100")).unwrap();
+        std::fs::write(image.path().join("retained/100/a.js"), "").unwrap();
+
+        let retained = Retained::beside(&File::open(image.path().join("site")).unwrap()).unwrap();
+        assert_eq!(
+            [99, 100].map(|now_s| retained.open(Path::new("a.js"), now_s).unwrap().is_some()),
+            [true, false]
+        );
+    }
+}

@@ -71,3 +71,26 @@ fn has_only_words(text: &[u8], length_min: usize) -> bool {
     text.chunk_by(|first, second| first.is_ascii_alphabetic() && second.is_ascii_lowercase())
         .all(|chunk| !chunk[0].is_ascii_alphabetic() || chunk == b"v" || is_word(chunk))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_from_bundlers_are_hashed_and_names_from_people_are_not() {
+        let hashed = "assets/chart-B3xk9_Qa.js /assets/index-D-7pL0z-.css assets/index-DiwrgTda.css \
+            assets/react-CHdo91hT.svg assets/inter-BOeWTOD4.woff2 main-5INURTSO.js static/js/7.3f2a9c1b.chunk.js \
+            _nuxt/DlAUqK2U.js /docs/_next/static/chunks/a.js assets/chunks/theme.Dw7pL0zc.js";
+        for path in hashed.split(' ') {
+            assert!(is_hashed(path), "{path}");
+        }
+
+        let chosen = "assets/app.js assets/my-template.js assets/admin-Settings.js assets/nav-SideMenu.js \
+            assets/Inter-SemiBold.woff2 assets/jquery.scrollTo.js assets/photo-20240101a.jpg assets/app-20240101.js \
+            assets/report-B3xk9_Qa.pdf assets/page-B3xk9_Qa.html assets/trip-IMG_2024.jpg users/3f2a9c1b.png \
+            _nuxt/builds/latest.json learn_astro/app.js service-worker.js assets/é-éééé.js";
+        for path in chosen.split(' ') {
+            assert!(!is_hashed(path), "{path}");
+        }
+    }
+}

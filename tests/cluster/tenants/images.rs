@@ -273,3 +273,26 @@ fn forwarded_call_keeps_its_tenant_and_app_scope() {
         at.prints(&format!("oci other GET x/blobs/{digest}"), "\r\n\r\none");
     });
 }
+
+/// The stack's `bash` lists the variables that buildpacks would get, and fails.
+const LISTING_STACK: &str = r#"
+as ann deploy
+printf '#!/bin/sh\ncd /tmp/platform/env; echo variables: * .; exit 1\n' > bash
+printf 'FROM base:1\nCOPY --chmod=755 bash /bin/\n' | as ann build -f - -t stack:1
+rm Dockerfile
+echo own-value | as ann secret set OWN -a shop --no-deploy
+echo other-value | as ann secret set other
+printf 'app = "shop"\nenv.PLAIN = "1"\nenv.OTHER.secret = "other"\nbuild.stack = "stack:1"\n' > nodectl.toml
+"#;
+
+#[test]
+fn buildpacks_get_only_the_secrets_that_the_caller_could_deploy() {
+    on_own_network(|| {
+        let at = Workstation::new();
+        at.ok(LISTING_STACK);
+        at.fails("as ann build", "variables: OTHER OWN PLAIN .");
+        at.fails("as ci build", "variables: OWN PLAIN .");
+        at.fails("as ann preview create one", "variables: PLAIN .");
+        at.fails("as ann preview create two --preview-secret other", "variables: OTHER PLAIN .");
+    });
+}

@@ -1,0 +1,97 @@
+//! Projects without a Procfile, built by stand-ins that write the same files as Heroku's buildpacks.
+
+use super::*;
+
+/// A project with a buildpack that runs `compile` in the app's directory, and whose default command is `web`.
+fn project_with(compile: &str, web: &str) -> Project {
+    let project = Project::new();
+    project.write("../stack/bin/heroku-php-apache2", "#!/bin/sh\nexec httpd -f -p $PORT -h /app/$1");
+    project.write("../stack/bin/node", "#!/bin/sh\nexec sh $1");
+    build_stack(&project);
+
+    project.shell("rm Dockerfile");
+    project.write(".buildpacks", "./pack");
+    project.write("pack/bin/detect", "#!/bin/sh\necho Test");
+    project.write("pack/bin/compile", format!("#!/bin/sh -e\ncd $1\n{compile}"));
+    project.write("pack/bin/release", format!("#!/bin/sh\necho 'default_process_types: {{ web: {web} }}'"));
+    project
+}
+
+#[test]
+fn laravel_publishes_only_its_public_directory() {
+    on_own_network(|| {
+        let project = project_with("", "heroku-php-apache2");
+        project.write("composer.json", r#"{"require": {"laravel/framework": "^12"}}"#);
+        project.write("public/index.php", "");
+        project.write("public/robots.txt", "open");
+
+        assert!(project.ok("deploy --stack stack").contains("Laravel needs APP_KEY"));
+        wait_for_page("/robots.txt", "open");
+        assert_eq!(get("shop.localhost", "/composer.json").unwrap().status, 404);
+    });
+}
+
+#[test]
+fn nuxt_starts_without_a_start_script() {
+    on_own_network(|| {
+        let compile =
+            "mkdir -p .output/server; echo 'exec httpd -f -p $PORT -h /www' >.output/server/index.mjs";
+        let project = project_with(compile, "npm start");
+        project
+            .write("package.json", r#"{"scripts": {"build": "nuxt build"}, "dependencies": {"nuxt": "4"}}"#);
+
+        assert!(project.ok("deploy --stack stack").contains("Default start command for Nuxt"));
+        wait_for_page("/", "hello from busybox");
+    });
+}
+
+#[test]
+fn builds_see_the_apps_secrets_and_store_none() {
+    on_own_network(|| {
+        let project = project_with("cat $3/SECRET_KEY; wc -c <$3/SECRET_KEY >length", "httpd -f -p $PORT");
+        for (value, length) in [("hunter-two", "10"), ("hunter-three", "12")] {
+            project.write("../secrets.env", format!("SECRET_KEY={value}"));
+            project.ok("secret import ../secrets.env -a shop --no-deploy");
+            let output = project.ok("deploy --stack stack");
+            assert!(output.contains("****") && !output.contains("hunter"), "{output}");
+            wait_for_page("/length", length);
+        }
+        let data = project.node.data.display();
+        assert_eq!(project.shell(&format!("cd {data}; grep -rl hunter-t tasks images || test $? = 1")), "");
+
+        project.write(
+            "Dockerfile",
+            "FROM base\nRUN --mount=type=secret,id=key test $(wc -c </run/secrets/key) = 12",
+        );
+        project.write("nodectl.toml", "app = 'shop'\nbuild.secrets.key = 'SECRET_KEY'");
+        project.ok("build");
+    });
+}
+
+#[test]
+fn language_without_a_buildpack_is_named_also_beside_a_compose_file() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.shell("rm Dockerfile; touch mix.exs");
+        assert!(project.expect("deploy", 2).contains("has Elixir source"));
+
+        project.write("compose.yaml", "services: { db: { image: 'localhost:1/postgres:18' } }");
+        assert!(project.expect("deploy", 2).contains("would leave out the Elixir app"));
+    });
+}
+
+#[test]
+fn generated_rails_key_outlasts_the_build_cache() {
+    on_own_network(|| {
+        let compile = r#"mkdir .profile.d; echo "export SECRET_KEY_BASE=\${SECRET_KEY_BASE:-$(cat key)}" >.profile.d/ruby.sh"#;
+        let project = project_with(compile, "httpd -f -p $PORT");
+        for key in ["aaaa", "bbbb", "cccc"] {
+            project.write("key", key);
+            project.ok("deploy --stack stack --no-cache");
+        }
+        assert_eq!(project.in_app("echo $SECRET_KEY_BASE"), "aaaa");
+
+        project.ok("config set SECRET_KEY_BASE=own -a shop");
+        assert_eq!(project.in_app("echo $SECRET_KEY_BASE"), "own");
+    });
+}

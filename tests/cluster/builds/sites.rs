@@ -1,0 +1,36 @@
+//! A page that was loaded before a deploy still gets its scripts.
+
+use super::*;
+
+#[test]
+fn site_keeps_hashed_files_of_earlier_releases() {
+    on_own_network(|| {
+        let project = Project::new();
+        let script = "draw();".repeat(1000);
+        for name in ["first", "second", "third"] {
+            project.shell("rm -r ./*");
+            project.write("index.html", name);
+            project.write(&format!("assets/{name}-B3xk9_Qa.js"), &script);
+            project.write(&format!("assets/{name}.js"), "");
+            project.ok("deploy");
+        }
+        wait_for_page("/", "third");
+
+        let path = "/assets/first-B3xk9_Qa.js";
+        assert_eq!(get("shop.localhost", path).unwrap().body_text(), script);
+        assert_eq!(get("shop.localhost", "/assets/first.js").unwrap().status, 404);
+
+        let compressed = get("shop.localhost\r\nAccept-Encoding: br, gzip", path).unwrap();
+        for expected in ["immutable", "content-encoding: gzip", "vary: accept-encoding"] {
+            assert!(compressed.head.to_lowercase().contains(expected), "{}", compressed.head);
+        }
+        project.write("../script.gz", compressed.body);
+        assert_eq!(project.shell("gzip -dc ../script.gz"), script);
+
+        project.ok("config set STATIC_SITE_KEEP_ASSETS=false -a shop");
+        wait_for("404", 30, || match get("shop.localhost", path).unwrap().status {
+            404 => Ok(()),
+            status => Err(status.to_string()),
+        });
+    });
+}

@@ -1,0 +1,39 @@
+//! How often an app receives a request that makes it drop the connection.
+
+use crate::support::*;
+use crate::upstream::start;
+use tokio::io::AsyncWriteExt;
+
+#[tokio::test]
+async fn request_that_crashes_the_app_is_repeated_once_unless_the_route_says_otherwise() {
+    let (arrival, mut arrivals) = tokio::sync::mpsc::unbounded_channel::<()>();
+    let mesh = start("{host='default'}, {host='three', retries=3}", move |mut stream| {
+        arrival.send(()).unwrap();
+        async move { drop(read_until(&mut stream, "\r\n\r\n").await) }
+    })
+    .await;
+
+    for (node, host, expected) in [(0, "default", 2), (1, "default", 2), (0, "three", 4), (1, "three", 4)] {
+        assert!(get(mesh.address(node), host, "/").await.starts_with("HTTP/1.1 502"));
+        let received = std::iter::from_fn(|| arrivals.try_recv().ok()).count();
+        assert_eq!(received, expected, "{host} through node {node}");
+    }
+    mesh.end().await;
+}
+
+#[tokio::test]
+async fn stale_connections_behind_a_hop_fail_no_request() {
+    let mesh = start("{host='a'}", |mut stream| async move {
+        read_until(&mut stream, "\r\n\r\n").await;
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        let _ = stream.peek(&mut [0]).await;
+    })
+    .await;
+
+    // More retries than the budget would allow.
+    let mut client = client(mesh.address(1)).await;
+    for _ in 0..400 {
+        assert_eq!(fetch(&mut client, request("GET", "a", "/", empty())).await.unwrap().0, 204);
+    }
+    mesh.end().await;
+}
