@@ -20,6 +20,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The 60 s test run, and the restarts before and after it.
 pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(150);
+/// Also covers the node's checks of the binary, before and after its restart.
+const NODE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args, Debug)]
 pub struct UpgradeArguments {
@@ -101,7 +103,7 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     if !report.upgraded.is_empty() {
         let message = v1::RestartNodesRequest {
             sha256: sha256.clone(),
-            ..args.wait.request(&report.upgraded, RESTART_TIMEOUT)
+            ..args.wait.request(&report.upgraded, NODE_TIMEOUT)
         };
         match if_supported(
             NodeMaintenanceClient::new(client.channel().await?).upgrade(request(message)).await,
@@ -121,7 +123,7 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
 /// Returns the upgraded nodes.
 async fn follow(out: &Out, client: &Client, operation: v1::Operation) -> anyhow::Result<Vec<String>> {
     let mut follower = Follower::new(out, client, operation).announced();
-    follower.outage_max = RESTART_TIMEOUT;
+    follower.outage_max = NODE_TIMEOUT;
     restart::follow(&mut follower).await?;
     let hint = "check that node's log; running the command again skips the nodes that are done";
     follower.check_done().map_err(|failure| failure.hint(hint))?;
