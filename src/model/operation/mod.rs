@@ -14,6 +14,8 @@ mod plan;
 pub mod project_rollout;
 mod records;
 mod step;
+#[cfg(test)]
+mod tests;
 
 pub use plan::{CopyProgress, DatabasePassword, DatabaseUpgrade, NodeLeave, NodeRestart, Plan};
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};

@@ -14,7 +14,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 34] = [
+const PAGES: [&str; 35] = [
     "",
     "apps",
     "new",
@@ -23,6 +23,7 @@ const PAGES: [&str; 34] = [
     "nodes/node-1",
     "zones/zone-a",
     "alerts",
+    "operations",
     "activity",
     "access",
     "tenants",
