@@ -1,23 +1,27 @@
 # `just verify` is what CI runs and changes no source; `just fix` may rewrite it.
 
+cargo_test := "cargo test --config .ci/optimized.toml"
+# A new seed for the property tests. `just seed=N test-full` repeats a run.
+seed := `date +%s`
+
 verify:
     .ci/run
 
 # The long tests that CI runs after `cargo test`, or those whose names contain `filter`.
 test-long filter="":
-    cargo test --config .ci/optimized.toml --no-run
+    {{cargo_test}} --no-run
     tools/build-released --all
-    cargo test --config .ci/optimized.toml --no-fail-fast --lib --test cluster -- --ignored --skip child_process --skip jobs::simulation {{filter}}
+    {{cargo_test}} --no-fail-fast --lib --test cluster -- --ignored --skip child_process --skip jobs::simulation {{filter}}
 
 # Every test, under full load: also the VM suites, real sshds and systemd, an arm64 node, repeated power cuts, soaks, planted bugs and an hour of the random operator.
 test-full:
     .ci/install
     apt-get install -y -qq --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-system-arm openssh-server sudo
-    cargo test --config .ci/optimized.toml --no-run
+    {{cargo_test}} --no-run
     tools/build-released --all
-    CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 NODECTL_BACKUP_ROUNDS=50 \
+    PROPTEST_RNG_SEED={{seed}} NODECTL_TESTS=strict RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 NODECTL_BACKUP_ROUNDS=50 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 NODECTL_FAILOVERS=200 \
-        cargo test --config .ci/optimized.toml --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
+        {{cargo_test}} --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
     tests/operator/main.py --minutes 60
     tests/ssh/run target/debug/nodectl
     cargo build --locked --release

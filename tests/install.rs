@@ -1,5 +1,8 @@
 //! `install.sh` against a release on a local web server.
 
+#[path = "support/skipped.rs"]
+mod skipped;
+
 use sha2::{Digest, Sha256};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -91,6 +94,9 @@ fn serve(listener: TcpListener, root: PathBuf) {
 
 #[test]
 fn release_is_installed_with_its_man_pages() {
+    if !skipped::has_programs(&["curl", "tar", "gzip", "awk"]) {
+        return;
+    }
     let release = Release::with("echo nodectl 9.1.0");
     let output = release.install();
 
@@ -100,6 +106,9 @@ fn release_is_installed_with_its_man_pages() {
 
 #[test]
 fn bad_release_leaves_the_installed_one() {
+    if !skipped::has_programs(&["curl", "tar", "gzip", "awk"]) {
+        return;
+    }
     let release = Release::with("echo first");
     assert!(release.install().status.success());
 

@@ -13,8 +13,7 @@ struct Workshop {
 
 /// `None`, with the reason printed, where layers cannot be unpacked.
 fn workshop() -> Option<Workshop> {
-    if !rustix::process::geteuid().is_root() {
-        crate::skipped::skipped("needs root");
+    if !crate::skipped::has_root() {
         return None;
     }
 

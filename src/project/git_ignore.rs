@@ -267,6 +267,9 @@ mod tests {
 
     #[test]
     fn rules_of_parents_and_of_the_repository_apply() {
+        if !crate::skipped::has_programs(&["git"]) {
+            return;
+        }
         let script = "printf '*.key\\n/a/web/b\\n/c\\n{d,e}\\n[\\n' >.gitignore; echo '!ok.key' >a/.gitignore
             mkdir -p .git/info; echo f >.git/info/exclude; echo g >global; git config core.excludesFile $PWD/global";
         assert_eq!(kept(script, "a/web", "x.key ok.key b/x c d {d,e} f g"), "ok.key c d");
@@ -274,6 +277,9 @@ mod tests {
 
     #[test]
     fn tracked_files_are_kept_even_in_a_nested_repository() {
+        if !crate::skipped::has_programs(&["git"]) {
+            return;
+        }
         let script = "mkdir lib sub; touch lib/old sub/a.log; git add lib; printf 'lib/\\n*.log' >.gitignore
             cd sub; git init -q; git add a.log";
         assert_eq!(kept(script, ".", "lib/old lib/new sub/a.log sub/b.log"), "lib/old sub/a.log");
@@ -281,6 +287,9 @@ mod tests {
 
     #[test]
     fn an_ignored_directory_is_still_a_site() {
+        if !crate::skipped::has_programs(&["git"]) {
+            return;
+        }
         for rule in ["dist", "/out/", "out/dist/*", "out/**"] {
             let script = format!("printf '{rule}\\n*.js' >.gitignore; echo secret >out/dist/.gitignore");
             assert_eq!(kept(&script, "out/dist", "index.html a/b.js secret"), "index.html a/b.js", "{rule}");
@@ -290,6 +299,9 @@ mod tests {
 
     #[test]
     fn a_generated_index_waives_only_its_own_pattern() {
+        if !crate::skipped::has_programs(&["git"]) {
+            return;
+        }
         let script = "printf 'draft.html\\n*.html \\nlogin.json' >.gitignore";
         assert_eq!(kept(script, ".", "index.html a.html draft.html login.json"), "index.html a.html");
     }

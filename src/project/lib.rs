@@ -14,3 +14,7 @@ pub mod package;
 pub mod pipeline;
 pub mod python;
 pub mod source;
+
+#[cfg(test)]
+#[path = "../../tests/support/skipped.rs"]
+mod skipped;

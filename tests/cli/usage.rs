@@ -141,8 +141,7 @@ fn unreachable_node_error_explains_how_to_start_one() {
 
 #[test]
 fn socket_permission_error_is_distinguished_from_no_node() {
-    if !nix::unistd::geteuid().is_root() {
-        crate::skipped::skipped("needs root, to run as somebody else");
+    if !crate::skipped::has_root() {
         return;
     }
     let node = Node::start();

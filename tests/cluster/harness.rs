@@ -13,8 +13,8 @@ pub const HTTP: &str = "127.0.0.1:8080";
 
 /// Why a test that needs containers cannot run here, if it cannot.
 pub fn missing() -> Option<&'static str> {
-    if !nix::unistd::geteuid().is_root() {
-        return Some("needs root");
+    if !crate::skipped::is_privileged() {
+        return Some(crate::skipped::NEEDS_ROOT);
     }
     if !Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
         && !Path::new("/sys/fs/cgroup/memory").exists()
@@ -31,17 +31,18 @@ pub fn missing() -> Option<&'static str> {
 /// Runs a test on a thread whose network is its own: ports, bridges and firewalls of tests
 /// never meet, nor touch the machine's.
 pub fn on_own_network(test: impl FnOnce() + Send + 'static) {
-    if let Some(reason) = missing() {
-        crate::skipped::skipped(reason);
+    if !crate::selection::can_run_nodes() {
         return;
     }
 
-    let thread = std::thread::spawn(|| {
+    // Skips and panics are reported under the thread's name.
+    let name = std::thread::current().name().unwrap_or("test").to_owned();
+    let thread = std::thread::Builder::new().name(name).spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("root may make a network namespace");
         bring_up_loopback();
         test();
     });
-    if let Err(panic) = thread.join() {
+    if let Err(panic) = thread.expect("a thread").join() {
         std::panic::resume_unwind(panic);
     }
 }

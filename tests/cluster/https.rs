@@ -13,11 +13,9 @@ const ECHO: &str = r#"head=; while read -r line && [ ${#line} -gt 1 ]; do head="
 printf 'HTTP/1.0 200 OK\r\n\r\n%b' "$head""#;
 pub const HEALTH: &str = "/.well-known/nodectl/health";
 
-/// Whether all of `tools` are installed; reports the test as skipped if not.
+/// Whether the test can run nodes and all of `tools`; reports the test as skipped if not.
 pub fn has_tools(tools: &[&str]) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let missing = tools.iter().find(|tool| !std::env::split_paths(&path).any(|dir| dir.join(tool).exists()));
-    missing.inspect(|tool| crate::skipped::skipped(&format!("needs {tool}"))).is_none()
+    crate::selection::can_run_nodes() && crate::skipped::has_programs(tools)
 }
 
 /// Runs a command line, split at spaces, in `dir`. Returns its output, or its errors if it fails.

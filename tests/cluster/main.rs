@@ -65,6 +65,7 @@ mod s3;
 mod scheduling;
 mod secret_variables;
 mod secrets;
+mod selection;
 mod sign_in;
 mod single;
 #[path = "../support/skipped.rs"]

@@ -6,15 +6,19 @@ use std::sync::OnceLock;
 
 pub const TAG: &str = "postgres:test";
 
-/// The archive for `nodectl image load`. Reports the test as skipped if Postgres is not installed.
+/// The archive for `nodectl image load`. Reports the test as skipped without Postgres or root.
 pub fn archive() -> Option<PathBuf> {
     static ARCHIVE: OnceLock<PathBuf> = OnceLock::new();
+
+    if !crate::selection::can_run_nodes() {
+        return None;
+    }
 
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let newest =
         versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("postgres").exists()).max();
     let Some(bin) = newest else {
-        crate::skipped::skipped("it needs the package postgresql");
+        crate::skipped::skipped("needs Debian's postgresql");
         return None;
     };
 

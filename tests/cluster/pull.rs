@@ -1,6 +1,7 @@
 //! Pulls from the reference registry (Debian's docker-registry), which each test starts.
 
 use super::harness::{Node, get, on_own_network, text, wait_for};
+pub use super::https::has_tools as has_programs;
 use super::image;
 use super::stage::{SOON, with_nodes};
 use std::io::Write;
@@ -9,12 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 const PASSWORD: &str = "correct horse: battery";
-
-/// Whether the programs are installed; the test counts as skipped otherwise.
-pub fn has_programs(names: &[&str]) -> bool {
-    let missing = names.iter().find(|name| Command::new(name).arg("--version").output().is_err());
-    missing.inspect(|name| crate::skipped::skipped(&format!("needs {name}"))).is_none()
-}
 
 /// An archive of an image whose home page is `page`.
 pub fn web_image(dir: &Path, name: &str, page: &str) -> String {

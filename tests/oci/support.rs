@@ -17,7 +17,7 @@ const OTHER: &str = "OCI_RUNTIME";
 pub fn is_other_runtime() -> bool {
     let is_other = std::env::var_os(OTHER).is_some();
     if is_other {
-        crate::skipped::skipped("the specification leaves this to each runtime");
+        crate::skipped::skipped("checks behaviour that the specification leaves to each runtime");
     }
     cannot_run() || is_other
 }

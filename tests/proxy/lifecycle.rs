@@ -163,7 +163,7 @@ async fn proxy_has_no_privileges() {
             assert!(known, "{to}");
         }
     } else {
-        crate::skipped::skipped("in part: dropping privileges needs root");
+        crate::skipped::skipped(crate::skipped::NEEDS_ROOT);
     }
 
     let environment = std::fs::read(format!("/proc/{pid}/environ"));

@@ -30,3 +30,17 @@ mod streams;
 mod support;
 mod tcp_hops;
 mod upstream;
+
+/// Every test here starts the proxy, so the suite checks its one prerequisite before the test harness starts.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static CHECK_PREREQUISITE: extern "C" fn() = skip_if_root_cannot_change_user;
+
+/// The proxy refuses to run as root. To change its user it needs SETGID, SETUID and SETPCAP, and the tests then
+/// need KILL and SYS_PTRACE to signal and inspect it.
+extern "C" fn skip_if_root_cannot_change_user() {
+    if skipped::is_user_0() && !skipped::has_capabilities(&[5, 6, 7, 8, 19]) {
+        skipped::skipped("needs root with its capabilities, or another user (the whole proxy suite)");
+        std::process::exit(0);
+    }
+}

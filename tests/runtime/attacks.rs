@@ -376,7 +376,7 @@ async fn a_shim_leaves_no_core_file() {
 
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern").expect("core_pattern");
     if pattern.trim() != "core" {
-        crate::skipped::skipped("core files of this host go elsewhere");
+        crate::skipped::skipped("needs the default kernel.core_pattern");
         return;
     }
 

@@ -10,8 +10,7 @@ use std::sync::OnceLock;
 /// Why this machine can't run the tests; printed, and the test is skipped.
 #[allow(dead_code)]
 pub fn cannot_run() -> bool {
-    if !rustix::process::geteuid().is_root() {
-        skipped("needs root");
+    if !crate::skipped::has_root() {
         return true;
     }
     if busybox().is_none() {

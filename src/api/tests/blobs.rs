@@ -163,11 +163,7 @@ fn image(store: &Store, name: &str) -> nodectl_images::Imported {
 }
 
 fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        crate::skipped::skipped("needs root");
-    }
-    is_root
+    crate::skipped::has_root()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -125,20 +125,11 @@ fn describe(root: &Path) -> BTreeMap<String, String> {
 }
 
 fn is_root() -> bool {
-    let is_root = fs::metadata("/proc/self").unwrap().uid() == 0;
-    if !is_root {
-        skipped("needs root");
-    }
-    is_root
+    crate::skipped::has_root()
 }
 
 fn is_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_found = std::env::split_paths(&path).any(|directory| directory.join(program).exists());
-    if !is_found {
-        skipped(&format!("needs {program}"));
-    }
-    is_found
+    crate::skipped::has_programs(&[program])
 }
 
 fn restic(repository: &str) -> Command {
@@ -164,7 +155,7 @@ fn is_isolated() -> bool {
         return true;
     }
 
-    if is_root() {
+    if is_root() && crate::skipped::has_programs(&["unshare", "ip", "mount"]) {
         let mut copy = Command::new("unshare");
         copy.args(["--mount", "--net"]).arg(std::env::current_exe().unwrap()).env(MARK, "1");
         let output = run(copy.args(["--exact", "--nocapture", std::thread::current().name().unwrap()]));

@@ -30,7 +30,7 @@ fn back_up_under_load(file_system: &str) {
     let Some(programs) = versions.map(|version| version.path().join("bin")).max() else {
         return skipped("needs Debian's postgresql");
     };
-    if !is_installed(&format!("mkfs.{file_system}")) || !is_isolated() {
+    if !is_installed(&format!("mkfs.{file_system}")) || !is_installed("ps") || !is_isolated() {
         return;
     }
 

@@ -17,20 +17,11 @@ use std::path::Path;
 
 /// Layers keep owners and devices, which only root may make.
 fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        crate::skipped::skipped("needs root");
-    }
-    is_root
+    crate::skipped::has_root()
 }
 
 fn has_tool(name: &str) -> bool {
-    let found = std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()));
-    if !found {
-        crate::skipped::skipped(&format!("needs {name}"));
-    }
-    found
+    crate::skipped::has_programs(&[name])
 }
 
 fn open(dir: &Path) -> Store {

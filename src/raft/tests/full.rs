@@ -19,10 +19,12 @@ fn small_disk(at: &Path) -> nix::Result<()> {
 
 #[test]
 fn full_disk_and_restart_lose_no_acknowledged_writes() {
+    if !crate::skipped::has_root() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a folder");
     let at = dir.path().to_owned();
     let done = std::thread::spawn(move || match small_disk(&at) {
-        Err(nix::errno::Errno::EPERM) => crate::skipped::skipped("needs root, for a disk of its own"),
         Err(e) => panic!("a small disk could not be mounted: {e}"),
         Ok(()) => {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

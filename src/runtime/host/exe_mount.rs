@@ -94,8 +94,7 @@ mod tests {
 
     /// A copy of `sleep`. `None` without root.
     fn program(dir: &Path) -> Option<std::path::PathBuf> {
-        if !rustix::process::geteuid().is_root() {
-            crate::skipped::skipped("needs root");
+        if !crate::skipped::has_root() {
             return None;
         }
 

@@ -205,7 +205,7 @@ mod tests {
         )
         .expect("pipe");
         let _socket = std::os::unix::net::UnixListener::bind(from.join("socket")).expect("socket");
-        let base = rustix::process::getuid().is_root().then_some(100_000);
+        let base = crate::skipped::is_privileged().then_some(100_000);
         if base.is_some() {
             for (path, id) in [("run", 100_033), ("deep", 100_000), ("deep/er/file", 107)] {
                 std::os::unix::fs::lchown(from.join(path), Some(id), Some(id + 1)).expect("chown");

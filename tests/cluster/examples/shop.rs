@@ -50,7 +50,7 @@ fn an_order_survives_redeploys_a_restart_and_the_loss_of_every_machine() {
         wait_for_shipped(&["teapot", "crème brûlée"]);
 
         if !S3::is_installed() {
-            return skipped("the restore from a bucket needs seaweedfs (`weed`)");
+            return skipped("needs seaweedfs (`weed`)");
         }
         back_up_and_destroy(stage, dir);
         restore(dir);

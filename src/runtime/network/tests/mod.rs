@@ -20,11 +20,7 @@ use space::{Host, Space};
 
 /// Whether the tests run as root; reports a skip if not.
 fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        crate::skipped::skipped("needs root");
-    }
-    root
+    crate::skipped::has_root()
 }
 
 /// A host, its open network and containers attached to it.

@@ -1,0 +1,74 @@
+//! Selects the tests with real nodes that a plain `cargo test` runs. All of them together take too long for that.
+
+use crate::harness::{missing, text};
+use crate::skipped::{Mode, NOT_BY_DEFAULT, mode, skipped};
+
+/// One test for each main job. None of them needs a program that a minimal system lacks.
+const DEFAULT_TESTS: [&str; 10] = [
+    "builds::a_dockerfile_is_built_cached_and_deployed",
+    "deploys::deploy_survives_leader_failover_without_failed_requests",
+    "faults::node_sigkill_fails_no_request_and_containers_are_adopted",
+    "joining::retried_join_consumes_one_token_use",
+    "leaders::no_acknowledged_write_is_lost_when_leaders_are_killed",
+    "names::apps_reach_each_other_by_internal_name",
+    "single::a_bad_release_leaves_the_good_one_serving",
+    "single::a_container_is_confined",
+    "single::a_folder_is_served_as_a_static_site_across_restart",
+    "volumes::volume_data_survives_restarts_deploys_and_app_removal",
+];
+
+/// The programs that the other tests may use without a check of their own.
+const COMMON_PROGRAMS: [&str; 5] = ["curl", "git", "ip", "nsenter", "unshare"];
+
+/// The options of the test harness whose value may be the next argument.
+const OPTIONS_WITH_VALUES: [&str; 6] = ["--color", "--format", "--logfile", "--skip", "--test-threads", "-Z"];
+
+/// Whether the calling test is selected, and this machine can run nodes. Reports a skip if not.
+pub fn can_run_nodes() -> bool {
+    if let Some(reason) = missing() {
+        skipped(reason);
+        return false;
+    }
+    if std::thread::current().name().is_some_and(|name| DEFAULT_TESTS.contains(&name)) {
+        return crate::skipped::has_programs(&["nsenter"]);
+    }
+    if mode() == Mode::Default && !selects_tests(std::env::args().skip(1)) {
+        skipped(NOT_BY_DEFAULT);
+        return false;
+    }
+
+    crate::skipped::has_programs(&COMMON_PROGRAMS)
+}
+
+/// Whether the arguments of the test harness name tests, or ask for the long ones.
+fn selects_tests(mut arguments: impl Iterator<Item = String>) -> bool {
+    while let Some(argument) = arguments.next() {
+        if OPTIONS_WITH_VALUES.contains(&argument.as_str()) {
+            arguments.next();
+        } else if !argument.starts_with('-') || argument.ends_with("-ignored") {
+            return true;
+        }
+    }
+    false
+}
+
+#[test]
+fn a_name_or_a_request_for_long_tests_overrides_the_default_selection() {
+    for (arguments, expected) in [
+        ("", false),
+        ("--nocapture --test-threads 2 --skip zones", false),
+        ("--test-threads=2 zones", true),
+        ("--include-ignored", true),
+    ] {
+        assert_eq!(selects_tests(arguments.split_whitespace().map(String::from)), expected, "{arguments}");
+    }
+}
+
+#[test]
+fn every_default_test_exists() {
+    let list = std::process::Command::new(std::env::current_exe().unwrap()).arg("--list").output().unwrap();
+    let list = text(&list.stdout);
+    for name in DEFAULT_TESTS {
+        assert!(list.lines().any(|line| line == format!("{name}: test")), "{name}");
+    }
+}
