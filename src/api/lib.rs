@@ -30,6 +30,7 @@ mod skipped;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 #[doc(hidden)]
 pub use auth::authorizer::{Authorizer, catch_up};
@@ -287,6 +288,10 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
             bounded!(v1::apps_server::AppsServer<Api>)
                 .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
         )
+        .add_service(
+            bounded!(v1::waits_server::WaitsServer<Api>)
+                .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
+        )
         .add_service(bounded!(v1::edits_server::EditsServer<Api>))
         .add_service(bounded!(v1::database_archives_server::DatabaseArchivesServer<Api>))
         .add_service(bounded!(v1::databases_server::DatabasesServer<Api>))
@@ -445,8 +450,7 @@ async fn serve_at(
     api_listener: ApiListener,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    // No keepalive: the kernel reports a closed Unix socket at once, and pings would disconnect `logs -f
-    // | less` while its reader pauses. Cluster members send their own pings.
+    // No pings: the kernel reports a closed Unix socket at once, and mesh connections have TCP keepalives.
     let settings = Server::builder()
         // Registry clients, git and curl speak HTTP/1.1.
         .accept_http1(true)

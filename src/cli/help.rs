@@ -4,13 +4,16 @@
 use crate::tree;
 use clap::Command;
 
-const EVERYDAY: &str = "dev login deploy status logs why open dashboard run exec config secret domain db scale \
-    restart releases rollback";
+const EVERYDAY: &str = "dev init join login deploy status logs why dashboard run exec config secret domain db \
+    scale restart rollback";
 
 /// The headings of `help --all`, with their commands. Any other command is listed last.
 const GROUPS: [(&str, &str); 3] = [
     ("Everyday commands", EVERYDAY),
-    ("Apps", "app rollout plan job volume template project git preview pipeline image events alert"),
+    (
+        "Apps",
+        "app open releases rollout plan job volume template project git preview pipeline image events alert",
+    ),
     ("Cluster", "node cluster operation backups ingress network tenant user audit context"),
 ];
 

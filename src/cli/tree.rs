@@ -49,8 +49,6 @@ const SPELLINGS: &[(&str, &str)] = &[
     ("build", "image build"),
     ("stack", "image stack"),
     ("registry", "image registry"),
-    ("init", "node init"),
-    ("join", "node join"),
     ("leave", "node leave"),
     ("service", "node service"),
     ("doctor", "node doctor"),
@@ -72,6 +70,9 @@ const SPELLINGS: &[(&str, &str)] = &[
     ("token", "user token"),
     ("oidc", "user oidc"),
 ];
+
+/// Further spellings that are accepted but not shown, each with its declared spelling.
+const ALIASES: [(&str, &str); 2] = [("node init", "init"), ("node join", "join")];
 
 /// The options that may precede a command. Each takes a value.
 const GLOBAL_OPTIONS: [&str; 3] = ["--addr", "--context", "--tenant"];
@@ -117,12 +118,12 @@ pub fn visible() -> Command {
 
 /// Translates the words after `nodectl` to their declared spelling.
 pub fn to_declared(words: &[OsString]) -> Vec<OsString> {
-    translate(words, SPELLINGS.iter().rev().map(|&(declared, visible)| (visible, declared)))
+    translate(words, SPELLINGS.iter().rev().map(|&(declared, visible)| (visible, declared)).chain(ALIASES))
 }
 
 /// Translates the words after `nodectl` to their visible spelling.
 pub fn to_visible(words: &[OsString]) -> Vec<OsString> {
-    translate(words, SPELLINGS.iter().copied())
+    translate(words, ALIASES.into_iter().chain(SPELLINGS.iter().copied()))
 }
 
 /// Gives the commands in a message their visible spelling. Nodes suggest the declared one, because clients of
@@ -229,6 +230,7 @@ mod tests {
             ("app stop stop", "stop stop"),
             ("--context app user --tenant=a token rm t1", "--context app --tenant=a token revoke t1"),
             ("token add", "token create"),
+            ("node join 10.0.0.1", "join 10.0.0.1"),
             ("git repo connect URL", "repo connect URL"),
             ("ingress help dns notify rm", "help dns notify unset"),
             ("run app stop", "run app stop"),

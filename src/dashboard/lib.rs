@@ -165,6 +165,7 @@ impl Dashboard {
             return http::error(status, message);
         }
 
+        let client = Client(client.0.with_request_id_of(&request.headers));
         let context = pages::Context::new(feed, client, path.to_owned(), fields, &self);
         match context.path.strip_prefix("do/") {
             Some(action) if is_post => actions::perform(action.to_owned(), context.clone()).await,

@@ -31,11 +31,14 @@ pub struct Command {
     pub action: Action,
     /// Added to the audit log unless the action is rejected.
     pub audit: Option<super::audit::AuditBatch>,
+    /// The record of a client's request id; see `cluster/requests.rs`. The command is rejected if it exists.
+    #[doc(hidden)]
+    pub request_key: Option<String>,
 }
 
 impl Command {
     pub fn new(at: Timestamp, by: impl Into<String>, action: Action) -> Self {
-        Self { at, by: by.into(), call: None, action, audit: None }
+        Self { at, by: by.into(), call: None, action, audit: None, request_key: None }
     }
 }
 
@@ -262,6 +265,12 @@ pub enum Action {
     ChangeDatabase {
         app: AppKey,
         change: Box<super::database::Change>,
+        steps: Vec<Action>,
+    },
+    /// Applies all of `steps` or none. It is rejected if a config in `reads` has changed.
+    #[doc(hidden)]
+    Transaction {
+        reads: BTreeMap<super::app::config::ConfigKey, u64>,
         steps: Vec<Action>,
     },
 

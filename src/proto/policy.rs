@@ -16,10 +16,15 @@ pub fn find(service: &str, method: &str) -> Option<&'static Method> {
     methods(service).iter().find(|known| known.name == method)
 }
 
+/// The method at `/nodectl.v1.Apps/Deploy`, or `Apps/Deploy` for short.
+pub fn find_path(path: &str) -> Option<&'static Method> {
+    let (service, method) = path.strip_prefix("/nodectl.v1.").unwrap_or(path).split_once('/')?;
+    find(service, method)
+}
+
 /// The audit option of a method such as `Apps/Deploy`.
 pub fn audit(method: &str) -> Option<&'static Audit> {
-    let (service, method) = method.split_once('/')?;
-    find(service, method)?.audit
+    find_path(method)?.audit
 }
 
 #[derive(Debug)]
@@ -27,7 +32,17 @@ pub struct Method {
     pub name: &'static str,
     pub access: Access,
     pub is_forwarded: bool,
+    /// It takes one message and returns one. Not set for the services of other packages.
+    pub is_unary: bool,
     pub audit: Option<&'static Audit>,
+}
+
+impl Method {
+    /// Whether it is a write that needs a quorum, and so can record a request id.
+    pub fn takes_request_id(&self) -> bool {
+        matches!(self.access, Access::Write(_))
+            && self.audit.is_some_and(|audit| matches!(audit.effect, Effect::Command | Effect::OnNodes))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +134,7 @@ const STANDARD_SERVICES: &[(&str, &[Method])] = &[
 ];
 
 const fn for_any_login(name: &'static str) -> Method {
-    Method { name, access: Access::Read(Role::AnyLogin), is_forwarded: false, audit: None }
+    Method { name, access: Access::Read(Role::AnyLogin), is_forwarded: false, is_unary: false, audit: None }
 }
 
 include!(concat!(env!("OUT_DIR"), "/policy.rs"));

@@ -1,10 +1,12 @@
 //! A gRPC client for encoded messages: one call path for every method, over any transport.
 
+use crate::policy;
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -17,6 +19,9 @@ use tower::ServiceExt;
 pub const STALE_KEY: &str = "nodectl-stale";
 /// Request metadata with the tenant of a request whose message names none.
 pub const TENANT_KEY: &str = "nodectl-tenant";
+/// Request metadata that lets a client repeat a write, and get the first result.
+#[doc(hidden)]
+pub const REQUEST_ID_KEY: &str = "nodectl-request-id";
 
 type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
 
@@ -48,6 +53,30 @@ impl RawClient {
                 return Box::pin(async { Err(Status::invalid_argument("invalid tenant name")) });
             };
             request.headers_mut().insert(TENANT_KEY, tenant);
+            (inner.0)(request)
+        })
+    }
+
+    /// A client whose writes carry the request id in the `headers` of an HTTP request, if it has one. The second
+    /// and later writes add their number to it.
+    #[doc(hidden)]
+    pub fn with_request_id_of(&self, headers: &http::HeaderMap) -> Self {
+        let id = headers.get(REQUEST_ID_KEY).or_else(|| headers.get("idempotency-key"));
+        let Some(id) = id.filter(|id| !id.is_empty()).cloned() else { return self.clone() };
+
+        let inner = self.clone();
+        let writes = AtomicU32::new(0);
+        Self::new(move |mut request| {
+            if policy::find_path(request.uri().path()).is_some_and(policy::Method::takes_request_id) {
+                let suffix = match writes.fetch_add(1, Ordering::Relaxed) {
+                    0 => String::new(),
+                    number => format!("/{number}"),
+                };
+                let id = http::HeaderValue::from_bytes(&[id.as_bytes(), suffix.as_bytes()].concat());
+                request
+                    .headers_mut()
+                    .insert(REQUEST_ID_KEY, id.expect("the suffix keeps a header value valid"));
+            }
             (inner.0)(request)
         })
     }

@@ -118,6 +118,7 @@ pub fn deployment(status: DeploymentStatus, previous: Option<u64>, message: &str
 pub fn app(instances: Vec<Instance>) -> AppStatus {
     let ready = instances.iter().filter(|i| i.observed.as_ref().is_some_and(|o| o.ready)).count() as u32;
     AppStatus {
+        omitted_fields: Vec::new(),
         project: None,
         has_hidden_project_apps: false,
         is_database: false,

@@ -39,7 +39,9 @@ pub struct Authorizer {
     pub store: Arc<dyn Store>,
     pub(crate) audit: Recorder,
     /// Limits the reads that refused callers cause.
-    reads: Arc<Semaphore>,
+    pub(super) reads: Arc<Semaphore>,
+    /// Encrypts the results of requests that have an id.
+    pub(crate) vault: Option<nodectl_controller::vault::Vault>,
 }
 
 impl Api {
@@ -48,6 +50,7 @@ impl Api {
             store: self.store.clone(),
             audit: self.audit.clone(),
             reads: self.unauthenticated.clone(),
+            vault: self.vault.clone(),
         }
     }
 }

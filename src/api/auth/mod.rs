@@ -6,6 +6,7 @@
 
 pub(super) mod authorizer;
 pub(super) mod table;
+pub(super) mod tokens;
 
 pub(crate) use nodectl_model::tenant::credential::Credential;
 

@@ -57,7 +57,10 @@ impl Api {
             return false;
         };
         let kind = if token.kind == Kind::Worker { TokenKind::Worker } else { TokenKind::Server };
-        self.verify_token(&token, kind).await.is_some_and(|known| known.may_join(self.store.now()))
+        self.authorizer()
+            .verify_token(&token, kind)
+            .await
+            .is_some_and(|known| known.may_join(self.store.now()))
     }
 }
 

@@ -14,18 +14,17 @@ pub(super) use web::{CALLBACK_PATH, with_web};
 
 use super::Api;
 use super::auth::authorizer::Principal;
+use super::auth::tokens::presented_token;
 use super::auth::{Call, Requirement, Rule};
 use super::listen::{ConnectionInfo, Origin};
 use super::middleware::revocation::Lease;
 use http::request::Parts;
 use http::{Request, Response, header};
-use nodectl_model::ClusterState;
-use nodectl_model::cluster::members::{self, TokenKind};
+use nodectl_model::cluster::members::TokenKind;
 use nodectl_model::tenant::rights;
+use nodectl_pki::Role;
 use nodectl_pki::mesh::Caller;
-use nodectl_pki::{Role, Token};
 use std::convert::Infallible;
-use std::sync::Arc;
 use tonic::body::Body;
 use tonic::service::Routes;
 
@@ -106,7 +105,7 @@ impl Api {
         } else {
             // Docker and git first try without credentials, which is not worth an audit entry.
             let token = presented_token(header_text(request, header::AUTHORIZATION)?)?;
-            let Some(known) = self.verify_token(&token, kind).await else {
+            let Some(known) = self.authorizer().verify_token(&token, kind).await else {
                 let reason = format!("not a valid {} token", kind.as_str());
                 self.audit.record_refusal(&Call::anonymous(origin, method), "", &reason);
                 return None;
@@ -121,37 +120,5 @@ impl Api {
         }
 
         Some(call)
-    }
-
-    /// The cluster's record of `token`, if it is a valid token of `kind`.
-    async fn verify_token(&self, token: &Token, kind: TokenKind) -> Option<Arc<members::Token>> {
-        let find = |state: ClusterState| state.tokens.get(&token.id).cloned();
-        let known = match find(self.store.view().state) {
-            Some(known) => known,
-            // It may have been created a moment ago on another server.
-            None => {
-                let _permit = self.unauthenticated.try_acquire().ok()?;
-                find(self.view(false).await.ok()?.state)?
-            }
-        };
-
-        let is_valid = known.kind == kind
-            && token.kind.as_str() == kind.as_str()
-            && known.secret_hash == token.secret_hash()
-            && known.expires_at.is_none_or(|at| at > self.store.now());
-        is_valid.then_some(known)
-    }
-}
-
-/// A bearer token, or either half of basic credentials: `https://TOKEN@host` has no password.
-fn presented_token(authorization: &str) -> Option<Token> {
-    let (scheme, value) = authorization.split_once(' ')?;
-    match &*scheme.to_ascii_lowercase() {
-        "bearer" => value.trim().parse().ok(),
-        "basic" => {
-            let pair = String::from_utf8(data_encoding::BASE64.decode(value.trim().as_bytes()).ok()?).ok()?;
-            pair.rsplit(':').find_map(|half| half.trim().parse().ok())
-        }
-        _ => None,
     }
 }

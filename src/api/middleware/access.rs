@@ -1,7 +1,9 @@
 //! Checks every call against its rule before the handler runs, passes it to the audit log, and hides
 //! the sensitive fields of replies to viewers.
 
+use super::completion::{self, Pending};
 use super::panics::CatchLayer;
+use super::request_id::IdentifiedWrite;
 use super::revocation::{Lease, revoked};
 use crate::auth::authorizer::{Authorizer, Principal};
 use crate::auth::table::{self, CallerKind, allowed};
@@ -13,6 +15,7 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::UNAUTHENTICATED_KEY;
+use nodectl_proto::policy;
 use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
 use nodectl_proto::server;
 use std::convert::Infallible;
@@ -102,12 +105,21 @@ impl Service<Request<Body>> for Access<Routes> {
 
         let AccessLayer { authorizer, principal, .. } = self.layer.clone();
         let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
-        Box::pin(CALLER.scope(origin.caller, async move {
+        let access = policy::find_path(request.uri().path()).map(|method| (method.access, method.is_unary));
+        let deadline = completion::deadline(request.headers());
+        let call: Pending = Box::pin(CALLER.scope(origin.caller, async move {
             if gate.principal.is_none() && crate::http::is_mounted(request.uri().path()) {
-                return Ok(gate.handle_http(request).await);
+                return gate.handle_http(request).await;
             }
-            Ok(gate.handle_grpc(request).await.unwrap_or_else(Status::into_http))
-        }))
+            gate.handle_grpc(request).await.unwrap_or_else(Status::into_http)
+        }));
+
+        let call = match access {
+            Some((policy::Access::Write(_), is_unary)) => completion::track_write(call, is_unary),
+            Some((policy::Access::Read(_), _)) => call,
+            Some((policy::Access::Internal(_), _)) | None => return call.map(Ok).boxed(),
+        };
+        completion::with_standard_codes(call, deadline).map(Ok).boxed()
     }
 }
 
@@ -135,7 +147,7 @@ impl Gate {
         dispatch(self.routes, request.map(|body| lease.guard(body))).await.map(|body| lease.guard(body))
     }
 
-    async fn handle_grpc(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn handle_grpc(mut self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let uri = request.uri().clone();
         let (service, method) = uri.path().trim_start_matches('/').split_once('/').unwrap_or_default();
         let name = || format!("{}/{method}", table::short_name(service));
@@ -154,8 +166,20 @@ impl Gate {
             });
         };
 
+        if self.principal.is_none()
+            && matches!(
+                kind,
+                CallerKind::Stranger | CallerKind::Local | CallerKind::Operator | CallerKind::User
+            )
+            && let Some(authorizer) = self.authorizer.clone()
+            && let Some(header) = request.headers().get(http::header::AUTHORIZATION).cloned()
+        {
+            let holder = authorizer.bearer(&String::from_utf8_lossy(header.as_bytes())).await;
+            self.principal = Some(holder.map_err(|refusal| self.record(&name(), refusal))?);
+        }
+
         let has_rights = matches!(kind, CallerKind::Local | CallerKind::Operator | CallerKind::User)
-            || matches!(self.principal, Some(Principal::Delegate(_)));
+            || matches!(self.principal, Some(Principal::Delegate(_) | Principal::Token(_)));
         match self.authorizer.clone() {
             Some(authorizer) if has_rights => self.authorize(authorizer, &name(), rule, request).await,
             _ if is_allowed && kind != CallerKind::User => {
@@ -192,7 +216,7 @@ impl Gate {
                 .await);
         }
         if call.caller == Caller::Local {
-            return Ok(audited(&authorizer, self.routes, call, Request::from_parts(parts, body)).await);
+            return at_most_once(authorizer, self.routes, call, Request::from_parts(parts, body)).await;
         }
 
         let lease = Lease::default();
@@ -200,13 +224,19 @@ impl Gate {
 
         // A client that stops reading stops the checks of the replies, but could still send input.
         let request = Request::from_parts(parts, lease.guard(body));
-        Ok(audited(&authorizer, self.routes, call, request).await.map(|body| lease.guard_replies(body)))
+        Ok(at_most_once(authorizer, self.routes, call, request).await?.map(|body| lease.guard_replies(body)))
     }
 
     /// Newer clients and nodes detect a missing method by its status.
     fn refuse_unlisted(&self, service: &str, method: &str) -> Status {
         let kind = CallerKind::of(&self.origin.caller);
-        let may_use_service = table::methods(service).any(|known| allowed(service, known).contains(&kind));
+        // The client of a token or of a newer version must learn this too, and the services are no secret.
+        if table::methods(service).next().is_none() {
+            return Status::unimplemented(format!("this server has no service {service}"));
+        }
+        let is_public = table::methods(service).any(|known| table::rule(service, known).is_some());
+        let may_use_service =
+            is_public || table::methods(service).any(|known| allowed(service, known).contains(&kind));
         if may_use_service && table::methods(service).all(|known| known != method) {
             return Status::unimplemented(format!("this server has no method {service}/{method}"));
         }
@@ -241,6 +271,22 @@ fn refusal(caller: Caller, service: &str, method: &str) -> Status {
             Status::unauthenticated("your certificate has expired: log in again, with a new token")
         }
         caller => Status::permission_denied(format!("{caller} may not call {service}/{method}")),
+    }
+}
+
+async fn at_most_once(
+    authorizer: Authorizer,
+    routes: Routes,
+    call: Call,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let write = IdentifiedWrite::of(&authorizer, &call, request.headers())?;
+    let handle = move |request: Request<Body>| {
+        async move { audited(&authorizer, routes, call, request).await }.boxed()
+    };
+    match write {
+        Some(write) => Box::pin(write.run(request, handle)).await,
+        None => Ok(handle(request).await),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Layers that every request passes through.
 
 pub(super) mod access;
+mod completion;
 pub(super) mod panics;
+mod request_id;
 pub(super) mod revocation;

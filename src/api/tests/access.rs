@@ -47,7 +47,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
             [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()
         }
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
-        "Priorities" => operators,
+        "Priorities" | "Waits" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,
@@ -314,6 +314,7 @@ async fn a_new_method_inherits_no_rule_and_is_reported_as_missing() {
     let world = world().await;
     let channel = world.channel(Some(&world.credentials(Role::Operator, 3, SHORT_LIVED))).await.unwrap();
     assert_eq!(call(&channel, "nodectl.v1.Apps", "NoSuchMethod").await, Code::Unimplemented);
+    assert_eq!(call(&channel, "nodectl.v1.NoSuchService", "List").await, Code::Unimplemented);
     assert_eq!(call(&channel, "nodectl.v1.Raft", "NoSuchMethod").await, Code::PermissionDenied);
 }
 

@@ -51,7 +51,11 @@ impl Memory {
 
     /// Hides later changes from `view` until the next `read`.
     pub fn lag(&self) {
-        *self.lagging.lock().expect("sound") = Some(self.view.borrow().clone());
+        self.lag_at(self.view.borrow().clone());
+    }
+
+    pub fn lag_at(&self, view: View) {
+        *self.lagging.lock().expect("sound") = Some(view);
     }
 
     /// Modifies the state directly, for changes that no command makes.

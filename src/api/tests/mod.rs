@@ -14,6 +14,7 @@ mod images;
 mod instances;
 mod memory;
 mod releases;
+mod retries;
 mod roles;
 mod secrets;
 mod server;

@@ -101,6 +101,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.VolumeData",
                     "nodectl.v1.VolumeLifecycle",
                     "nodectl.v1.Volumes",
+                    "nodectl.v1.Waits",
                 ]
             );
             assert!(
@@ -170,7 +171,7 @@ async fn oversized_message_is_rejected_and_connection_stays_usable() {
     let world = World::new().await;
     let text = "#".repeat(super::super::MESSAGE_BYTES_MAX + 1);
     let status = world.deploy(&text).await.expect_err("too long");
-    assert_eq!(status.code(), Code::OutOfRange, "{status}");
+    assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     world.deploy("app = \"shop\"").await.expect("the next one is taken");
 }
 

@@ -25,7 +25,7 @@ pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, Opti
     (output, stored)
 }
 
-/// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.
+/// Calls `propose` with `command`, which carries the current call's entry and request id until they are stored.
 pub async fn with_entry<T, E, F>(command: Command, propose: impl FnOnce(Command) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
@@ -36,7 +36,7 @@ where
     let entry = pending.as_ref().map(|pending| with_target(pending.entry.clone(), &command.action));
     let audit = entry.clone().map(|entry| AuditBatch { entries: vec![entry] });
 
-    let reply = propose(Command { audit, ..command }).await?;
+    let reply = super::request::with_key(Command { audit, ..command }, propose).await?;
     if let Some((pending, entry)) = pending.zip(entry) {
         pending.stored.get_or_init(|| entry);
     }

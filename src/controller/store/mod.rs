@@ -3,6 +3,8 @@
 
 pub mod audit;
 mod handle;
+#[doc(hidden)]
+pub mod request;
 pub(crate) mod scheduling;
 
 use nodectl_model::command::{Action, Rejection, Reply};

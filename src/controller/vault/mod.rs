@@ -9,6 +9,7 @@
 mod edge;
 mod node;
 mod reseal;
+mod results;
 mod settings;
 #[cfg(test)]
 mod tests;

@@ -52,7 +52,9 @@ export async function submit(form, body = new URLSearchParams(new FormData(form)
   form.ariaBusy = "true";
   if (button) button.textContent = button.dataset.busy;
   if (error) error.textContent = "";
-  const reply = await request(form.action, { method: "POST", body }, form.querySelector(".output"));
+  // A browser repeats a POST by itself when a reused connection breaks.
+  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
   form.ariaBusy = null;
   if (button) button.textContent = label;
 

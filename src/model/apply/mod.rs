@@ -18,6 +18,7 @@ mod schedule;
 pub(super) mod secrets;
 pub(super) mod stages;
 pub(super) mod traffic;
+mod transaction;
 pub(super) mod trash;
 pub(super) mod volumes;
 mod watch;
@@ -98,7 +99,8 @@ impl ClusterState {
             events: Vec::new(),
             filled: BTreeMap::new(),
         };
-        let allowed = self.check_spares_databases(&command.action);
+        let allowed =
+            self.check_request_is_new(command).and_then(|()| self.check_spares_databases(&command.action));
         let result = allowed.and_then(|()| self.within_quota(&mut effects, Self::act));
         if result.is_ok() {
             self.roll_out_due_values(&mut effects);
@@ -115,6 +117,7 @@ impl ClusterState {
             }
         }
 
+        self.record_request(command);
         if let Some(batch) = &command.audit {
             self.append_audit(batch);
         }
@@ -235,6 +238,7 @@ impl ClusterState {
                 self.remove_volumes(fx, app, name, *slot, trash::Disposal::Trash)
             }
             Action::ChangeDatabase { app, change, steps } => self.change_database(fx, app, change, steps),
+            Action::Transaction { reads, steps } => self.apply_transaction(fx, reads, steps),
             Action::Apply { changes, .. } => {
                 for change in changes {
                     self.apply_change(fx, change);

@@ -23,6 +23,8 @@ pub mod quarantine;
 #[doc(hidden)]
 pub mod records;
 mod relocate;
+#[doc(hidden)]
+pub mod requests;
 mod rewind;
 #[doc(hidden)]
 pub mod services;

@@ -225,7 +225,7 @@ impl ClusterState {
             Action::ChangeSettings(changes) | Action::Record { changes, .. } => {
                 self.check_overwrites(changes)
             }
-            Action::ChangeDatabase { steps, .. } => {
+            Action::ChangeDatabase { steps, .. } | Action::Transaction { steps, .. } => {
                 steps.iter().try_for_each(|step| self.check_records(step))
             }
             Action::ChangeTenant(TenantChange::SetQuota { tenant, .. }) => {

@@ -3,11 +3,11 @@
 
 use super::{Database, Engine, Origin};
 use crate::apply::Effects;
-use crate::command::{Action, Command, Rejection, Reply, Touched};
+use crate::command::{Action, Rejection, Reply, Touched};
 use crate::ids::{AppKey, AppName, SecretName};
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A change to a database's record. The log stores it as JSON.
@@ -69,7 +69,7 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         let before = self.clone();
         let changed = self.change_database_record(fx, key, change);
-        let result = changed.and_then(|reply| self.run_database_steps(fx, steps, reply));
+        let result = changed.and_then(|reply| self.run_steps(fx, steps, reply));
 
         if result.is_err() {
             *self = before;
@@ -99,36 +99,6 @@ impl ClusterState {
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
             Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
         }
-    }
-
-    fn run_database_steps(
-        &mut self,
-        fx: &mut Effects<'_>,
-        steps: &[Action],
-        mut reply: Reply,
-    ) -> Result<Reply, Rejection> {
-        for step in steps {
-            let command = Command::new(fx.command.at, fx.command.by.clone(), step.clone());
-            let mut inner = Effects {
-                index: fx.index,
-                command: &command,
-                touched: Touched::default(),
-                refused: 0,
-                events: std::mem::take(&mut fx.events),
-                filled: BTreeMap::new(),
-            };
-            let result = self.within_quota(&mut inner, Self::act);
-            fx.events = inner.events;
-            fx.touched.merge(inner.touched);
-            fx.refused += inner.refused;
-
-            let step_reply = result?;
-            if reply == Reply::Unchanged || matches!(step_reply, Reply::Deployed { .. }) {
-                reply = step_reply;
-            }
-        }
-
-        Ok(reply)
     }
 
     fn create_database(

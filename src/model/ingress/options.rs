@@ -35,6 +35,8 @@ pub enum IngressOption {
     AcmeEabKid,
     /// New on-demand names per tenant and hour.
     OnDemandRate,
+    /// Further IP addresses for the API's certificate, separated by commas.
+    ApiAddresses,
 }
 
 impl IngressOption {
@@ -54,9 +56,16 @@ impl IngressOption {
         Self::OnDemandRate,
     ];
 
+    /// [`Self::ALL`], whose length is released, and the later options.
+    #[doc(hidden)]
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::ApiAddresses])
+    }
+
     /// The key of the setting.
     pub fn key(self) -> &'static str {
         match self {
+            Self::ApiAddresses => "ingress/api-addresses",
             Self::Domain => "ingress/domain",
             Self::DomainTls => "ingress/domain-tls",
             Self::DashboardHost => "ingress/dashboard-host",
@@ -78,8 +87,8 @@ impl IngressOption {
     }
 
     pub fn named(name: &str) -> Result<Self, String> {
-        Self::ALL.into_iter().find(|option| option.name() == name).ok_or_else(|| {
-            let names = Self::ALL.map(Self::name);
+        Self::all().find(|option| option.name() == name).ok_or_else(|| {
+            let names: Vec<&str> = Self::all().map(Self::name).collect();
             match nearest(name, names.iter().copied()) {
                 Some(suggestion) => format!("unknown ingress option {name:?}: did you mean {suggestion}?"),
                 None => format!("unknown ingress option {name:?}: use one of {}", names.join(", ")),
@@ -108,6 +117,8 @@ impl IngressOption {
             Self::AcmeCa => Ok(value.to_owned()),
             Self::AcmeProfile | Self::AcmeEabKid => name_from_ca(value),
             Self::OnDemandRate => hourly_rate(value),
+            Self::ApiAddresses => addresses(value)
+                .ok_or_else(|| "use IP addresses without a port; a host name needs no setting".to_owned()),
         };
 
         normal.map_err(|problem| format!("invalid {} {value:?}: {problem}", self.name()))
@@ -129,6 +140,12 @@ fn switch(value: &str) -> Result<String, String> {
         "off" | "false" | "no" => Ok("off".into()),
         _ => Err("use on or off".into()),
     }
+}
+
+fn addresses(value: &str) -> Option<String> {
+    let words = value.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
+    let addresses = words.map(|word| Some(word.trim_matches(['[', ']']).parse::<IpAddr>().ok()?.to_string()));
+    Some(addresses.collect::<Option<Vec<String>>>()?.join(","))
 }
 
 fn hourly_rate(value: &str) -> Result<String, String> {

@@ -4,6 +4,7 @@ use super::Cluster;
 use anyhow::Context;
 use nodectl_api::{ApiListener, is_member};
 use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::options::IngressOption;
 use nodectl_pki::Role;
 use nodectl_pki::mesh::{self, Caller, Entry};
 use std::sync::Arc;
@@ -38,9 +39,11 @@ impl Cluster {
         let addresses = move || -> Vec<std::net::IpAddr> {
             let state = store.view().state;
             let advertised = state.nodes.values().flat_map(|node| &node.addresses);
-            advertised
-                .filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()))
-                .collect()
+            let of_nodes =
+                advertised.filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()));
+            let configured =
+                IngressOption::ApiAddresses.get(&state).into_iter().flat_map(|list| list.split(','));
+            configured.filter_map(|address| address.parse().ok()).chain(of_nodes).collect()
         };
         let store = raft.clone();
         let lineage = move || -> Vec<Vec<u8>> {

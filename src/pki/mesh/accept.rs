@@ -233,11 +233,16 @@ async fn in_time<T>(place: &Guest, work: impl Future<Output = io::Result<T>>) ->
 
 async fn shake(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<(TlsStream<TcpStream>, Caller)> {
     stream.set_nodelay(true)?;
+    super::keepalive::enable(&stream)?;
     let stream = TlsAcceptor::from(config).accept(stream).await?;
     let caller = match stream.get_ref().1.peer_certificates() {
         None => Caller::Stranger,
         Some(chain) => Caller::Member(peer_of(chain).map_err(io::Error::other)?),
     };
+    #[cfg(target_os = "linux")]
+    if caller.identity().is_some_and(|identity| !identity.role.is_login()) {
+        super::keepalive::limit_retransmission(stream.get_ref().0)?;
+    }
     Ok((stream, caller))
 }
 

@@ -12,6 +12,7 @@ mod caller;
 mod connection_registry;
 mod dial;
 mod handshake_limiter;
+mod keepalive;
 #[doc(hidden)]
 pub mod probe;
 mod tunnel;

@@ -62,6 +62,9 @@ pub async fn pass_on(mut stream: TcpStream, servers: Servers) {
     };
 
     let _ = far.set_nodelay(true);
+    if let Err(error) = [&stream, &far].into_iter().try_for_each(super::keepalive::enable) {
+        tracing::debug!(%error, "could not enable keepalives on a relayed connection");
+    }
     let ((mut from, mut to), (mut back, mut there)) = (stream.split(), far.split());
     // Stop when the server closes. Otherwise a caller that never closes could keep both sockets open.
     tokio::select! {

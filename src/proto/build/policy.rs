@@ -62,8 +62,10 @@ fn method_entry(method: &MethodDescriptor) -> Result<String, String> {
         None => "None".to_owned(),
     };
     let (name, is_forwarded) = (method.name(), is_true(&options, "forwarded"));
+    let is_unary = !method.is_client_streaming() && !method.is_server_streaming();
     Ok(format!(
-        "Method {{ name: {name:?}, access: Access::{access}, is_forwarded: {is_forwarded}, audit: {audit} }},\n"
+        "Method {{ name: {name:?}, access: Access::{access}, is_forwarded: {is_forwarded}, \
+         is_unary: {is_unary}, audit: {audit} }},\n"
     ))
 }
 

@@ -26,6 +26,7 @@ impl From<&Command> for v1::Command {
             call: command.call.as_ref().map(Into::into),
             action: Some(action_to_wire(&command.action)),
             audit_entries: command.audit.as_ref().map(Into::into),
+            request_key: command.request_key.clone(),
         }
     }
 }
@@ -40,8 +41,20 @@ impl TryFrom<v1::Command> for Command {
             call: command.call.map(Into::into),
             action: action_from_wire(action)?,
             audit: command.audit_entries.map(TryInto::try_into).transpose().within("audit_entries")?,
+            request_key: command.request_key,
         })
     }
+}
+
+pub(super) fn steps_to_wire(steps: &[Action]) -> Vec<v1::Command> {
+    let step =
+        |action: &Action| v1::Command { action: Some(action_to_wire(action)), ..v1::Command::default() };
+    steps.iter().map(step).collect()
+}
+
+pub(super) fn steps_from_wire(steps: Vec<v1::Command>) -> Result<Vec<Action>, Error> {
+    let unknown = || Error::unknown("steps", "has an action of an unknown kind");
+    steps.into_iter().map(|step| action_from_wire(step.action.ok_or_else(unknown)?)).collect()
 }
 
 pub(super) fn action_to_wire(action: &Action) -> Wire {
@@ -200,6 +213,9 @@ pub(super) fn action_to_wire(action: &Action) -> Wire {
         Action::RemoveVolume { app, name, slot } => {
             Wire::RemoveVolume(v1::RemoveVolume { app: Some(app.into()), name: name.clone(), slot: *slot })
         }
+        Action::Transaction { reads, steps } => {
+            Wire::Transaction(v1::Transaction { reads: reads_to_wire(reads), steps: steps_to_wire(steps) })
+        }
         Action::ChangeDatabase { app, change, steps } => {
             Wire::ChangeDatabase(super::database::change_to_wire(app, change, steps))
         }
@@ -354,6 +370,10 @@ pub(super) fn action_from_wire(action: Wire) -> Result<Action, Error> {
             name: a.name,
         },
         Wire::SetHolders(a) => Action::SetHolders { changes: list(a.changes, "set_holders.changes")? },
+        Wire::Transaction(a) => Action::Transaction {
+            reads: reads_from_wire(a.reads).within("transaction")?,
+            steps: steps_from_wire(a.steps).within("transaction")?,
+        },
         Wire::ChangeDatabase(a) => super::database::change_from_wire(a).within("change_database")?,
         Wire::Apply(a) => Action::Apply { term: a.term, changes: list(a.changes, "apply.changes")? },
         Wire::Observe(a) => Action::Observe {

@@ -1,6 +1,6 @@
 //! Protobuf conversions for databases, whose records and changes are stored as JSON.
 
-use super::command::{action_from_wire, action_to_wire};
+use super::command::{steps_from_wire, steps_to_wire};
 use super::{Error, name, required};
 use crate::v1;
 use nodectl_model::command::Action;
@@ -34,28 +34,21 @@ impl TryFrom<v1::DatabaseUse> for DatabaseUse {
 }
 
 pub(super) fn change_to_wire(app: &AppKey, change: &Change, steps: &[Action]) -> v1::ChangeDatabase {
-    let step =
-        |action: &Action| v1::Command { action: Some(action_to_wire(action)), ..v1::Command::default() };
     v1::ChangeDatabase {
         app: Some(app.into()),
         change_json: serde_json::to_string(change).expect("a change serializes to JSON"),
-        steps: steps.iter().map(step).collect(),
+        steps: steps_to_wire(steps),
     }
 }
 
 pub(super) fn change_from_wire(wire: v1::ChangeDatabase) -> Result<Action, Error> {
     let change: Change = serde_json::from_str(&wire.change_json)
         .map_err(|error| Error::unknown("change_json", error.to_string()))?;
-    let step = |step: v1::Command| {
-        action_from_wire(
-            step.action.ok_or_else(|| Error::unknown("steps", "has an action of an unknown kind"))?,
-        )
-    };
 
     Ok(Action::ChangeDatabase {
         app: required(wire.app, "app")?,
         change: Box::new(change),
-        steps: wire.steps.into_iter().map(step).collect::<Result<_, _>>()?,
+        steps: steps_from_wire(wire.steps)?,
     })
 }
 

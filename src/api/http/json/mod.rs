@@ -5,7 +5,7 @@ mod request;
 mod response;
 
 use super::web::Principal;
-use super::{header_text, mount, presented_token};
+use super::{header_text, mount};
 use crate::auth::{Call, table};
 use crate::listen::Origin;
 use crate::schema::POOL;
@@ -76,7 +76,7 @@ impl Api {
         let is_stale = request.headers.get(STALE_KEY).is_some_and(|value| value == "true");
         let encoded = messages.iter().map(|message| message.encode_to_vec().into()).collect();
         let client = self.client_for(principal, &request).with_tenant(&tenant_of(&request, &messages[0]));
-        let mut replies = client.call(&name, encoded, is_stale).await?;
+        let mut replies = client.with_request_id_of(&request.headers).call(&name, encoded, is_stale).await?;
         if method.is_server_streaming() {
             return Ok(response::stream(method.output(), replies, framing));
         }
@@ -87,13 +87,7 @@ impl Api {
 
     async fn principal(&self, request: &Parts) -> Result<Principal, Status> {
         if let Some(authorization) = header_text(request, header::AUTHORIZATION) {
-            // Browsers remember basic credentials and add them to other sites' requests.
-            let is_bearer = authorization.to_ascii_lowercase().starts_with("bearer ");
-            if !is_bearer {
-                return Err(Status::unauthenticated("send the token as `Authorization: Bearer TOKEN`"));
-            }
-            let token = self.operator_token(presented_token(authorization)).await;
-            return token.map(Principal::Token).map_err(Status::unauthenticated);
+            return self.authorizer().bearer(authorization).await;
         }
 
         let is_browser =

@@ -21,7 +21,6 @@ use http::{HeaderName, Response};
 use logins::LoginCookie;
 use nodectl_dashboard::Dashboard;
 use nodectl_dashboard::sign_in::{OwnHost, session_of};
-use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::tenant::rights::Rights;
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::RawClient;
@@ -84,21 +83,6 @@ impl Web {
 }
 
 impl Api {
-    /// Verifies an operator token. The error is for the sender.
-    pub(super) async fn operator_token(
-        &self,
-        token: Option<nodectl_pki::Token>,
-    ) -> Result<Arc<Token>, &'static str> {
-        const INVALID: &str = "the token is not a valid operator token; it may have expired or been \
-            revoked: create one with `nodectl token create --kind operator`";
-        let token = token.ok_or(INVALID)?;
-        let known = self.verify_token(&token, TokenKind::Operator).await.ok_or(INVALID)?;
-        if known.uses_left.is_some() {
-            return Err("a token with --uses works only for logging in: create one without that limit");
-        }
-        Ok(known)
-    }
-
     fn rights_of(&self, principal: &Principal) -> Option<Rights> {
         self.authorizer().rights_of(principal)
     }

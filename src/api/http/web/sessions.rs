@@ -41,7 +41,7 @@ impl TokenSessions {
         let mut words = form.secret.split(|c: char| c.is_whitespace() || c == '=');
         let token = words.find_map(|word| word.parse::<nodectl_pki::Token>().ok());
         let token = token.ok_or_else(|| Fault::Denied(INVALID.into()))?;
-        let token = self.api.verify_token(&token, TokenKind::Operator).await;
+        let token = self.api.authorizer().verify_token(&token, TokenKind::Operator).await;
         let token = token.ok_or_else(|| Fault::Denied(INVALID.into()))?;
         if token.uses_left.is_some() {
             return self.api.accept_in_browser(request, &token, form.name, (cookie, host)).await;

@@ -22,7 +22,7 @@ mod tests;
 mod verify;
 mod writer;
 
-pub(crate) use recorder::Recorder;
+pub(crate) use recorder::{Recorder, peek};
 
 use crate::auth;
 use crate::{Api, Fault};

@@ -269,7 +269,7 @@ impl Drop for InterruptionGuard<'_> {
 
 /// The first message of a request, and a body that still contains it. The message is empty if it is
 /// incomplete or too large, which the handler will reject.
-async fn peek(body: Body) -> (Bytes, Body) {
+pub(crate) async fn peek(body: Body) -> (Bytes, Body) {
     let (mut frames, mut start, mut other_frame) =
         (StreamExt::fuse(BodyStream::new(body)), BytesMut::new(), None);
     let end_of_message = |start: &[u8]| {

@@ -3,6 +3,7 @@
 use super::find;
 use crate::public::workloads::redeploy::Roll;
 use crate::public::workloads::{config, target};
+use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
@@ -42,17 +43,15 @@ impl Api {
             let touched: Vec<AppKey> = state.app(&app).map(|app| app.key.clone()).into_iter().collect();
             let roll = Roll::new(Some(requested), &format!("database {}", database.key), &touched)?;
 
-            let mut after = state.clone();
-            let mut reply = self.apply_to_copy(&mut after, action.clone())?;
-            if !roll.dry_run {
-                reply = self.store.propose(&self.by(), action).await?;
-                after = self.view(false).await?.state;
-            }
+            let mut transaction = self.transaction(&state);
+            let reply = transaction.add(action.clone())?;
+            let change = |again: &mut Transaction| again.add(action.clone()).map(drop).map_err(Fault::from);
+            let apps = self.commit_and_roll(transaction, &change, &roll, &touched).await?;
 
             Ok(v1::AttachDatabaseReply {
                 changed: reply != Reply::Unchanged,
                 variable,
-                apps: self.roll(&roll, &after, &touched).await?,
+                apps,
                 notes: config::mistyped(&state, &ConfigKey::of_app(&app)).into_iter().collect(),
             })
         })

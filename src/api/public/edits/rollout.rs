@@ -32,7 +32,8 @@ pub(super) enum Change {
     },
     AddDomains(NewDomains),
     RemoveDomains(Vec<String>),
-    UnsetVariables(Vec<String>),
+    /// With a change to the app's config for the same command, if there is one.
+    UnsetVariables(Vec<String>, Option<Box<Action>>),
     /// Changes nothing but the image, if its name has moved on.
     Redeploy,
 }
@@ -86,12 +87,22 @@ impl Api {
         let version = state.app(key).map(|app| app.modified);
         let is_busy = state.app(key).is_some_and(|app| app.deployment.is_some());
 
+        let mut transaction = self.transaction(&state);
+        if let Change::UnsetVariables(_, Some(config_change)) = change {
+            transaction.add(Action::clone(config_change))?;
+        }
+
         // A mistake is reported before any waiting.
-        let plan = self.plan_edit(state, key, change, options.force || options.dry_run).await?;
+        let plan = self
+            .plan_edit(transaction.state().clone(), key, change, options.force || options.dry_run)
+            .await?;
         let Plan { prepared, mut reply, base, is_stopped } = plan;
         let Prepared { action, spec, image, urls, state, .. } = prepared;
         if is_busy && !options.force && !options.dry_run {
-            return Ok(None);
+            // A caller that waits plans again afterwards, in case the rollout fails.
+            reply.rollout =
+                self.rollout_to_join(&state, key).filter(|_| !reply.changed && options.wait_ms == 0);
+            return Ok(reply.rollout.is_some().then_some(Edited { reply, spec }));
         }
         if reply.changed && !is_stopped {
             capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
@@ -107,7 +118,7 @@ impl Api {
             if image != base.image {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }
-            match self.store.propose(&self.by(), action.clone()).await {
+            match self.store.propose(&self.by(), transaction.into_action(action.clone())).await {
                 Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
                     "{}: it runs v{release} after `nodectl start {key}`",
                     Reason::AppStopped
@@ -234,7 +245,7 @@ impl Api {
         match change {
             Change::AddDomains(new) => new.add_to(&self.ingress_report(state), &base.app, &mut spec)?,
             Change::RemoveDomains(hosts) => domains::remove_from(state, &base.app, &mut spec, hosts)?,
-            Change::Keys { .. } | Change::UnsetVariables(_) | Change::Redeploy => {}
+            Change::Keys { .. } | Change::UnsetVariables(..) | Change::Redeploy => {}
         }
 
         let mut draft = Draft::new(&base.app.app, &base.image_name, &spec, is_static_site);
@@ -243,7 +254,7 @@ impl Api {
                 unset.iter().try_for_each(|key| draft.unset(key))?;
                 set.iter().try_for_each(|assignment| draft.set(assignment))?;
             }
-            Change::UnsetVariables(names) => {
+            Change::UnsetVariables(names, _) => {
                 for name in names {
                     draft.unset_variable(name);
                 }

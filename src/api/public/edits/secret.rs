@@ -3,19 +3,17 @@
 use super::app_key;
 use crate::public::workloads::redeploy::Roll;
 use crate::public::workloads::{config, database_variables, release_changes};
-use crate::{Api, Fault, StoreError, auth};
+use crate::transaction::Transaction;
+use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, check_variable};
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
 use nodectl_model::cluster::features::LEVEL_3;
-use nodectl_model::command::{Action, Command, Rejection, Reply};
+use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::collections::BTreeMap;
-
-/// Maximum attempts for a change that conflicts with concurrent ones.
-const TRIES: u32 = 8;
 
 /// By variable.
 pub(crate) type SecretValues = BTreeMap<String, SecretValue>;
@@ -44,18 +42,27 @@ impl Api {
             variable.is_empty(),
         )?;
         let requested = roll.unwrap_or_default();
-        check_can_roll(&state, &key, &requested)?;
+        state.check_not_database(&key)?;
+        let can_roll = check_can_roll(&state, &key, &requested);
         let names: Vec<String> = values.keys().cloned().collect();
         let touched: Vec<AppKey> = state.app(&key).map(|app| app.key.clone()).into_iter().collect();
         let roll = Roll::new(Some(requested), &format!("the secret {}", names.join(", ")), &touched)?;
 
-        let mut after = state.clone();
-        let changed_variables = self.simulate_secrets(&mut after, &key, &values)?;
-        if !roll.dry_run {
-            self.store_secrets(&key, &values).await?;
-            after = self.view(false).await?.state;
-        }
-        let apps = self.roll(&roll, &after, &touched).await?;
+        let mut transaction = self.transaction(&state);
+        let changed_variables = self.add_secret_variables(&mut transaction, &key, &values)?;
+        let simulated = roll.dry_run.then(|| Box::new(transaction.state().clone()));
+        let apps = match can_roll {
+            Ok(()) => {
+                let change =
+                    |again: &mut Transaction| self.add_secret_variables(again, &key, &values).map(drop);
+                Box::pin(self.commit_and_roll(transaction, &change, &roll, &touched)).await?
+            }
+            Err(refusal) if changed_variables.is_empty() => {
+                vec![self.rollout_to_join(&state, &key).ok_or(refusal)?]
+            }
+            Err(refusal) => return Err(refusal),
+        };
+        let after = simulated.map_or_else(|| self.store.view().state, |state| *state);
 
         let config_key = ConfigKey::of_app(&key);
         let mut notes: Vec<String> = config::mistyped(&state, &config_key).into_iter().collect();
@@ -78,64 +85,29 @@ impl Api {
         })
     }
 
-    /// Sets the app's secret variables in a copy of the state, which checks them. Returns those that change.
-    pub(crate) fn simulate_secrets(
+    /// Sets the app's secret variables, and returns those that change.
+    pub(crate) fn add_secret_variables(
         &self,
-        state: &mut ClusterState,
+        transaction: &mut Transaction,
         key: &AppKey,
         values: &SecretValues,
     ) -> Result<Vec<String>, Fault> {
         let mut changed = Vec::new();
         for (variable, value) in values {
-            let mut reply = Reply::Unchanged;
-            for action in self.actions_to_give(state, key, variable, value)? {
-                let command = Command::new(self.store.now(), self.by(), action);
-                reply = state.apply(state.index + 1, &command).0.into_result()?;
+            let state = transaction.state();
+            check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
+            state.require_level(LEVEL_3, "giving a secret to an app")?;
+            let id = state.secret_for_variable(key, variable);
+            check_is_own(state, key, &id, &self.by())?;
+
+            let version = self.add_secret(transaction, &id, value)?;
+            let secret = SecretRef { name: id.name, version };
+            let action = Action::GiveSecret { app: key.clone(), variable: variable.clone(), secret };
+            if transaction.add(action)? != Reply::Unchanged {
+                changed.push(variable.clone());
             }
-            changed.extend((reply != Reply::Unchanged).then(|| variable.clone()));
         }
         Ok(changed)
-    }
-
-    /// Sets the app's secret variables, without a rollout.
-    pub(crate) async fn store_secrets(&self, key: &AppKey, values: &SecretValues) -> Result<(), Fault> {
-        for (variable, value) in values {
-            for tries in 1.. {
-                let state = self.view(false).await?.state;
-                match self.propose_all(self.actions_to_give(&state, key, variable, value)?).await {
-                    Ok(()) => break,
-                    Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The last action changes the app's config.
-    fn actions_to_give(
-        &self,
-        state: &ClusterState,
-        key: &AppKey,
-        variable: &str,
-        value: &SecretValue,
-    ) -> Result<Vec<Action>, Fault> {
-        check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
-        state.require_level(LEVEL_3, "giving a secret to an app")?;
-        let id = state.secret_for_variable(key, variable);
-        check_is_own(state, key, &id, &self.by())?;
-
-        // A value that cannot be decrypted counts as different, so setting it again repairs it.
-        let vault = self.vault()?;
-        let is_same = |version: &u64| vault.open(state, &id, *version).is_ok_and(|known| known == *value);
-        let (mut actions, version) = match state.secret(&id).map(|secret| secret.newest()).filter(is_same) {
-            Some(version) => (Vec::new(), version),
-            None => (self.actions_to_set(state, &id, value)?, state.next_version(&id)),
-        };
-
-        let secret = SecretRef { name: id.name, version };
-        actions.push(Action::GiveSecret { app: key.clone(), variable: variable.to_owned(), secret });
-        Ok(actions)
     }
 }
 
@@ -152,7 +124,6 @@ fn as_text(value: &[u8]) -> Result<&str, Fault> {
 /// Refuses before anything is stored.
 fn check_can_roll(state: &ClusterState, key: &AppKey, roll: &v1::RollRequest) -> Result<(), Fault> {
     let Some(app) = state.app(key) else { return Ok(()) };
-    state.check_not_database(key)?;
     if app.removing {
         return Err(Fault::Conflict(format!("app {key} is being removed")));
     }

@@ -1,10 +1,10 @@
 //! `config unset` for the variables that a release has from its manifest or from `deploy --env`.
 
 use super::rollout::Change;
-use crate::{Api, Fault, StoreError};
+use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
-use nodectl_model::command::{Action, Command};
+use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -43,12 +43,12 @@ impl Api {
             |name: &&String| record.is_none_or(|record| record.difference(&values).contains_key(*name));
         let changed_variables: Vec<String> =
             values.keys().filter(is_changed).chain(&names).cloned().collect();
-        let action = (!values.is_empty()).then(|| Action::SetConfig { key: config.clone(), values });
+        let mut action = (!values.is_empty()).then(|| Action::SetConfig { key: config.clone(), values });
+        let mut transaction = self.transaction(&state);
         if let Some(action) = action.clone() {
-            let command = Command::new(self.store.now(), self.by(), action);
-            state.clone().apply(state.index + 1, &command).0.into_result().map_err(StoreError::Rejected)?;
+            transaction.add(action)?;
         }
-        let change = Change::UnsetVariables(names);
+        let change = Change::UnsetVariables(names, action.take_if(|_| transaction.is_atomic()).map(Box::new));
         let options = v1::EditOptions { dry_run: true, force: roll.force, wait_ms: 0 };
         let mut reply = self.edit_app(key, &change, options).await?.reply;
 

@@ -41,6 +41,7 @@ impl Api {
         marks.retain(|mark| taken.insert((mark.kind, mark.at_ms / spacing_ms)));
 
         Ok(v1::UsageHistoryReply {
+            omitted: 0,
             step_ms: axis.step_ms,
             series: vec![v1::UsageSeries {
                 app: app.key.app.to_string(),
@@ -64,7 +65,7 @@ impl Api {
             let excerpt = self.read_own_history(axis.query(Subject::of(app))).await?;
             series.push(v1::UsageSeries { app: app.key.app.to_string(), points: excerpt.chart(step_ms) });
         }
-        Ok(v1::UsageHistoryReply { step_ms, series, marks: Vec::new() })
+        Ok(v1::UsageHistoryReply { omitted: 0, step_ms, series, marks: Vec::new() })
     }
 
     pub(crate) async fn node_chart(
@@ -86,7 +87,7 @@ impl Api {
         }
 
         let series = vec![v1::UsageSeries { app: String::new(), points }];
-        Ok(v1::UsageHistoryReply { step_ms: axis.step_ms, series, marks: Vec::new() })
+        Ok(v1::UsageHistoryReply { omitted: 0, step_ms: axis.step_ms, series, marks: Vec::new() })
     }
 }
 

@@ -49,6 +49,7 @@ impl v1::usage_server::Usage for Api {
             if request.window_ms == 0 { RETENTION } else { Duration::from_millis(request.window_ms) };
         let window_ms = window.as_millis() as u64;
         let mut apps = select(&state, &request.tenant, &request.app)?;
+        let omitted = apps.len().saturating_sub(OVERVIEW_APPS_MAX) as u32;
         apps.truncate(OVERVIEW_APPS_MAX);
 
         let history = self.host.usage();
@@ -64,7 +65,7 @@ impl v1::usage_server::Usage for Api {
         } else {
             self.app_chart(&state, apps[0], window_ms).await?
         };
-        Ok(Response::new(reply))
+        Ok(Response::new(v1::UsageHistoryReply { omitted, ..reply }))
     }
 }
 
@@ -79,7 +80,7 @@ fn chart_from_memory(
         points: history.points(&app.key, window, merged),
     });
     let step_ms = History::step(merged).as_millis() as u64;
-    v1::UsageHistoryReply { step_ms, series: series.collect(), marks: Vec::new() }
+    v1::UsageHistoryReply { omitted: 0, step_ms, series: series.collect(), marks: Vec::new() }
 }
 
 /// The named app, or all apps of the tenant that the caller may see.

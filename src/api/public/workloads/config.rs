@@ -4,12 +4,13 @@ use super::redeploy::Roll;
 use super::{database_variables, release_changes, target};
 use crate::public::edits::secret::SecretValues;
 use crate::public::edits::variables;
+use crate::transaction::Transaction;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner};
 use nodectl_model::app::secret::{SecretRef, SecretValue};
-use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
@@ -122,6 +123,13 @@ impl Api {
         if let (Owner::App(_), [app], true, false) = (&key.owner, &touched[..], is_rolled, requested.force)
             && let Some(running) = state.app(app).filter(|app| app.deployment.is_some())
         {
+            if of_manifest.is_empty()
+                && !self.changes_config(&state, app, values)?
+                && let Some(rollout) = self.rollout_to_join(&state, app)
+            {
+                let number = state.config(&key).map_or(0, |record| record.number);
+                return Ok(v1::ChangeConfigReply { apps: vec![rollout], number, ..Default::default() });
+            }
             return Err(Fault::Conflict(format!(
                 "app {app} is being deployed (v{}), so its config was not changed: wait \
                  for it (`nodectl status {app} --watch`), save the change with --no-deploy, or supersede \
@@ -150,31 +158,24 @@ impl Api {
         };
 
         let action = Action::SetConfig { key: key.clone(), values };
-        let mut after = state.clone();
-        let command = Command::new(self.store.now(), self.by(), action.clone());
-        let (outcome, _) = after.apply(state.index + 1, &command);
-        outcome.into_result().map_err(crate::StoreError::Rejected)?;
-        if let Some(app) = key.app() {
-            changed.extend(self.simulate_secrets(&mut after, &app, &secrets)?);
-            changed.sort();
-        }
+        let add_change = |transaction: &mut Transaction| -> Result<Vec<String>, Fault> {
+            transaction.add(action.clone())?;
+            key.app().map_or(Ok(Vec::new()), |app| self.add_secret_variables(transaction, &app, &secrets))
+        };
+        let mut transaction = self.transaction(&state);
+        changed.extend(add_change(&mut transaction)?);
+        changed.sort();
+
         let mut side_effects = None;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
-            roll.check_capacity(&after, app).await?;
-            side_effects = release_changes::side_effects(&after, app, &changed);
+            roll.check_capacity(transaction.state(), app).await?;
+            side_effects = release_changes::side_effects(transaction.state(), app, &changed);
         }
 
-        let after = if roll.dry_run {
-            after
-        } else {
-            let reply = self.store.propose(&self.by(), action).await?;
-            debug_assert!(matches!(reply, Reply::Done | Reply::Unchanged | Reply::Forgotten));
-            if let Some(app) = key.app() {
-                Box::pin(self.store_secrets(&app, &secrets)).await?;
-            }
-            self.view(false).await?.state
-        };
-        let apps = self.roll(&roll, &after, &touched).await?;
+        let simulated = roll.dry_run.then(|| Box::new(transaction.state().clone()));
+        let change = |again: &mut Transaction| add_change(again).map(drop);
+        let apps = Box::pin(self.commit_and_roll(transaction, &change, &roll, &touched)).await?;
+        let after = simulated.map_or_else(|| self.store.view().state, |state| *state);
         let has_release = apps.iter().any(|app| matches!(app.what, Some(v1::rolled_app::What::Started(_))));
 
         Ok(v1::ChangeConfigReply {
@@ -192,6 +193,19 @@ impl Api {
                 }))
                 .collect(),
         })
+    }
+
+    fn changes_config(
+        &self,
+        state: &ClusterState,
+        app: &AppKey,
+        mut values: BTreeMap<String, Option<String>>,
+    ) -> Result<bool, Fault> {
+        let key = ConfigKey::of_app(app);
+        let secrets = take_secrets(state, &key, &mut values);
+        let changes_values = state.config(&key).is_none_or(|record| !record.difference(&values).is_empty());
+        Ok(changes_values
+            || !self.add_secret_variables(&mut self.transaction(state), app, &secrets)?.is_empty())
     }
 }
 

@@ -69,7 +69,7 @@ impl Api {
                 // Copying the image may have taken minutes.
                 super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
             }
-            match self.store.propose(&self.by(), prepared.action.clone()).await {
+            match self.propose_or_join(&prepared.action).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
                 Err(error) => return Err(error.into()),

@@ -3,15 +3,22 @@
 
 use super::deploy::{MERGE_TRIES, content_hash};
 use super::{capacity, show, target};
-use crate::{Api, Fault};
+use crate::transaction::Transaction;
+use crate::{Api, Fault, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
-use nodectl_model::command::{Action, Reply};
+use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::reason::Reason;
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 use std::sync::Arc;
+
+/// Each attempt fails only because another change succeeded.
+const ATTEMPTS_MAX: u32 = 50;
+
+/// Adds the actions of a change to a transaction.
+pub(crate) type AddChange<'a> = &'a (dyn Fn(&mut Transaction) -> Result<(), Fault> + Sync);
 
 /// Selects which of the apps affected by a change get a new release.
 pub(crate) struct Roll {
@@ -59,6 +66,13 @@ impl Roll {
 struct Next {
     current: Arc<Release>,
     action: Action,
+    hash: String,
+}
+
+/// A release that a transaction deploys.
+struct Planned {
+    hash: String,
+    is_reused: bool,
 }
 
 /// Returns the app's next release, or the reason for not creating one.
@@ -103,16 +117,102 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
             metadata: current.spec.metadata.inherited(),
             ..configured.spec
         }),
-        hash,
+        hash: hash.clone(),
         force,
         reset_scale: false,
         reads: configured.reads,
     };
 
-    Ok(Next { current, action })
+    Ok(Next { current, action, hash })
 }
 
 impl Api {
+    /// Commits a change and the releases that it causes as one command, and returns the outcome for each app.
+    /// `change` is already in `transaction`. After a conflict, it is applied again to the newest state.
+    pub(crate) async fn commit_and_roll(
+        &self,
+        mut transaction: Transaction,
+        change: AddChange<'_>,
+        roll: &Roll,
+        touched: &[AppKey],
+    ) -> Result<Vec<v1::RolledApp>, Fault> {
+        if roll.dry_run {
+            return self.roll(roll, transaction.state(), touched).await;
+        }
+
+        let mut includes_releases = roll.deploy && transaction.is_atomic();
+        for _ in 0..ATTEMPTS_MAX {
+            let planned = includes_releases.then(|| self.add_releases(&mut transaction, roll, touched));
+            match (self.commit(transaction).await, planned) {
+                (Ok(()), Some(planned)) => return Ok(self.committed_rollouts(touched, planned)),
+                (Ok(()), None) => return self.roll(roll, &self.store.view().state, touched).await,
+                // The releases of very many apps exceed one log entry, so they follow the change.
+                (Err(StoreError::TooLarge(_)), Some(_)) => includes_releases = false,
+                (Err(StoreError::Rejected(Rejection::Conflict(_))), _) => {}
+                (Err(error), _) => return Err(error.into()),
+            }
+
+            transaction = self.transaction(&self.view(false).await?.state);
+            change(&mut transaction)?;
+        }
+        Err(Fault::Conflict("the config keeps being changed, so nothing was changed: try again".into()))
+    }
+
+    fn add_releases(
+        &self,
+        transaction: &mut Transaction,
+        roll: &Roll,
+        touched: &[AppKey],
+    ) -> Vec<Result<Planned, What>> {
+        let mut add = |key: &AppKey| -> Result<Planned, What> {
+            if !roll.is_chosen(key) {
+                return Err(What::Skipped("was not selected".into()));
+            }
+            let Next { action, hash, .. } = self.checked_next(transaction.state(), key, roll.force)?;
+            let reply =
+                transaction.add(action).map_err(|reason| What::Refused(format!("was refused: {reason}")))?;
+            Ok(Planned { hash, is_reused: matches!(reply, Reply::Deployed { reused: true, .. }) })
+        };
+        touched.iter().map(&mut add).collect()
+    }
+
+    /// The ids of deployments are known only after the commit.
+    fn committed_rollouts(
+        &self,
+        touched: &[AppKey],
+        planned: Vec<Result<Planned, What>>,
+    ) -> Vec<v1::RolledApp> {
+        let state = self.store.view().state;
+        let started = |key: &AppKey, planned: Planned| {
+            let release = state.releases_of(key).find(|release| release.hash == planned.hash)?;
+            let deployment =
+                state.deployments_of(key).filter(|it| it.release == release.number).map(|it| it.id).max()?;
+            Some(self.started(&state, release, deployment, planned.is_reused))
+        };
+
+        let outcomes = touched.iter().zip(planned).map(|(key, planned)| {
+            let what = match planned {
+                Ok(planned) => started(key, planned).unwrap_or_else(|| What::Skipped("was removed".into())),
+                Err(what) => what,
+            };
+            v1::RolledApp { app: key.app.to_string(), what: Some(what) }
+        });
+        outcomes.collect()
+    }
+
+    fn checked_next(&self, state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
+        let next = next(state, key, force)?;
+        state
+            .check_records(&next.action)
+            .map_err(|reason| What::Refused(format!("was refused: {}", Rejection::from(reason))))?;
+        if let Action::Deploy { spec, .. } = &next.action
+            && let Err(reason) = self.check_secret_variables(state, &key.tenant, spec)
+        {
+            return Err(What::Refused(format!("cannot use it: {reason}")));
+        }
+        Ok(next)
+    }
+
     /// Rolls out the selected apps and returns the outcome for each. `after` is the state with the change
     /// applied, used to preview apps that are not deployed.
     pub(crate) async fn roll(
@@ -145,15 +245,10 @@ impl Api {
         let mut tries = 1;
         loop {
             let state = self.view(false).await?.state;
-            let next = match next(&state, key, force) {
+            let next = match self.checked_next(&state, key, force) {
                 Ok(next) => next,
                 Err(what) => return Ok(what),
             };
-            if let Action::Deploy { spec, .. } = &next.action
-                && let Err(reason) = self.check_secret_variables(&state, &key.tenant, spec)
-            {
-                return Ok(What::Refused(format!("cannot use it: {reason}")));
-            }
 
             match self.store.propose(&self.by(), next.action.clone()).await {
                 Ok(Reply::Deployed { release, deployment, reused }) => {

@@ -99,7 +99,7 @@ impl Api {
         notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
         notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
 
-        match self.store.propose(&self.by(), action).await? {
+        match self.propose_or_join(&action).await? {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
                 app: app.key.to_string(),
                 release: number.0,

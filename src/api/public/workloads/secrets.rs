@@ -1,17 +1,19 @@
 //! The Secrets service. Values are encrypted before they are proposed and are never returned.
 
 use super::redeploy::Roll;
+use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError, auth, tenant};
 use nodectl_controller::vault::{Error, Reseal, Vault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::check_value;
 use nodectl_model::app::secret::{SecretId, SecretValue, VALUE_BYTES_MAX};
-use nodectl_model::command::{Action, Command, Rejection};
+use nodectl_model::command::{Action, Rejection};
 use nodectl_model::ids::{AppKey, SecretName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::{Request, Response, Status};
 
 /// Maximum attempts for a change that conflicts with concurrent ones.
@@ -101,47 +103,46 @@ impl Api {
             }
         }
 
-        let mut tries = 1;
-        loop {
-            let state = self.view(false).await?.state;
-            check_is_made(&state)?;
-            let users: Vec<AppKey> = state.apps_with_secret(&id).into_keys().collect();
-            let roll = Roll::new(roll.clone(), &format!("the secret {id}"), &users)?;
+        let state = self.view(false).await?.state;
+        check_is_made(&state)?;
+        let users: Vec<AppKey> = state.apps_with_secret(&id).into_keys().collect();
+        let roll = Roll::new(roll, &format!("the secret {id}"), &users)?;
 
-            // Setting the same value is a no-op, so scripts need not check first.
-            let newest = state.secret(&id).map(|secret| secret.newest());
-            let vault = self.vault()?;
-            // A value that cannot be decrypted counts as different, so setting it again repairs it.
-            let known = newest.and_then(|version| vault.open(&state, &id, version).ok());
-            if known.is_some_and(|known| known == value) {
-                let apps = self.roll(&roll, &state, &users).await?;
-                return Ok(v1::SetSecretReply { version: newest.unwrap_or_default(), changed: false, apps });
-            }
+        // Another attempt may give the secret another version.
+        let version = AtomicU64::new(0);
+        let change = |transaction: &mut Transaction| -> Result<(), Fault> {
+            version.store(self.add_secret(transaction, &id, &value)?, Ordering::Relaxed);
+            Ok(())
+        };
+        let mut transaction = self.transaction(&state);
+        change(&mut transaction)?;
+        let apps = Box::pin(self.commit_and_roll(transaction, &change, &roll, &users)).await?;
 
-            let mut after = state.clone();
-            let set = self.actions_to_set(&state, &id, &value)?;
-            let version = state.next_version(&id);
+        let version = version.load(Ordering::Relaxed);
+        let changed = state.secret(&id).is_none_or(|secret| secret.newest() != version);
+        Ok(v1::SetSecretReply { version, changed, apps })
+    }
 
-            for action in &set {
-                let command = Command::new(self.store.now(), self.by(), action.clone());
-                let (outcome, _) = after.apply(after.index + 1, &command);
-                outcome.into_result().map_err(StoreError::Rejected)?;
-            }
-
-            if !roll.dry_run {
-                match self.propose_all(set).await {
-                    Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => {
-                        tries += 1;
-                        continue;
-                    }
-                    proposed => proposed?,
-                }
-                after = self.view(false).await?.state;
-            }
-
-            let apps = self.roll(&roll, &after, &users).await?;
-            return Ok(v1::SetSecretReply { version, changed: true, apps });
+    /// Sets a secret, and returns its version. The same value changes nothing, so scripts need not check first.
+    pub(crate) fn add_secret(
+        &self,
+        transaction: &mut Transaction,
+        id: &SecretId,
+        value: &SecretValue,
+    ) -> Result<u64, Fault> {
+        let state = transaction.state();
+        let vault = self.vault()?;
+        // A value that cannot be decrypted counts as different, so setting it again repairs it.
+        let is_same = |version: &u64| vault.open(state, id, *version).is_ok_and(|known| known == *value);
+        if let Some(version) = state.secret(id).map(|secret| secret.newest()).filter(is_same) {
+            return Ok(version);
         }
+
+        let version = state.next_version(id);
+        for action in self.actions_to_set(state, id, value)? {
+            transaction.add(action)?;
+        }
+        Ok(version)
     }
 
     pub(crate) async fn propose_all(&self, actions: Vec<Action>) -> Result<(), StoreError> {

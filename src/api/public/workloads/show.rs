@@ -38,6 +38,7 @@ pub(crate) fn app_status(
         last.and_then(|it| it.spec.metadata.source.as_ref()).is_some_and(|it| !it.url.is_empty());
     let last = if is_fetched { last } else { state.base_release(app) };
     v1::AppStatus {
+        omitted_fields: Vec::new(),
         edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
         is_database: state.database(&app.key).is_some(),
@@ -90,10 +91,11 @@ pub(crate) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::
         bytes += prost::Message::encoded_len(&status);
         all.push(status);
         if bytes > DEFAULT_REPLY_BYTES {
-            all[trimmed..]
-                .iter_mut()
-                .filter_map(|status| status.release.as_mut())
-                .for_each(|release| release.spec = None);
+            for status in &mut all[trimmed..] {
+                if status.release.as_mut().and_then(|release| release.spec.take()).is_some() {
+                    status.omitted_fields.push("release.spec".into());
+                }
+            }
             trimmed = all.len();
         }
     }

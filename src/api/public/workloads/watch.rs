@@ -78,7 +78,12 @@ impl Query {
             }
         }
 
-        show::fit(reply, |reply| reply.apps.iter_mut().flat_map(|app| &mut app.instances).collect())
+        show::fit(reply, |reply| {
+            for app in &mut reply.apps {
+                app.omitted_fields.push("instances.observed.log_tail".into());
+            }
+            reply.apps.iter_mut().flat_map(|app| &mut app.instances).collect()
+        })
     }
 }
 

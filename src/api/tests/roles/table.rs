@@ -20,6 +20,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("viewer deployer app owner", "Logs/Search Logs/GetRetention History/Requests History/Incidents"),
     ("viewer deployer owner", "Priorities/GetLimit"),
+    ("viewer deployer app owner", "Waits/ForDeployment Waits/ForRemoval"),
     ("viewer deployer app owner other", "SelfService/Get SelfService/CreateTenant"),
     ("owner", "SelfService/RemoveTenant SelfService/ListDestinations"),
     ("owner", "Alerts/ListReceivers Alerts/SetReceiver Alerts/RemoveReceiver Alerts/TestReceiver"),
@@ -126,6 +127,16 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
                 code => code == Code::Unauthenticated,
             });
 
+            let by_token = with_token(&anonymous, &user.token).with_tenant("billing");
+            let refusal = by_token.call(&method, vec![Default::default()], false).await.err();
+            let passes_by_token = !refusal.is_some_and(|status| match status.code() {
+                Code::PermissionDenied => is_by_rule(&method, status.message()),
+                code => code == Code::Unauthenticated,
+            });
+            if passes_by_token != is_allowed(name, &method) {
+                wrong.push(format!("{name} {method}: passes gRPC with a token {passes_by_token}"));
+            }
+
             let response = post(&anonymous, &user.token, "billing", &method, json!({})).await;
             let passes_json = match response.status().as_u16() {
                 403 => !is_by_rule(&method, &text_of(response).await),
@@ -137,6 +148,10 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+fn with_token(channel: &tonic::transport::Channel, token: &str) -> nodectl_proto::raw::RawClient {
+    crate::tests::retries::with_header(channel, "authorization", &format!("Bearer {token}"))
 }
 
 /// A request about the app `shop` of the tenant `billing`, as far as `message` has fields for it.

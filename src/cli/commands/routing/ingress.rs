@@ -50,6 +50,9 @@ pub struct SetArguments {
     /// Load balancers whose forwarding headers are kept; replaces the list
     #[arg(long, value_name = "CIDR,...")]
     trusted_proxies: Vec<String>,
+    /// IP addresses of a load balancer for the API, to name in its certificate; replaces the list
+    #[arg(long, value_name = "IP,...")]
+    api_addresses: Vec<String>,
     /// Accept PROXY protocol headers from trusted proxies
     #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on")]
     proxy_protocol: Option<String>,
@@ -129,6 +132,7 @@ impl SetArguments {
             ("dashboard-host", self.dashboard_host),
             ("dashboard-tls", self.dashboard_tls),
             ("trusted-proxies", (!self.trusted_proxies.is_empty()).then(|| self.trusted_proxies.join(","))),
+            ("api-addresses", (!self.api_addresses.is_empty()).then(|| self.api_addresses.join(","))),
             ("proxy-protocol", self.proxy_protocol),
             ("acme-directory", self.acme_directory),
             ("acme-email", self.acme_email),

@@ -1,5 +1,8 @@
 //! Incoming connections and their origin.
 
+mod authority;
+
+use authority::LocalConnection;
 use futures_util::TryStreamExt;
 use nodectl_dashboard::Takeover;
 use nodectl_pki::mesh::{Accepted, Caller};
@@ -23,7 +26,7 @@ pub(super) fn connections(listener: UnixListener) -> Connections {
     Box::pin(futures_util::stream::unfold(listener, |listener| async move {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => return Some((Ok(connection(stream)), listener)),
+                Ok((stream, _)) => return Some((Ok(connection(LocalConnection::new(stream))), listener)),
                 Err(error) => {
                     tracing::warn!(%error, "could not accept a connection to the API; trying again");
                     tokio::time::sleep(RETRY).await;

@@ -1,0 +1,61 @@
+//! Applies several actions in one command, so that either all of them take effect or none.
+
+use super::Effects;
+use crate::app::config::ConfigKey;
+use crate::command::{Action, Command, Rejection, Reply, Touched};
+use crate::state::ClusterState;
+use std::collections::BTreeMap;
+
+impl ClusterState {
+    pub(super) fn apply_transaction(
+        &mut self,
+        fx: &mut Effects<'_>,
+        reads: &BTreeMap<ConfigKey, u64>,
+        steps: &[Action],
+    ) -> Result<Reply, Rejection> {
+        if self.has_config_moved(reads) {
+            return Err(Rejection::Conflict("the config was changed concurrently: try again".into()));
+        }
+        steps.iter().try_for_each(|step| self.check_spares_databases(step))?;
+
+        let before = self.clone();
+        let result = self.run_steps(fx, steps, Reply::Unchanged);
+        if result.is_err() {
+            *self = before;
+            fx.touched = Touched::default();
+        }
+        result
+    }
+
+    /// Returns the reply of the last deploy, or else the first reply that reports a change. After an error, the
+    /// caller must restore the state.
+    pub(crate) fn run_steps(
+        &mut self,
+        fx: &mut Effects<'_>,
+        steps: &[Action],
+        mut reply: Reply,
+    ) -> Result<Reply, Rejection> {
+        for step in steps {
+            let command = Command::new(fx.command.at, fx.command.by.clone(), step.clone());
+            let mut inner = Effects {
+                index: fx.index,
+                command: &command,
+                touched: Touched::default(),
+                refused: 0,
+                events: std::mem::take(&mut fx.events),
+                filled: BTreeMap::new(),
+            };
+            let result = self.within_quota(&mut inner, Self::act);
+            fx.events = inner.events;
+            fx.touched.merge(inner.touched);
+            fx.refused += inner.refused;
+
+            let step_reply = result?;
+            if reply == Reply::Unchanged || matches!(step_reply, Reply::Deployed { .. }) {
+                reply = step_reply;
+            }
+        }
+
+        Ok(reply)
+    }
+}
