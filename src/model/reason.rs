@@ -5,12 +5,17 @@
 
 use std::fmt;
 
+/// Precedes the last part of a finished deployment's message, which names the instances that could not start.
+pub const SHORTFALL_SEPARATOR: &str = "; warning: ";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// A change was not rolled out to a stopped app.
     AppStopped,
     /// A ready instance became unready only because its health checks timed out.
     Busy,
+    /// An instance was stopped so that its successor can use its capacity.
+    MakesRoom,
     /// The kernel killed an instance that was below its own limit.
     MemoryPressure,
     /// An instance did not pass its health check within the grace period.
@@ -35,6 +40,7 @@ impl Reason {
         match self {
             Reason::AppStopped => "is stopped",
             Reason::Busy => "busy or stuck",
+            Reason::MakesRoom => "makes room for its successor",
             Reason::MemoryPressure => "memory pressure on its node",
             Reason::NotHealthyInTime => "not healthy within",
             Reason::OutOfMemory => "out of memory",

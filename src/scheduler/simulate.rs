@@ -11,11 +11,12 @@ use super::placement::unplaced::Unplaced;
 use super::plan::{Plan, plan_with};
 use super::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
-use nodectl_model::app::Deployment;
+use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, ChangeKind, Command, NodeFacts, Rejection, Report, Touched};
-use nodectl_model::ids::{AppKey, InstanceId, NodeId, NodeName, Zone};
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, NodeName, ProcessKey, Zone};
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::{Reason, SHORTFALL_SEPARATOR};
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -165,6 +166,16 @@ pub fn foresee_state(
     app: &AppKey,
     action: Action,
 ) -> Result<(Foreseen, ClusterState), Rejection> {
+    foresee_with_warnings(state, app, action).map(|(foreseen, after, _)| (foreseen, after))
+}
+
+/// As [`foresee_state`], and also warns of a rollout that finishes but runs fewer instances than wanted.
+#[doc(hidden)]
+pub fn foresee_with_warnings(
+    state: &ClusterState,
+    app: &AppKey,
+    action: Action,
+) -> Result<(Foreseen, ClusterState, Vec<String>), Rejection> {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
@@ -179,6 +190,7 @@ pub fn foresee_state(
     let mut dirty = outcome.touched.apps.clone();
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
 
+    let deployment = world.state.app(app).and_then(|app| app.deployment);
     let after = world.settle(Some(dirty));
     let places = places(&after.state).into_iter().filter(|((of, _), _)| of == app);
     let places = places.filter_map(|((_, name), node)| Some((name, node?)));
@@ -196,12 +208,30 @@ pub fn foresee_state(
     }
     simulation.unplaced.retain(|unplaced| !unplaced.slots.is_empty());
 
+    let in_place = after.replaced_in_place.iter().filter(|key| key.app == *app);
+    let mut warnings: Vec<String> = in_place.map(|key| describe_in_place(&before.state, key)).collect();
+    let deployment = deployment.and_then(|id| after.state.deployments.get(&(app.clone(), id)));
+    let done = deployment.filter(|deployment| deployment.status == DeploymentStatus::Done);
+    if let Some((_, shortfall)) = done.and_then(|done| done.message.split_once(SHORTFALL_SEPARATOR)) {
+        warnings.push(format!("warning: {shortfall}"));
+        simulation.unplaced.retain(|unplaced| unplaced.app != *app);
+    }
+
     let foreseen = Foreseen {
         places: places.collect(),
         stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
         simulation,
     };
-    Ok((foreseen, after.state))
+    Ok((foreseen, after.state, warnings))
+}
+
+fn describe_in_place(state: &ClusterState, key: &ProcessKey) -> String {
+    let serving = state.instances_of(&key.app).filter(|it| it.process == key.process && state.serves(it));
+    let effect = match serving.count() {
+        0 | 1 => "it is unavailable until its new instance is ready",
+        _ => "its instances are stopped and replaced one at a time",
+    };
+    format!("warning: no node can take an extra instance of {}, so {effect}", key.process)
 }
 
 /// Returns a copy of the state with all down nodes marked up.
@@ -256,6 +286,8 @@ struct SettledState {
     unsettled: bool,
     /// The time of the last change.
     last: Timestamp,
+    /// The processes of which an instance stopped to make room for its successor.
+    replaced_in_place: BTreeSet<ProcessKey>,
 }
 
 /// Computes the baseline: completes work in progress, so that it is not attributed to the simulated event.
@@ -353,6 +385,7 @@ impl Copy {
         // The question is about the present counts, however far the timers advance the time.
         let schedule_time = Some(self.state.now);
         let mut unplaced: BTreeMap<AppKey, Vec<Unplaced>> = BTreeMap::new();
+        let mut replaced_in_place = BTreeSet::new();
         for _ in 0..ROUNDS_MAX {
             queue.wake(self.state.now);
             if !queue.is_empty() {
@@ -371,6 +404,8 @@ impl Copy {
                 queue.planned(&self.state, &planned);
                 if !planned.changes.is_empty() {
                     last = self.state.now;
+                    replaced_in_place
+                        .extend(planned.changes.iter().filter_map(|it| self.makes_room(&it.kind)));
                     self.obey(&planned, &mut queue);
                 }
                 continue;
@@ -380,13 +415,19 @@ impl Copy {
                 Some(at) => self.state.now = self.state.now.max(at),
                 None => {
                     let unplaced = unplaced.into_values().flatten().collect();
-                    return SettledState { state: self.state, unplaced, unsettled: false, last };
+                    return SettledState {
+                        state: self.state,
+                        unplaced,
+                        unsettled: false,
+                        last,
+                        replaced_in_place,
+                    };
                 }
             }
         }
 
         let unplaced = unplaced.into_values().flatten().collect();
-        SettledState { state: self.state, unplaced, unsettled: true, last }
+        SettledState { state: self.state, unplaced, unsettled: true, last, replaced_in_place }
     }
 
     /// Completes pending stops, and marks instances on their first start as ready.
@@ -443,6 +484,11 @@ impl Copy {
 }
 
 impl Copy {
+    fn makes_room(&self, change: &ChangeKind) -> Option<ProcessKey> {
+        let ChangeKind::Stop { instance, reason } = change else { return None };
+        self.state.instance(*instance).filter(|_| Reason::MakesRoom.is_in(reason)).map(|it| it.process_key())
+    }
+
     fn runs_once(&self, instance: &Instance) -> bool {
         let release = self.state.release(&instance.app, instance.release);
         let process = release.and_then(|release| release.spec.processes.get(&instance.process));

@@ -14,7 +14,7 @@ const DEFAULT_SEEDS: u64 = 40;
 
 impl World {
     pub fn has_bad_nodes(&self) -> bool {
-        self.seed >= FIRST_SEED && !self.has_volumes()
+        self.seed >= FIRST_SEED && !self.has_volumes() && !self.has_outage()
     }
 
     pub fn is_bad_node(&self, node: usize) -> bool {

@@ -5,7 +5,8 @@
 //! with their gates and requests, people, and faults. openraft is not: tests/cluster has it.
 //!
 //! After every event the invariants (one a file in `invariants/`) look at what it has made
-//! true. Then everything heals, and must become as wanted (`healed.rs`).
+//! true. Then everything heals, and must become as wanted (`healed.rs`). In some seeds a minority
+//! then goes down for good, and apps must still be changed (`outage.rs`).
 //!
 //! A run is a function of its seed. To look at one:
 //! `NODECTL_SIM_SEED=42 cargo test --test sim -- --nocapture` prints every event;
@@ -24,6 +25,7 @@ mod leases;
 mod log;
 mod node;
 mod operator;
+mod outage;
 #[cfg(debug_assertions)]
 mod planted;
 mod priorities;

@@ -2,8 +2,9 @@
 
 use crate::coverage::Coverage;
 use crate::healed::{AGAIN_MS, LIMIT_MS, STAYS_MS};
-use crate::invariants;
-use crate::setup;
+use crate::invariants::{self, Invariant};
+use crate::world::World;
+use crate::{outage, setup};
 
 pub struct Report {
     pub coverage: Coverage,
@@ -26,21 +27,8 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     world.trace.all = traced && std::env::var("NODECTL_SIM_SEED").is_ok();
 
     let mut invariants = invariants::all();
-    let fails = |world: &crate::world::World, invariant: &'static str, message: String| Failure {
-        invariant,
-        message,
-        at_ms: world.now,
-        trace: world.trace.tell(),
-    };
     loop {
-        world.step();
-        for fact in std::mem::take(&mut world.facts) {
-            for invariant in &mut invariants {
-                if let Err(message) = invariant.check(&world, &fact) {
-                    return Err(fails(&world, invariant.name(), message));
-                }
-            }
-        }
+        step(&mut world, &mut invariants)?;
 
         let deadline =
             world.converged_at.map_or(world.faults.end_at + LIMIT_MS, |at| at + STAYS_MS + AGAIN_MS);
@@ -60,5 +48,24 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
         world.cover("requests were answered once all was well");
     }
 
+    if world.has_outage() {
+        outage::run(&mut world, &mut invariants)?;
+    }
+
     Ok(Report { coverage: world.coverage, events: world.events })
+}
+
+/// Lets one event happen, and checks the invariants.
+pub fn step(world: &mut World, invariants: &mut [Box<dyn Invariant>]) -> Result<(), Failure> {
+    world.step();
+    for fact in std::mem::take(&mut world.facts) {
+        for invariant in invariants.iter_mut() {
+            invariant.check(world, &fact).map_err(|message| fails(world, invariant.name(), message))?;
+        }
+    }
+    Ok(())
+}
+
+pub fn fails(world: &World, invariant: &'static str, message: String) -> Failure {
+    Failure { invariant, message, at_ms: world.now, trace: world.trace.tell() }
 }

@@ -59,6 +59,9 @@ pub fn world(seed: u64) -> World {
     if world.has_volumes() {
         world.append("node-1", Action::RaiseFeatureLevel { level: 3 });
     }
+    if let Some(level) = world.outage_feature_level() {
+        world.append("node-1", Action::RaiseFeatureLevel { level });
+    }
     for node in 0..nodes {
         world.later(node as u64, WorldEvent::StartProcess { node });
     }

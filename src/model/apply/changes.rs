@@ -4,12 +4,14 @@
 use super::Effects;
 use crate::app::DeploymentStatus;
 use crate::app::config::ConfigKey;
+use crate::cluster::features::LEVEL_5;
 use crate::cluster::node::NodeStatus;
 use crate::command::{Change, ChangeKind, Expect};
 use crate::event::EventKind;
 use crate::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
 use crate::instance::{Cause, Desired, Instance, Observed, Phase};
 use crate::planted::{Bug, is_planted};
+use crate::reason::Reason;
 use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -266,7 +268,9 @@ impl ClusterState {
 
         let over = instance.desired == Desired::Stop && seen.phase == Phase::Stopped;
         self.put_instance(instance);
-        if over {
+        // The record holds the freed capacity until the plan that places the successor forgets it.
+        let holds_capacity = self.feature_level >= LEVEL_5 && Reason::MakesRoom.is_in(&old.cause.reason);
+        if over && !holds_capacity {
             self.forget(fx, old.id, &format!("stopped: {}", old.cause.reason));
         }
     }

@@ -2,6 +2,7 @@
 
 use super::refusal::{Refusal, Remedy};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::ids::{AppKey, ProcessName, ReleaseNumber};
 use nodectl_model::instance::Desired;
 use nodectl_model::resources::Resources;
@@ -26,6 +27,7 @@ impl Refusal {
             .filter(|i| i.process == *process && i.release != release && i.desired == Desired::Run)
             .filter(|i| state.nodes.get(&i.node).is_some_and(|node| node.name == *on))
             .fold(Resources::default(), |sum, i| sum.saturating_add(state.need_of(i)));
-        !self.bound && more.saturating_sub(freed) == Resources::default()
+        // From level 5, a rolling update stops an old instance by itself wherever that helps.
+        state.feature_level < LEVEL_5 && !self.bound && more.saturating_sub(freed) == Resources::default()
     }
 }

@@ -1,6 +1,7 @@
 //! Plans changes from one snapshot, visiting apps in key order and then their processes. Each
 //! change records the versions it read, so that `apply` rejects only stale changes.
 
+mod freed;
 mod priorities;
 mod replacement;
 mod schedule;
@@ -20,7 +21,8 @@ use super::rollout::process::Process;
 use super::rollout::stage::{self, Deploying, Sorted};
 use super::rollout::starts::{Opening, Starts};
 use super::rollout::succession::Succession;
-use super::rollout::{Step, Stop, plan_dropped, plan_stops};
+use super::rollout::verdict::is_up;
+use super::rollout::{Step, Stop, in_place, plan_dropped, plan_stops};
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::cluster::node::Node;
@@ -96,13 +98,16 @@ fn plan_apps<'a>(
         schedule_time,
         pool: None,
         claims: Claims::of(&ctx),
+        freed: Vec::new(),
         shared: Default::default(),
         weight: 0,
         plan: Plan::default(),
     };
 
     planner.hold_claims();
+    planner.hold_freed(apps);
     planner.apps(apps.iter().copied());
+    planner.release_freed(|_| true);
     if planner.plan.unfinished.is_none() && !planner.plan.report.is_empty() {
         planner.preempt();
     }
@@ -116,6 +121,7 @@ struct Planner<'c, 'a> {
     /// Built when the first instance needs placing.
     pool: Option<Pool<'a>>,
     claims: Claims<'a>,
+    freed: Vec<freed::Freed<'a>>,
     shared: shared::NewSharedVolumes,
     /// The size of the changes so far, in units of `COMMON_BYTES`.
     weight: usize,
@@ -240,6 +246,7 @@ impl<'a> Planner<'_, 'a> {
                 self.wake_at(app, at);
             }
             if process.spec.is_some() {
+                self.release_freed(|instance| instance.app == app.key && instance.process == *process.name);
                 self.with_claims_of(&app.key, Some(process.name), |this| {
                     this.process(goal, process, &succession, made, remnants);
                 });
@@ -308,9 +315,12 @@ impl<'a> Planner<'_, 'a> {
     /// Whether a recreate rollout must still wait for another release's instances to stop.
     fn has_remnants(&self, goal: &Goal<'_>, process: &Process<'_>) -> bool {
         let other = |instance: &Instance| goal.place.is_some_and(|r| r.number != instance.release);
+        // A down node cannot confirm a stop. The instance's slot stays vacant, so its volumes get no second writer.
+        let is_excused =
+            |instance: &Instance| process.excused > 0 && !process.exclusive && !is_up(self.state, instance);
         process.recreate
             && (process.old.iter().any(|(i, why)| matches!(why, Why::Release) && other(i))
-                || process.stopping.iter().any(|i| other(i)))
+                || process.stopping.iter().any(|i| other(i) && !is_excused(i)))
             || process.spec.is_none()
                 && recreates(goal)
                 && !(process.old.is_empty() && process.stopping.is_empty())
@@ -330,6 +340,7 @@ impl<'a> Planner<'_, 'a> {
         made.iter().for_each(|node| step.spread.add(node, false));
 
         let stops = std::mem::take(&mut step.stops);
+        let has_stops = !stops.is_empty();
         let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
         self.stop_for_successors(goal, stops, succession);
         if starts.count == 0 {
@@ -340,6 +351,11 @@ impl<'a> Planner<'_, 'a> {
         let Some(mut requirements) = process.requirements(ctx, &step.current, &pool.placed) else { return };
         if goal.deployment.is_some() && step.current.is_empty() && starts.count == 1 {
             pool.avoid_if_possible(&mut requirements, &state.nodes_of_failed_deploys(process.app));
+        }
+
+        if !has_stops && let Some(stop) = in_place::plan_stop(ctx, goal, process, &requirements, pool) {
+            self.stop(goal, vec![stop]);
+            return;
         }
 
         let number = release.number;

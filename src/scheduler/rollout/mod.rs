@@ -1,10 +1,13 @@
 //! Plans one rollout step for a process: which instances to stop and how many to start. At most
 //! `wanted + surge` run at any step, and an old one is stopped only if `wanted - unavailable` ready
-//! ones remain. `scheduler/placement/spread.rs` chooses which.
+//! ones remain. `scheduler/placement/spread.rs` chooses which. `shortfall.rs` and `in_place.rs` have the two
+//! exceptions: nodes that are down, and nodes that are full.
 
 pub(super) mod eviction;
 pub(super) mod goal;
+pub(super) mod in_place;
 pub(super) mod process;
+mod shortfall;
 pub(super) mod stage;
 pub(super) mod starts;
 pub(super) mod succession;
@@ -97,7 +100,9 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
     for (instance, node) in &process.lost {
         let taken = process.current.iter().any(|i| i.slot == instance.slot && process.is_ready(i));
         let enough = !process.follows_nodes && kept_ready >= process.wanted;
-        if (taken || enough || process.exclusive) && !succession.kept.contains(&instance.id) {
+        // Otherwise a replaced release would serve again when the node returns.
+        let is_obsolete = process.is_final && Some(instance.release) != process.release;
+        if (taken || enough || is_obsolete || process.exclusive) && !succession.kept.contains(&instance.id) {
             let reason = format!("replaced, since {} is down", node.name);
             stops.push(Stop { instance, reason, reads_node: true });
         }

@@ -1,7 +1,7 @@
 //! One process's instances, classified against the desired state.
 
-use super::Stop;
 use super::goal::{Goal, Standing, Why, standing};
+use super::{Stop, shortfall};
 use crate::context::Context;
 use crate::extent;
 use crate::placement::requirements::{Placed, PlacementRequirements};
@@ -9,6 +9,7 @@ use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use nodectl_model::app::variants::Platforms;
 use nodectl_model::app::volume::{Mount, SHARED_SLOT};
 use nodectl_model::app::{ProcessSpec, Release, Stage, Strategy};
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -24,6 +25,10 @@ pub struct Process<'a> {
     /// The desired release.
     pub release: Option<ReleaseNumber>,
     pub wanted: u32,
+    /// The wanted instances that cannot run now, and that the rollout goes without. See `shortfall.rs`.
+    pub excused: u32,
+    /// No revert can bring another release back.
+    pub is_final: bool,
     /// Instances beyond this count are surplus: `wanted`, or a held release's count if that is higher.
     pub most: u32,
     /// The deployment is paused. A slot may then have one instance of each release, and both stay.
@@ -65,6 +70,13 @@ pub struct Process<'a> {
 impl<'a> Process<'a> {
     /// All processes of the app: those in the release, and those that only existing instances have.
     pub fn all_of(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
+        let mut all = Self::classify(ctx, goal);
+        shortfall::excuse(ctx, goal, &mut all);
+        all
+    }
+
+    /// As [`Self::all_of`], with no instance excused.
+    pub(super) fn classify(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
         let mut all: BTreeMap<&ProcessName, Process<'a>> = BTreeMap::new();
         for name in goal.place.iter().flat_map(|release| release.spec.processes.keys()) {
             all.insert(name, Process::empty(ctx, name, goal));
@@ -124,6 +136,8 @@ impl<'a> Process<'a> {
             spec,
             release: goal.place.map(|release| release.number),
             wanted,
+            excused: 0,
+            is_final: ctx.state.feature_level >= LEVEL_5 && goal.deployment.is_none() && goal.held.is_none(),
             most: count(goal.held).max(wanted).saturating_add(if paused { surge } else { 0 }),
             paused,
             kept_for: count(goal.previous).max(wanted),
@@ -197,9 +211,14 @@ impl<'a> Process<'a> {
         self.current.iter().filter(|i| self.is_ready(i)).count() as u32
     }
 
-    /// Whether all wanted instances are current and ready, so that no old instance is needed.
+    /// The number of instances that must be ready for the rollout to finish.
+    pub fn required(&self) -> u32 {
+        self.wanted - self.excused
+    }
+
+    /// Whether all required instances are current and ready, so that no old instance is needed.
     pub fn is_complete(&self) -> bool {
-        self.ready_current() >= self.wanted
+        self.ready_current() >= self.required()
     }
 
     /// The number of the previous release's instances to recreate after node losses during a rollout. The
@@ -212,6 +231,7 @@ impl<'a> Process<'a> {
     pub fn owed_with(&self, there: u32) -> u32 {
         let Some((before, count)) = self.before.filter(|_| !self.is_complete()) else { return 0 };
         let lost = self.lost.iter().filter(|(i, _)| i.release == before).count() as u32;
+        let count = if self.excused > 0 { count.min(self.required()) } else { count };
         lost.min(count.saturating_sub(self.unavailable + self.ready_current() + there))
     }
 
@@ -347,7 +367,7 @@ impl<'a> Process<'a> {
 
     /// The ready count that old instances are kept to maintain.
     pub fn kept_now(&self) -> u32 {
-        if self.is_complete() { self.wanted } else { self.kept_for }
+        if self.is_complete() || self.excused > 0 { self.required() } else { self.kept_for }
     }
 
     /// Whether an incomplete deployment is raising the instance count.

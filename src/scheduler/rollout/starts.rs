@@ -47,7 +47,8 @@ impl<'s, 'a> Starts<'s, 'a> {
         // A move always starts the replacement first, regardless of the deployment's surge.
         let surge = if step.leaving().next().is_some() { process.surge.max(1) } else { process.surge };
         let apart = process.recreate || process.stops_first;
-        let most = if apart { process.wanted } else { process.kept_now().saturating_add(surge) };
+        let most =
+            if apart { process.wanted } else { process.kept_now().max(process.wanted).saturating_add(surge) };
 
         // Duplicates of a slot count once.
         let slots: BTreeSet<u32> = step.current.iter().map(|i| i.slot).collect();

@@ -94,6 +94,7 @@ impl Succession {
         let nodes = vacant.iter().filter_map(|successor| successor.home()).chain(refilled);
         nodes.filter_map(|node| ctx.state.nodes.get(&node)).for_each(|node| requirements.count(node));
 
+        let mut placed = (process.current.len() - process.silent.len()) as u32;
         for successor in occupied {
             let ids = || successor.predecessors.iter().map(|instance| instance.id);
             self.succeeded.extend(ids());
@@ -103,7 +104,11 @@ impl Succession {
             }
 
             match forecast.place(pool, &mut requirements, successor) {
-                Some(growth) => self.growth.extend(ids().take(1).map(|id| (id, growth))),
+                Some(growth) => {
+                    placed += 1;
+                    self.growth.extend(ids().take(1).map(|id| (id, growth)));
+                }
+                None if !process.stops_first && process.excused > 0 && placed >= process.required() => {}
                 None if is_volume_bug_planted(VolumeBug::StopsWithoutPlace) => {}
                 None => {
                     self.kept.extend(ids());
@@ -188,7 +193,7 @@ impl Succession {
         let process = successors[0].process;
         let is_served = |successor: &&Successor<'_, '_>| successor.predecessors.iter().any(|i| i.is_ready());
         let mut serving = process.ready_current() + successors.iter().filter(is_served).count() as u32;
-        let floor = process.wanted.saturating_sub(process.unavailable.max(1));
+        let floor = process.required().saturating_sub(process.unavailable.max(1));
         // A process that no longer has volumes starts its own successors first, and then stops the instance.
         let starts_first = |instance: &&Instance| {
             let owner = processes.iter().find(|owner| *owner.name == instance.process);

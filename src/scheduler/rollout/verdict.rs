@@ -4,6 +4,7 @@
 use super::eviction;
 use super::goal::Goal;
 use super::process::Process;
+use super::shortfall;
 use super::succession::Succession;
 use super::successor::Successor;
 use crate::context::Context;
@@ -43,12 +44,17 @@ pub(crate) fn verdict(
 ) -> Option<End> {
     if is_done(ctx, goal, deployment, processes) {
         let ready = processes.iter().filter(|p| p.spec.is_some_and(|spec| !spec.once));
-        let counts: Vec<String> = ready.map(|p| format!("{} {}/{}", p.name, p.wanted, p.wanted)).collect();
+        let counts: Vec<String> =
+            ready.map(|p| format!("{} {}/{}", p.name, p.required(), p.wanted)).collect();
         let counts =
             if counts.is_empty() { "no long-running processes".to_owned() } else { counts.join(", ") };
         return Some(End {
             status: DeploymentStatus::Done,
-            message: format!("ready: {counts}{}", describe_canary(deployment)),
+            message: format!(
+                "ready: {counts}{}{}",
+                describe_canary(deployment),
+                shortfall::describe(ctx, processes)
+            ),
         });
     }
 
@@ -89,7 +95,7 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
                 && i.is_ready_or_completed()
                 && is_up(state, i)
         });
-        ready.count() as u32 >= process.wanted
+        ready.count() as u32 >= process.required()
     });
 
     // A per-node instance stays on a draining node until all others have left.
@@ -282,7 +288,16 @@ pub(crate) fn waits_for<'a>(
         }
 
         let there = new.iter().filter(|i| i.process == *process.name).count() as u32;
-        if there < process.wanted {
+        if there < process.required() {
+            let makes_room =
+                |old: &&&Instance| Reason::MakesRoom.is_in(&old.cause.reason) && is_up(state, old);
+            if let Some(old) = process.stopping.iter().find(makes_room) {
+                return (
+                    format!("{} stops first, since no node can take an extra instance", on_node(state, old)),
+                    None,
+                );
+            }
+
             let stay: Vec<&Instance> =
                 process.current.iter().copied().filter(|i| i.release == deployment.release).collect();
             let Some(mut requirements) = process.requirements(ctx, &stay, &pool.placed) else { continue };
@@ -325,7 +340,7 @@ pub(crate) fn tell_awaited(state: &ClusterState, successor: &Successor<'_, '_>) 
     Some(format!("{name}.{slot} gets its volumes once {} (v{release}) has stopped", on_node(state, awaited)))
 }
 
-pub(super) fn is_up(state: &ClusterState, instance: &Instance) -> bool {
+pub(crate) fn is_up(state: &ClusterState, instance: &Instance) -> bool {
     state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
 }
 

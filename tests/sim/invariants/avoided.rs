@@ -1,7 +1,7 @@
 //! An instance is placed on a quarantined node, or one where its process failed, only if no other
 //! node has room for it.
 
-use super::{Invariant, placed};
+use super::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
 use nodectl::model::command::{Action, ChangeKind};
 use nodectl::model::ids::NodeId;
@@ -34,6 +34,11 @@ impl Invariant for Avoided {
         };
 
         for instance in placed(before, after) {
+            // With `unique`, a node that has room may be no alternative.
+            if spec_of(after, instance).is_some_and(|spec| !spec.placement.max_per.is_empty()) {
+                continue;
+            }
+
             // The plan was made between these two times, and an avoidance may expire in between.
             let [earliest, latest] = [known.now, after.now]
                 .map(|now| known.suspects(now).avoided_by(&instance.app, &instance.process));

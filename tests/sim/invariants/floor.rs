@@ -1,15 +1,18 @@
 //! The controller never takes a serving process below its floor: the wanted count less what
 //! its policy says may be unavailable; while a deployment has not earned its place, the count
-//! of what served before. A deployment that fails costs nothing.
+//! of what served before. A deployment that fails costs nothing. From feature level 5, instances that
+//! no node could run do not count, and `in_place.rs` judges the stops on full nodes.
 
 use super::Invariant;
+use super::in_place::makes_room;
 use super::preemption::is_victim;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
-use nodectl::model::app::{App, DeploymentStatus, Stage, Strategy};
+use nodectl::model::app::{App, DeploymentStatus, Release, Stage, Strategy};
 use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::ids::ProcessName;
 use nodectl::model::instance::{Desired, Instance};
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub struct Floor;
@@ -27,7 +30,10 @@ impl Invariant for Floor {
 
         let runs = |state: &ClusterState, id| state.instance(id).is_some_and(|i| i.desired == Desired::Run);
         let is_stopped = |i: &Instance| {
-            runs(before, i.id) && !runs(after, i.id) && !is_victim(&entry.command.action, i.id)
+            runs(before, i.id)
+                && !runs(after, i.id)
+                && !is_victim(&entry.command.action, i.id)
+                && !makes_room(after, i.id)
         };
         for key in &entry.outcome.touched.apps {
             let Some(app) = known.app(key) else { continue };
@@ -82,6 +88,9 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
         let floor = wanted.max(earlier).saturating_sub(spare);
         // Where more are wanted than there were, those that are new need no room beside all of the old.
         let floor = if earlier > 0 { floor.min(earlier) } else { floor };
+        let runnable = runnable(known, app, name, release);
+        let floor =
+            if runnable < wanted { floor.min(runnable).min(wanted.saturating_sub(spare)) } else { floor };
         if has < floor {
             return Err(format!(
                 "{}/{name} went from {} to {has} ready, its floor is {floor}; before: {}",
@@ -93,6 +102,32 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
     }
 
     Ok(())
+}
+
+/// The wanted instances of the release that the open nodes could run, if the process had no others. It knows only
+/// the rules that the simulator uses: memory and `unique`.
+fn runnable(state: &ClusterState, app: &App, name: &ProcessName, release: &Release) -> u32 {
+    let spec = &release.spec.processes[name];
+    let wanted = app.count(name, spec);
+    if state.feature_level < 5 {
+        return wanted;
+    }
+
+    let is_own = |i: &Instance| i.app == app.key && i.process == *name;
+    let open = || state.nodes.values().filter(|node| node.accepts_instances());
+    let by_memory = open().map(|node| {
+        let others = state.instances_on(node.id).filter(|i| !is_own(i) && i.desired == Desired::Run);
+        let used: u64 = others.map(|i| state.need_of(i).memory_bytes).sum();
+        (node.capacity.memory_bytes.saturating_sub(used) / spec.need().memory_bytes) as u32
+    });
+    let by_limits =
+        spec.placement.max_per.keys().map(|attribute| {
+            open().filter_map(|node| attribute.of(node)).collect::<BTreeSet<_>>().len() as u32
+        });
+    let running = state.instances_of(&app.key).filter(|i| is_own(i) && i.desired == Desired::Run);
+    let away = running.filter(|i| i.release == release.number && !is_up(state, i)).count() as u32;
+
+    by_limits.chain([by_memory.sum()]).fold(wanted.saturating_sub(away), u32::min).max(1).min(wanted)
 }
 
 fn is_up(state: &ClusterState, instance: &Instance) -> bool {

@@ -11,6 +11,7 @@ mod drained;
 mod exclusive;
 mod floor;
 mod gate;
+mod in_place;
 mod indexes;
 mod observed;
 mod one_attempt;
@@ -48,6 +49,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<exclusive::Exclusive>::default(),
         Box::<floor::Floor>::default(),
         Box::<gate::Gate>::default(),
+        Box::<in_place::InPlace>::default(),
         Box::<indexes::Indexes>::default(),
         Box::<observed::Observed>::default(),
         Box::<one_attempt::OneAttempt>::default(),

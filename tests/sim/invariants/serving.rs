@@ -2,6 +2,7 @@
 //! stays at least. And a release gets a part of the requests only when it has somebody ready.
 
 use super::Invariant;
+use super::in_place::makes_room;
 use super::preemption::is_victim;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
@@ -35,7 +36,10 @@ impl Invariant for Serving {
             }
             check_parts(known, after, app, new)?;
             check_somebody_stays(known, app, |i| {
-                runs(before, i) && !runs(after, i) && !is_victim(&entry.command.action, i.id)
+                runs(before, i)
+                    && !runs(after, i)
+                    && !is_victim(&entry.command.action, i.id)
+                    && !makes_room(after, i.id)
             })?;
         }
 
@@ -77,7 +81,7 @@ fn check_somebody_stays(
         let wanted = app.count(&web, process);
         let spare = release.spec.deploy.max_unavailable.of_rounded_down(wanted);
         // People said that it may be stopped whole.
-        if release.spec.deploy.strategy == Strategy::Recreate || spare >= wanted {
+        if release.spec.deploy.strategy == Strategy::Recreate || spare >= wanted || process.stops_first() {
             return Ok(());
         }
     }

@@ -53,9 +53,9 @@ async fn foresee_state(
     state: &ClusterState,
     key: &AppKey,
     action: Action,
-) -> Result<(Foreseen, ClusterState), Fault> {
+) -> Result<(Foreseen, ClusterState, Vec<String>), Fault> {
     let (state, key) = (state.clone(), key.clone());
-    tokio::task::spawn_blocking(move || simulate::foresee_state(&state, &key, action))
+    tokio::task::spawn_blocking(move || simulate::foresee_with_warnings(&state, &key, action))
         .await
         .map_err(|error| Fault::Internal(error.to_string()))?
         .map_err(|refused| Fault::from(crate::StoreError::Rejected(refused)))
@@ -159,7 +159,9 @@ impl Api {
             if spec.processes.values().any(|process| !process.schedule.is_empty()) {
                 present.now = present.now.max(self.store.now());
             }
-            foresee_state(&present, &key, action).await?
+            let (foreseen, after, warnings) = foresee_state(&present, &key, action).await?;
+            notes.extend(warnings);
+            (foreseen, after)
         } else {
             (Foreseen::default(), state.clone())
         };

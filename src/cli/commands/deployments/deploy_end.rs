@@ -4,7 +4,7 @@ use super::deploy_watch::Rollout;
 use crate::failure::Failure;
 use crate::output::escapes::harmless;
 use crate::output::{Out, Tone, plain, states};
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Reason, SHORTFALL_SEPARATOR};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
@@ -76,6 +76,9 @@ pub fn finish(
 
     let word = out.paint.paint(Tone::Good, "done");
     out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
+    if let Some((_, shortfall)) = deployment.message.split_once(SHORTFALL_SEPARATOR) {
+        crate::confirm::warn(&[shortfall.to_owned()]);
+    }
     rollout.show_places(out)?;
     if let Some(previous) = deployment.previous.filter(|_| deployment.watch_ms > 0) {
         let watch = Span(Duration::from_millis(deployment.watch_ms));
