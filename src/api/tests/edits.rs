@@ -153,6 +153,23 @@ async fn an_added_domain_outlasts_its_export_and_a_return_to_an_older_release() 
 }
 
 #[tokio::test]
+async fn release_that_was_edited_after_a_rollback_keeps_the_values_of_its_own_manifest() {
+    let world = shop().await;
+    world.deployed("app = 'shop'\nenv.OTHER = '1'").await;
+    set(&world, "env.MODE=edited").await;
+    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    world.apps().rollback(rollback).await.unwrap();
+    world.settle();
+    set(&world, "web.cpu=1").await;
+    change_config(&world, &[("LATER", "1")], &[]).await;
+
+    // The manifest changes the key, which ends its edit.
+    world.deployed("app = 'shop'\nenv.MODE = 'newest'").await;
+    roll_back(&world).await;
+    assert_eq!(spec(&world, "shop").env.get("MODE").map(String::as_str), Some("plain"));
+}
+
+#[tokio::test]
 async fn an_export_changes_nothing_after_edits_config_and_a_rollback_to_a_renamed_image() {
     let world = shop().await;
     set(&world, "job.nightly.command=report").await;

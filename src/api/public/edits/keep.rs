@@ -111,6 +111,18 @@ pub(crate) fn record(state: &ClusterState, spec: &mut AppSpec, metadata: Metadat
     spec.metadata = Arc::new(if is_stored { metadata } else { Metadata::default() });
 }
 
+/// [`Metadata::rebased_edits`] for a `spec` that is derived from `base`, and so has the same manifest.
+pub(crate) fn rebased_edits(base: &Release, spec: &AppSpec) -> Vec<Edit> {
+    let before = &base.spec.metadata.rebased_edits;
+    if before.is_empty() {
+        return Vec::new();
+    }
+
+    let after = merge::edits_after(&base.app.app, &base.spec, before, spec);
+    // An empty list would mean that the release has the last manifest. Undoing `before` changes nothing here.
+    if after.is_empty() { before.clone() } else { after }
+}
+
 /// The basis of a deploy that has read the edits of the app's current release.
 pub(crate) fn basis(state: &ClusterState, key: &AppKey, from: SpecFrom) -> Option<Basis> {
     let is_manifest = matches!(from, SpecFrom::Manifest { .. });

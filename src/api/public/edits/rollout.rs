@@ -219,6 +219,7 @@ impl Api {
             true => state.edits_of(&base),
             false => state.edits_after(&base, (&image_name, &prepared.image), &prepared.spec),
         };
+        let rebased_edits = keep::rebased_edits(&base, &prepared.spec);
         let is_stopped = app.stopped;
         if let Action::Deploy { spec, .. } = &mut prepared.action {
             let spec = Arc::make_mut(spec);
@@ -227,7 +228,13 @@ impl Api {
             keep::record(
                 state,
                 spec,
-                Metadata { edits, source, warnings: keep::warnings(&reply.notes), ..Metadata::default() },
+                Metadata {
+                    edits,
+                    rebased_edits,
+                    source,
+                    warnings: keep::warnings(&reply.notes),
+                    ..Metadata::default()
+                },
             );
         }
         Ok(Plan { prepared, reply, base, is_stopped })

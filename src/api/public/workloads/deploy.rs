@@ -239,8 +239,11 @@ impl Api {
         let basis = keep::basis(&state, &app, from);
         let mut proposed =
             AppSpec { takes_routes_from, basis, ..without_pending(&spec, &app, &request.deployed_first) };
+        let base = state.app(&app).and_then(|app| state.base_release(app));
+        let base = base.filter(|_| from == SpecFrom::Release && !request.discard_edits);
         let metadata = Metadata {
             edits: kept.edits,
+            rebased_edits: base.map(|base| keep::rebased_edits(base, &spec)).unwrap_or_default(),
             source: Some(source),
             warnings: keep::warnings(&notes),
             ..Metadata::default()
