@@ -30,7 +30,11 @@ pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
                     Ok(true) => {
                         eprintln!(
                             "this node has already joined the cluster; starting it in its existing role"
-                        )
+                        );
+                        match node::ignored_options(&choice) {
+                            Ok(warnings) => warnings.iter().for_each(|text| eprintln!("warning: {text}")),
+                            Err(error) => return cli::ended(Err(error)),
+                        }
                     }
                     Ok(false) => return cli::ended(Err(is_of_another(&options.data_dir))),
                     Err(error) => return cli::ended(Err(error)),

@@ -21,6 +21,7 @@ mod oidc;
 mod on_first_use;
 mod peer;
 mod public;
+mod quorum;
 mod schema;
 mod sensitive;
 mod settings;
@@ -145,6 +146,7 @@ struct Api {
     /// Has the keys of the start. `Api::gatekeeper` and `Api::server_keys` return the current ones.
     gatekeeper: Option<Gatekeeper>,
     heartbeats: Heartbeats,
+    quorum: quorum::Quorum,
     projections: peer::projection::Projections,
     node: Option<NodeId>,
     dialer: Option<Dialer>,
@@ -187,7 +189,13 @@ impl Api {
     /// Returns this node's local state if stale reads are allowed, otherwise a linearizable view.
     async fn view(&self, stale: bool) -> Result<View, Fault> {
         let stale = stale || middleware::access::allows_stale();
-        if stale { Ok(self.store.view()) } else { Ok(self.store.read().await?) }
+        if stale {
+            return Ok(self.store.view());
+        }
+
+        let view = self.store.read().await?;
+        self.quorum.record_success();
+        Ok(view)
     }
 
     /// Looks up the target of a change in the local state, and falls back to a linearizable read if that
@@ -235,6 +243,7 @@ pub fn supervised_routes(
     let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
+        quorum: quorum::Quorum::spawn(tasks, deps.store.clone()),
         store: deps.store,
         host: deps.host,
         uploads: Arc::new(uploads),
@@ -281,7 +290,7 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         v1::machine_server::MachineServer::new(Machine { host: deps_host, tasks: api.node_tasks.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let (_, health) = tonic_health::server::health_reporter();
+    let health = tonic_health::pb::health_server::HealthServer::new(api.clone());
     let mut routes = Routes::builder();
     routes
         .add_service(
@@ -322,6 +331,7 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
+        .add_service(bounded!(v1::standbys_server::StandbysServer<Api>))
         .add_service(bounded!(v1::keys_server::KeysServer<Api>))
         .add_service(bounded!(v1::login_keys_server::LoginKeysServer<Api>))
         .add_service(

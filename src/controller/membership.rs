@@ -3,6 +3,7 @@
 //! removed server, or one that lost its store, is demoted first because it counts against every
 //! quorum.
 
+use nodectl_model::cluster::servers::five_survive_a_zone;
 use nodectl_model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -57,22 +58,37 @@ pub fn voters_wanted(servers: usize) -> usize {
     }
 }
 
-/// Whether the server `raft_id` has yet to get a vote that the cluster needs, or to become a learner. Until
-/// then the cluster tolerates fewer failures than its size suggests.
-#[doc(hidden)]
-pub fn awaits_vote(raft_id: u64, servers: &BTreeSet<u64>, members: &Members) -> bool {
-    // A removed server keeps its vote for a moment.
-    let has_enough_voters = members.voters.intersection(servers).count() >= voters_wanted(servers.len());
-    let has_role =
-        members.voters.contains(&raft_id) || members.learners.contains(&raft_id) && has_enough_voters;
-    !(members.settled && servers.contains(&raft_id) && has_role)
+/// The number of voters for servers in these zones. With zones a, a, a, b and c, five voters would lose their
+/// quorum with zone a, and three survive any zone.
+fn voters_wanted_in(zones: &[&Zone]) -> usize {
+    let has_three_zones = zones.iter().collect::<BTreeSet<_>>().len() >= 3;
+    if has_three_zones && !five_survive_a_zone(zones.iter().copied()) {
+        3
+    } else {
+        voters_wanted(zones.len())
+    }
 }
 
-/// [`awaits_vote`] for the local server.
+/// Whether the server `raft_id` has yet to get a vote that the cluster needs, or to become a learner. Until
+/// then the cluster tolerates fewer failures than its size suggests.
+fn awaits_vote(raft_id: u64, servers: &BTreeMap<u64, &Zone>, members: &Members) -> bool {
+    let Some(own_zone) = servers.get(&raft_id).filter(|_| members.settled) else { return true };
+    let zones: Vec<&Zone> = servers.values().copied().collect();
+    // A removed server keeps its vote for a moment.
+    let voting: Vec<&Zone> = members.voters.iter().filter_map(|id| servers.get(id).copied()).collect();
+    let voters_in = |zone: &Zone| voting.iter().filter(|other| **other == zone).count();
+
+    let is_needed = voting.len() < voters_wanted_in(&zones)
+        || voting.iter().any(|zone| voters_in(zone) > voters_in(own_zone) + 1);
+    let has_role = members.voters.contains(&raft_id) || members.learners.contains(&raft_id) && !is_needed;
+    !has_role
+}
+
+/// Whether the local server has yet to get a vote that the cluster needs, or to become a learner.
 #[doc(hidden)]
 pub fn awaits_own_vote(store: &nodectl_raft::Handle) -> bool {
     let (metrics, state) = (store.metrics(), store.view().state);
-    let servers = state.servers().filter_map(|node| node.raft_id).map(|id| id.0).collect();
+    let servers = state.servers().filter_map(|node| Some((node.raft_id?.0, &node.zone))).collect();
     let members = Members {
         voters: metrics.voters.into_iter().collect(),
         learners: metrics.learners.into_iter().collect(),
@@ -136,7 +152,7 @@ fn wanted(known: &BTreeMap<u64, &Server>, members: &Members) -> BTreeSet<u64> {
     let lost = |server: &Server| server.down_for.is_some_and(|down| down >= REPLACED_AFTER);
     let can_start = |server: &Server| server.down_for.is_none() && reaches(members, server.raft_id);
     let keeps = |server: &Server| members.voters.contains(&server.raft_id);
-    let count = voters_wanted(known.len());
+    let count = voters_wanted_in(&known.values().map(|server| &server.zone).collect::<Vec<_>>());
 
     let mut chosen: BTreeSet<u64> = BTreeSet::new();
     let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
@@ -232,8 +248,10 @@ mod tests {
 
     #[test]
     fn new_server_awaits_its_vote_unless_enough_others_have_one() {
-        let awaits =
-            |id, servers: &[u64], members| awaits_vote(id, &servers.iter().copied().collect(), &members);
+        let zone = Zone::new("a").unwrap();
+        let awaits = |id, servers: &[u64], members| {
+            awaits_vote(id, &servers.iter().map(|id| (*id, &zone)).collect(), &members)
+        };
 
         assert!(awaits(3, &[1, 2, 3], members(1, &[1, 2], &[3])));
         assert!(awaits(3, &[1, 2, 3], Members { settled: false, ..members(1, &[1, 2, 3], &[]) }));
@@ -252,6 +270,12 @@ mod tests {
         let in_a = voters(&now).iter().filter(|id| **id <= 3).count();
         assert_eq!((now.voters.len(), in_a), (5, 2), "{now:?}");
         assert!(now.voters.contains(&1), "the leader keeps its vote");
+    }
+
+    #[test]
+    fn three_servers_vote_if_five_would_not_survive_a_zone() {
+        let servers = [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")].map(|(id, zone)| server(id, zone));
+        assert_eq!(voters(&settle(&servers, members(1, &[1, 2, 3, 4, 5], &[]))), [1, 4, 5]);
     }
 
     #[test]

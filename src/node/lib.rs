@@ -22,6 +22,8 @@ pub use crate::keys::manage::{KeysAction, KeysStatus, manage_keys};
 pub use crate::network::ingress::DevHttps;
 pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
 pub use crate::setup::enrol::{Choice, Enrolment};
+#[doc(hidden)]
+pub use crate::setup::joining::ignored_options;
 pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
 #[doc(hidden)]
 pub use crate::setup::restore::StoreRestore;

@@ -13,3 +13,4 @@ pub(super) mod identity;
 pub(super) mod logs;
 pub(super) mod machine;
 pub(super) mod projection;
+mod standbys;

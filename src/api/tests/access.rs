@@ -60,7 +60,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Logs" | "History" => operators,
         "ServerHistory" => [CallerKind::Server].into(),
         "Dns" => operators,
-        "Edges" => [CallerKind::Server, CallerKind::Worker].into(),
+        "Edges" | "Standbys" => [CallerKind::Server, CallerKind::Worker].into(),
         "Addresses" => operators,
         "NodeAddresses" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),

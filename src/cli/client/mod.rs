@@ -6,6 +6,7 @@ pub(super) mod follow;
 pub(super) mod login;
 pub(super) mod operation;
 pub(super) mod resolve;
+mod server_choice;
 pub(super) mod shared_socket;
 pub(super) mod upload;
 
@@ -221,7 +222,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
     })
 }
 
-/// Connects to the first server that responds. Renews the login well before it expires, and after a key rotation.
+/// Connects to a healthy server. Renews the login well before it expires, and after a key rotation.
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
     let unreachable = |error: nodectl_pki::Error| {
         Failure::new(format!("could not reach any server: {error}")).kind(tonic::Code::Unavailable).hint(
@@ -231,8 +232,7 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
             ),
         )
     };
-    let channel =
-        mesh::channel_for_login(addresses.clone(), &login.credentials).await.map_err(unreachable)?;
+    let channel = server_choice::connect(&addresses, &login.credentials).await.map_err(unreachable)?;
     let Some(channel) = channel else {
         let channel =
             mesh::anonymous_channel(addresses.clone(), &login.credentials).await.map_err(unreachable)?;

@@ -8,6 +8,11 @@ use nodectl_model::resources::Bytes;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::{Handle, ProposeError, ReadError, Subscription, View};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// In a one-way partition the voters answer probes although nothing commits, and with WAN timing Raft waits for a
+/// minute. This is below a client's deadline of 30 s, so that the client learns the cause.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tonic::async_trait]
 impl Store for Handle {
@@ -104,6 +109,7 @@ async fn unless_lost<T, E>(
     let done = tokio::select! {
         done = call => done,
         missing = store.majority_lost() => return Err(missing),
+        () = quorum_timeout(store) => return Err(Vec::new()),
     };
     match done {
         Err(error) if is_leaderless(&error) => match Handle::lost_quorum(store).await {
@@ -111,6 +117,14 @@ async fn unless_lost<T, E>(
             None => Ok(Err(error)),
         },
         done => Ok(done),
+    }
+}
+
+/// Never completes on a single server, which can only be slow.
+async fn quorum_timeout(store: &Handle) {
+    tokio::time::sleep(QUORUM_TIMEOUT).await;
+    if store.metrics().voters.len() < 2 {
+        std::future::pending().await
     }
 }
 
@@ -147,7 +161,8 @@ impl ErrorContext for Handle {
         let missing: Vec<RaftId> = missing.iter().copied().map(RaftId).collect();
         let lost = Condition::quorum_lost(&Handle::view(self).state, &missing, self.metrics().voters.len());
         format!(
-            "{}. Running apps keep serving, and `--stale` shows this node's last known state. To fix it, {}",
+            "{}. Running apps keep serving, and `--stale` shows this node's last known state. If only this server \
+             is cut off, use another. To fix it, {}",
             lost.message,
             lost.kind.fix()
         )

@@ -301,7 +301,10 @@ impl ClusterState {
             addresses: facts.addresses.clone(),
             hops: facts.hops.clone(),
             witness: facts.witness,
-            raft_id: facts.raft_id,
+            // A worker's registration may arrive after its promotion.
+            raft_id: facts
+                .raft_id
+                .or(old.filter(|old| old.health.joined_as_standby).and_then(|old| old.raft_id)),
             cordoned: old.is_some_and(|old| old.cordoned),
             draining: old.is_some_and(|old| old.draining),
             status: NodeStatus::Up,

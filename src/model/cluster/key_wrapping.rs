@@ -74,7 +74,7 @@ impl ClusterState {
         Ok(RequestedRole::Worker)
     }
 
-    fn has_wrapping_server(&self) -> bool {
+    pub(super) fn has_wrapping_server(&self) -> bool {
         self.servers().any(|node| node.health.wraps_keys)
     }
 }

@@ -27,6 +27,8 @@ mod relocate;
 pub mod requests;
 mod rewind;
 #[doc(hidden)]
+pub mod servers;
+#[doc(hidden)]
 pub mod services;
 pub mod settings;
 
@@ -55,6 +57,9 @@ pub struct NodeHealth {
     /// The node's private keys are on its disk only in wrapped form.
     #[doc(hidden)]
     pub wraps_keys: bool,
+    /// The node joined as a worker although its token allowed a server, so it may be promoted.
+    #[doc(hidden)]
+    pub joined_as_standby: bool,
     /// The machine that holds a worker's identity; `None` on servers and before the first claim.
     pub holder: Option<Holder>,
     /// The last time that a second machine with this identity was refused.
@@ -86,6 +91,8 @@ pub enum Maintenance {
     /// Records whether a node wraps its keys with a key service.
     #[doc(hidden)]
     SetKeysWrapped { node: NodeId, is_wrapped: bool },
+    #[doc(hidden)]
+    PromoteStandby { node: NodeId },
     #[doc(hidden)]
     ChangeKeys(key_rotation::KeyChange),
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
@@ -119,6 +126,7 @@ impl ClusterState {
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
             Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
+            Maintenance::PromoteStandby { node } => self.promote_standby(fx, *node),
             Maintenance::ChangeKeys(change) => self.change_keys(fx, change),
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),

@@ -124,11 +124,11 @@ fn may_connect(raft: &nodectl_raft::Handle, caller: &Caller) -> Entry {
     }
 }
 
-/// Admits members, and servers that are neither known nor removed. Such a server joined after this copy of
-/// the state, and may be the leader and thus the only source of updates.
+/// Admits members, and servers that are neither known nor removed. Such a server joined or was promoted after
+/// this copy of the state, and may be the leader and thus the only source of updates.
 pub(super) fn admits(state: &nodectl_model::ClusterState, identity: &nodectl_pki::Identity) -> bool {
     let is_newer = identity.role == Role::Server
-        && !state.nodes.contains_key(&NodeId(identity.id))
+        && state.nodes.get(&NodeId(identity.id)).is_none_or(|node| node.health.joined_as_standby)
         && !state.removed_nodes.contains(&NodeId(identity.id));
     is_newer || is_member(state, identity)
 }

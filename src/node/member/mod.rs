@@ -8,6 +8,7 @@ mod listen;
 mod peers;
 mod registration;
 mod renewal;
+mod standby;
 mod store;
 
 use crate::setup::settings::Settings;
@@ -20,7 +21,7 @@ use nodectl_controller::nodes::Peers;
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{self, ConnectionRegistry, Dialer};
-use nodectl_pki::{Credentials, Keyring, Rotating, SharedKeys};
+use nodectl_pki::{Credentials, Identity, Keyring, Role, Rotating, SharedKeys};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -111,14 +112,14 @@ impl Cluster {
         if let Some(keys) = &keys {
             let (authority, life) = (&keys.current.authority, settings.certificate_life());
             // Raft dials its peers before the renewal task starts, so the certificate must outlast start-up. The
-            // keys are ahead of it after a crash in a rotation.
+            // keys are ahead of it after a crash in a rotation, and after a promotion.
+            let identity = Identity { role: Role::Server, ..credentials.identity() };
             if credentials.not_after().since(clock::now()) <= life / 3
+                || credentials.identity().role != Role::Server
                 || credentials.issuer() != authority.certificate()
                 || credentials.roots() != keys.roots()
             {
-                credentials = authority
-                    .credentials(credentials.identity(), clock::now(), life)?
-                    .with_roots(keys.roots());
+                credentials = authority.credentials(identity, clock::now(), life)?.with_roots(keys.roots());
                 keyring.put_credentials(&credentials)?;
             }
         }

@@ -52,6 +52,8 @@ enum Exit {
     Refused,
     Removed,
     Upgrade,
+    /// This worker has become a server.
+    Promoted,
     TaskFailed(String),
     /// `on_up` failed.
     CallerFailed(anyhow::Error),
@@ -102,6 +104,7 @@ where
         () = stop.wait() => Exit::Signal,
         () = refused.cancelled() => Exit::Refused,
         () = removed(&node.context) => Exit::Removed,
+        () = promoted(&node.context) => Exit::Promoted,
         failure = failures.recv() => Exit::TaskFailed(failure.unwrap_or_default()),
         served = serve => served.map_or_else(Exit::CallerFailed, |()| Exit::Upgrade),
     };
@@ -114,6 +117,13 @@ where
             node.leave().await;
             tasks.finish(STOP_TASKS).await;
             return Err(upgrading::exec_supervisor(&options));
+        }
+        Exit::Promoted => {
+            tracing::info!("the cluster needs another server; restarting this node as one");
+            hand_over_primaries(&node.context, &node.containers).await;
+            node.leave().await;
+            tasks.finish(STOP_TASKS).await;
+            return Err(upgrading::restart(&options));
         }
         Exit::TaskFailed(failure) => {
             let message = node.abandon(&failure).await;
@@ -174,6 +184,14 @@ async fn removed(context: &Context) {
     tokio::select! {
         () = context.state_source.removed(context.node) => context.state_source.voteless(DEMOTION_TIMEOUT).await,
         () = cluster.removal_reported() => {}
+    }
+}
+
+/// Completes when this worker must restart as a server.
+async fn promoted(context: &Context) {
+    match (&context.cluster, &context.state_source) {
+        (Some(cluster), StateSource::Worker(link)) => cluster.wait_for_promotion(link.session.current).await,
+        _ => std::future::pending().await,
     }
 }
 

@@ -36,14 +36,22 @@ pub(super) async fn restart_requested(state_source: &StateSource) {
 
 /// Replaces this process with the upgrade supervisor. Returns only on failure.
 pub(super) fn exec_supervisor(options: &Options) -> anyhow::Error {
-    let arguments: Vec<OsString> = match options.part {
+    anyhow::Error::new(upgrade::exec_supervisor(&options.data_dir, &arguments(options)))
+        .context("could not start the upgrade")
+}
+
+/// Replaces this process with a new node on the same binary. Returns only on failure.
+pub(super) fn restart(options: &Options) -> anyhow::Error {
+    anyhow::Error::new(upgrade::exec_node(&arguments(options))).context("could not restart the node")
+}
+
+fn arguments(options: &Options) -> Vec<OsString> {
+    match options.part {
         Part::Alone { .. } => std::env::args_os().skip(1).collect(),
         // The original command may be `join` or `restore`, which must not run twice.
         Part::Member => ["node".into(), "run".into(), "--data-dir".into(), options.data_dir.clone().into()]
             .into_iter()
             .chain(options.leave_running.then(|| "--leave-running".into()))
             .collect(),
-    };
-    anyhow::Error::new(upgrade::exec_supervisor(&options.data_dir, &arguments))
-        .context("could not start the upgrade")
+    }
 }

@@ -1,6 +1,7 @@
 //! Enrolls a node in a new or existing cluster by creating its data directory. `run` starts it.
 
 use super::data_dir::{self, DataDir};
+use super::joining::{self, DiskClaim};
 use super::machine;
 use super::settings::{Settings, listen_address};
 use crate::keys::{self, NewWrapping};
@@ -9,10 +10,7 @@ use nodectl_base::clock;
 use nodectl_model::cluster::members::RequestedRole;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::ids::NodeId;
-use nodectl_pki::mesh::dial_pinned;
-use nodectl_pki::{
-    Authority, ClusterKey, Identity, KeyCommands, Kind, Pinned, Request, Role, Token, Wrapping,
-};
+use nodectl_pki::{Authority, ClusterKey, Identity, KeyCommands, Kind, Request, Role, Token, Wrapping};
 use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -22,7 +20,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The operator's options for a new node.
 #[derive(Clone, Debug)]
@@ -265,6 +263,7 @@ pub async fn join(
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     // Validate before spending a use of the token.
     settings(choice, name.clone(), advertise, None, false).check_new()?;
+    let claim = DiskClaim::take(&choice.data_dir)?;
 
     let facts = v1::NodeFacts {
         id: String::new(),
@@ -297,7 +296,7 @@ pub async fn join(
         wraps_keys: wrapping.is_some(),
     };
 
-    let (joined, pinned) = request_join(address, token, message).await?;
+    let (joined, pinned) = joining::request(address, token, message).await?;
     drop(listeners);
     for warning in &joined.warnings {
         eprintln!("warning: {warning}");
@@ -310,6 +309,7 @@ pub async fn join(
         bail!("the server issued a certificate for a different identity");
     }
 
+    claim.release();
     let dir = fresh_dir(&choice.data_dir, Some(node))?;
     let keyring = keys::create(&dir.path, wrapping)?;
     keyring.put_credentials(&credentials)?;
@@ -343,53 +343,6 @@ pub async fn join(
     settings.write(&dir.path)?;
 
     Ok(())
-}
-
-/// How long to retry after the connection breaks during a join request.
-const ASK_FOR: Duration = Duration::from_secs(20);
-/// Covers an election and the probes of the joining node's ports.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Sends the join request, retrying on a broken connection. Servers recognize a repeated request.
-async fn request_join(
-    address: SocketAddr,
-    token: &Token,
-    request: v1::JoinRequest,
-) -> anyhow::Result<(v1::JoinReply, Arc<Pinned>)> {
-    let until = Instant::now() + ASK_FOR;
-    let mut has_broken = false;
-    loop {
-        let (channel, pinned) = match dial_pinned(&address.to_string(), token.pin).await {
-            Ok(reached) => reached,
-            Err(_) if has_broken && Instant::now() < until => {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
-
-        let mut client = v1::access_client::AccessClient::new(channel);
-        let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(request.clone())).await else {
-            bail!(
-                "{address} did not reply within {REPLY_TIMEOUT:?}: check the network and `nodectl node ls`"
-            );
-        };
-
-        let status = match reply {
-            Ok(joined) => return Ok((joined.into_inner(), pinned)),
-            Err(status) => status,
-        };
-
-        // Only transport errors have a source; a status sent by the server has none.
-        has_broken = std::error::Error::source(&status).is_some();
-        if !has_broken {
-            bail!("{}", status.message());
-        }
-        if Instant::now() >= until {
-            bail!("the connection to {address} closed without a response: try again, or use another server");
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
 }
 
 pub(crate) fn settings(

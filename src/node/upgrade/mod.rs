@@ -20,7 +20,7 @@ mod supervisor;
 pub(crate) use reboot::uncordon_after_reboot;
 pub(crate) use service::Service;
 pub use supervisor::{SUPERVISOR_VERB, supervisor_main};
-pub(crate) use supervisor::{exec_supervisor, prepare_process};
+pub(crate) use supervisor::{exec_node, exec_supervisor, prepare_process};
 
 use nodectl_runtime::SealedExe;
 use std::os::unix::fs::PermissionsExt;

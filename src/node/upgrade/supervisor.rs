@@ -23,6 +23,11 @@ pub(crate) fn exec_supervisor(data_dir: &Path, node_arguments: &[OsString]) -> i
     nodectl(Path::new(candidate::RUNNING)).arg(SUPERVISOR_VERB).arg(data_dir).args(node_arguments).exec()
 }
 
+/// Turns this process into a new node on the same binary. Returns only on failure.
+pub(crate) fn exec_node(node_arguments: &[OsString]) -> io::Error {
+    nodectl(Path::new(candidate::RUNNING)).args(node_arguments).env(FAILURE, "").exec()
+}
+
 /// Entry point of [`SUPERVISOR_VERB`].
 pub fn supervisor_main(arguments: &[OsString]) -> ExitCode {
     let Some((data_dir, node_arguments)) = arguments.split_first() else {

@@ -178,15 +178,16 @@ pub async fn channel_to_any(
 }
 
 /// As [`channel_to_any`], for a client that may have missed a rotation. `None` if the server has a newer CA,
-/// which the client's CA has endorsed.
+/// which the client's CA has endorsed. It connects to `server`, and reconnects to any of `addresses`.
 ///
 /// # Errors
 /// None answers as a server of this cluster.
 pub async fn channel_for_login(
+    server: &str,
     addresses: Vec<String>,
     credentials: &crate::Credentials,
 ) -> Result<Option<Channel>, Error> {
-    let (first, config) = reach_any(&addresses, credentials).await?;
+    let (first, config) = reach_any(&[server.to_owned()], credentials).await?;
     let issuer = first.get_ref().1.peer_certificates().and_then(|chain| chain.get(1));
     if issuer.is_some_and(|issuer| !credentials.roots().contains(issuer)) {
         return Ok(None);
@@ -244,11 +245,30 @@ async fn channel_over(
 /// # Errors
 /// The server is unreachable, or belongs to another cluster.
 pub async fn dial_pinned(address: &str, pin: [u8; 32]) -> Result<(Channel, Arc<Pinned>), Error> {
+    try_dial_pinned(address, pin).await?.map_err(|error| Error::Refused(error.to_string()))
+}
+
+/// As [`dial_pinned`]. The inner error is one of the network, which a later attempt may not meet.
+///
+/// # Errors
+/// The peer is not a server of that cluster.
+pub async fn try_dial_pinned(
+    address: &str,
+    pin: [u8; 32],
+) -> Result<io::Result<(Channel, Arc<Pinned>)>, Error> {
     let (config, pinned) = joining_config(pin)?;
     let stream =
-        race(&[address.to_owned()], Arc::new(config), ANY_SERVER, Duration::from_secs(10)).await.map_err(
-            |error| Error::Refused(format!("could not reach a server at {address}: {}", cause(&error))),
-        )?;
+        match race(&[address.to_owned()], Arc::new(config), ANY_SERVER, Duration::from_secs(10)).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                let message = format!("could not reach a server at {address}: {}", cause(&error));
+                return match error.kind() {
+                    io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput => Err(Error::Refused(message)),
+                    kind => Ok(Err(io::Error::new(kind, message))),
+                };
+            }
+        };
+
     let mut stream = Some(TokioIo::new(stream));
     let channel = Endpoint::from_static("http://nodectl.invalid")
         .connect_with_connector(service_fn(move |_| {
@@ -256,8 +276,8 @@ pub async fn dial_pinned(address: &str, pin: [u8; 32]) -> Result<(Channel, Arc<P
             async move { stream }
         }))
         .await
-        .map_err(|error| Error::Refused(format!("could not talk to {address}: {}", cause(&error))))?;
-    Ok((channel, pinned))
+        .map_err(|error| io::Error::other(format!("could not talk to {address}: {}", cause(&error))));
+    Ok(channel.map(|channel| (channel, pinned)))
 }
 
 fn cause(error: &(dyn std::error::Error + 'static)) -> String {

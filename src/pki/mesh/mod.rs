@@ -25,7 +25,7 @@ pub use caller::Caller;
 pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
 #[doc(hidden)]
-pub use dial::{anonymous_channel, channel_for_login};
+pub use dial::{anonymous_channel, channel_for_login, try_dial_pinned};
 #[doc(hidden)]
 pub use handshake_limiter::HandshakeLimiter;
 #[doc(hidden)]

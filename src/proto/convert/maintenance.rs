@@ -40,6 +40,7 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 is_wrapped: *is_wrapped,
             }),
+            Maintenance::PromoteStandby { node } => Wire::PromoteStandbyNodeId(node.to_string()),
             Maintenance::ChangeKeys(change) => Wire::ChangeKeys(change.into()),
             Maintenance::MoveInstance { instance, to } => {
                 Wire::MoveInstance(v1::MoveInstance { instance: instance.0, to_node_id: to.to_string() })
@@ -89,6 +90,9 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 node: node_id(&a.node_id, "set_keys_wrapped.node_id")?,
                 is_wrapped: a.is_wrapped,
             },
+            Wire::PromoteStandbyNodeId(id) => {
+                Self::PromoteStandby { node: node_id(&id, "promote_standby_node_id")? }
+            }
             Wire::ChangeKeys(change) => Self::ChangeKeys(change.try_into()?),
             Wire::MoveInstance(a) => Self::MoveInstance {
                 instance: InstanceId(a.instance),
@@ -110,6 +114,7 @@ pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
         findings: findings_to_wire(&health.findings),
         endpoints: endpoints_to_wire(&health.endpoints),
         wraps_keys: health.wraps_keys,
+        joined_as_standby: health.joined_as_standby,
         session: health.holder.map(|holder| holder.session.0),
         fenced_until_ms: health.holder.map_or(0, |holder| ms(holder.fenced_until)),
         duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
@@ -127,6 +132,7 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
             findings: findings_from_wire(health.findings)?,
             endpoints: endpoints_from_wire(health.endpoints)?,
             wraps_keys: health.wraps_keys,
+            joined_as_standby: health.joined_as_standby,
             holder: health.session.map(|session| Holder { session: Session(session), fenced_until }),
             duplicate_refused_at: health.duplicate_refused_at_ms.map(timestamp),
             absence: health

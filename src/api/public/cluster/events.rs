@@ -55,7 +55,7 @@ impl v1::events_server::Events for Api {
         }
 
         let watch = self.store.watch();
-        Ok(Response::new(self.until_stopped(past.chain(follow(reader, watch)))))
+        Ok(Response::new(self.until_cut_off(request.stale, past.chain(follow(reader, watch)))))
     }
 }
 

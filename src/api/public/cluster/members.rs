@@ -7,6 +7,7 @@ use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::servers::TWO_VOTERS_WARNING;
 use nodectl_model::command::{Action, NodeFacts, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
@@ -163,6 +164,8 @@ impl Api {
         })?;
 
         let warning = if message.is_listening { self.check_joiner(&state, known).await } else { None };
+        let two_voters =
+            (raft_id.is_some() && state.servers().count() == 2).then(|| TWO_VOTERS_WARNING.to_owned());
         let keys =
             raft_id.is_some().then(|| (gate.authority.key_der().to_vec(), gate.cluster_key.0.to_vec()));
         let (authority_key, cluster_key) = keys.unwrap_or_default();
@@ -170,7 +173,7 @@ impl Api {
         Ok(v1::JoinReply {
             node_id: node.to_string(),
             name: known.name.to_string(),
-            warnings: stranded.into_iter().chain(warning).collect(),
+            warnings: stranded.into_iter().chain(warning).chain(two_voters).collect(),
             raft_id: raft_id.map(|id| id.0),
             certificate: Bytes::copy_from_slice(&certificate),
             authority: Bytes::copy_from_slice(gate.authority.certificate()),

@@ -42,7 +42,9 @@ impl v1::apps_server::Apps for Api {
         }
 
         let watch = Progress { key, id, api: self.clone(), watch: self.store.watch(), last: None };
-        Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), Progress::step))))
+        Ok(Response::new(
+            self.until_cut_off(false, futures_util::stream::unfold(Some(watch), Progress::step)),
+        ))
     }
 
     async fn cancel_deployment(
@@ -145,7 +147,9 @@ impl v1::apps_server::Apps for Api {
         }
 
         let watch = StatusWatch { query, host: self.host.clone(), watch: self.store.watch(), last: None };
-        Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), StatusWatch::step))))
+        Ok(Response::new(
+            self.until_cut_off(request.stale, futures_util::stream::unfold(Some(watch), StatusWatch::step)),
+        ))
     }
 
     async fn scale(&self, request: Request<v1::ScaleRequest>) -> Result<Response<v1::ChangeReply>, Status> {

@@ -88,7 +88,9 @@ impl Api {
         });
 
         let merge = Merge { missing, kept, live: SelectAll::new(), follow };
-        Ok(self.until_stopped(futures_util::stream::unfold(Some(merge), Merge::step)))
+        // Logs must stay readable without a quorum, so a follower that finds no better server may return.
+        let accepts_stale = !request.follow || self.quorum.is_lost();
+        Ok(self.until_cut_off(accepts_stale, futures_util::stream::unfold(Some(merge), Merge::step)))
     }
 
     /// Selects the instances to read: the current ones or, if there are none, the newest removed one of each

@@ -126,8 +126,9 @@ impl<'a> Watch<'a> {
 
             if units::now_ms() > self.give_up_at_ms {
                 return Err(Failure::new(format!(
-                    "could not keep watching the rollout of {}",
-                    self.rollout.app
+                    "could not keep watching the rollout of {}: {}",
+                    self.rollout.app,
+                    follow::in_words(lost)
                 ))
                 .hint(format!("nodectl status {}", self.rollout.app))
                 .into());

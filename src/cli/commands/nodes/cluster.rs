@@ -113,7 +113,16 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         out.line("")?;
         out.table(&service_table(&reply.services))?;
     }
+    warn_of_two_voters(&reply.nodes);
     reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
+}
+
+/// Counts servers, because the votes follow a join or a removal only after a moment.
+pub(super) fn warn_of_two_voters(nodes: &[nodectl_proto::v1::NodeView]) {
+    let servers = nodes.iter().filter_map(|view| view.node.as_ref()).filter(|node| node.raft_id.is_some());
+    if servers.count() == 2 {
+        crate::confirm::warn(&[nodectl_model::cluster::servers::TWO_VOTERS_WARNING.to_owned()]);
+    }
 }
 
 /// The errors follow, as conditions.

@@ -1,6 +1,7 @@
 //! Cluster membership: tokens, operators, joins and removals. Only hashes of token secrets are
 //! stored.
 
+use super::features::LEVEL_5;
 use super::node::{Node, NodeStatus};
 use crate::app::placement::EXCLUSIVE_DEADLINE;
 use crate::apply::Effects;
@@ -16,7 +17,8 @@ use crate::time::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A default join creates a server until there are this many. `SERVERS_MAX` is the hard limit.
+/// A default join creates a server until there are this many, or more if they are in too few zones.
+/// `SERVERS_MAX` is the hard limit.
 pub const SERVERS_WANTED: usize = 5;
 pub const SERVERS_MAX: usize = 9;
 
@@ -297,7 +299,7 @@ impl ClusterState {
         let server = match requested_role {
             RequestedRole::Worker => false,
             RequestedRole::Server => true,
-            RequestedRole::Any => kind == TokenKind::Server && servers < SERVERS_WANTED,
+            RequestedRole::Any => kind == TokenKind::Server && self.needs_server_in(&facts.zone, self.now),
         };
         if server && servers >= SERVERS_MAX {
             return Err(Rejection::Invalid(format!(
@@ -313,6 +315,10 @@ impl ClusterState {
         // The node reports its capacity once it runs, which may be long after it joins.
         facts.capacity = Resources::default();
         self.register_node(fx, &facts)?;
+        let may_be_server = kind == TokenKind::Server && requested_role == RequestedRole::Any;
+        if may_be_server && !server && self.feature_level >= LEVEL_5 {
+            self.mark_standby(fx, node)?;
+        }
         fx.touched.members = true;
 
         Ok(Reply::Joined { node, raft_id })
@@ -430,6 +436,14 @@ impl ClusterState {
         }
 
         self.forget_node(fx, &node, if leaving { "it left" } else { "it was removed" });
+        if node.raft_id.is_some() && self.servers().count() == 2 && self.feature_level >= LEVEL_5 {
+            fx.event(
+                EventKind::NodeChanged,
+                None,
+                "cluster".into(),
+                super::servers::TWO_VOTERS_WARNING.into(),
+            );
+        }
         fx.touched.members = true;
         Ok(Reply::Done)
     }

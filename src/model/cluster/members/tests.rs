@@ -372,3 +372,64 @@ mod key_rotation {
         assert_eq!(world.state.operators[&9].key, Some(key(1, 20)));
     }
 }
+
+/// A cluster at level 5 that nodes 1, 2, … have joined with a server token, each in the zone of one letter.
+fn joined_in(zones: &str) -> World {
+    let mut world = World::new();
+    world.state.feature_level = LEVEL_5;
+    world.token(TokenKind::Server, None);
+    for (id, zone) in (1..).zip(zones.chars()) {
+        join_in(&mut world, id, zone, RequestedRole::Any);
+    }
+    world
+}
+
+fn join_in(world: &mut World, id: u128, zone: char, wish: RequestedRole) {
+    let mut facts = NodeFacts::plain(NodeId(id), &format!("m{id}"));
+    facts.zone = crate::ids::Zone::new(&zone.to_string()).unwrap();
+    facts.version = env!("CARGO_PKG_VERSION").into();
+    world
+        .act(Action::Join { token: "t".into(), secret_hash: [1; 32], wish, facts, may_rename: false })
+        .unwrap();
+}
+
+fn promote(world: &mut World, id: u128) -> bool {
+    world.act(Action::Maintain(crate::cluster::Maintenance::PromoteStandby { node: NodeId(id) })).unwrap();
+    world.state.nodes[&NodeId(id)].raft_id.is_some()
+}
+
+#[test]
+fn nodes_become_servers_until_five_of_them_survive_a_zone() {
+    let cases =
+        [("aaaaaaa", "aaaaa"), ("abcabca", "abcab"), ("aaabbcc", "aaabbc"), ("aaaaaabbbcc", "aaaaabbc")];
+    for (joins, servers) in cases {
+        let zones: String = joined_in(joins).state.servers().map(|node| node.zone.as_str()).collect();
+        assert_eq!(zones, servers, "{joins}");
+    }
+}
+
+#[test]
+fn one_standby_replaces_a_server_that_left_or_stays_down() {
+    let mut world = joined_in("aaaaaaa");
+    assert!(!promote(&mut world, 6));
+
+    world.act(Action::RemoveNode { node: NodeId(1), leaving: true }).unwrap();
+    assert!(promote(&mut world, 6));
+
+    world.act(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
+    assert!(!promote(&mut world, 7));
+    world.now = world.now.saturating_add(Duration::from_secs(600));
+    assert!(promote(&mut world, 7));
+}
+
+#[test]
+fn node_that_joined_as_a_worker_is_never_promoted() {
+    let mut world = joined_in("aaa");
+    join_in(&mut world, 4, 'b', RequestedRole::Worker);
+    world.state.tokens.clear();
+    world.token(TokenKind::Worker, None);
+    join_in(&mut world, 5, 'c', RequestedRole::Any);
+
+    assert!(!promote(&mut world, 4));
+    assert!(!promote(&mut world, 5));
+}

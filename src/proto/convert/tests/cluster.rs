@@ -194,6 +194,7 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                     false => nodectl_model::cluster::absence::Absence::Gone,
                 }),
                 wraps_keys: draining,
+                joined_as_standby: cordoned,
                 outages: down_since.into_iter().collect(),
                 endpoints: nodectl_model::cluster::endpoints::Endpoints {
                     addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),

@@ -1,0 +1,56 @@
+//! Using a cluster while one of its servers stays cut off.
+
+use super::lab::{Host, assert_contains, wait_for_text, with_lab};
+
+/// Runs a command with the saved login instead of the host's socket, and returns all of its output.
+fn with_login(host: &Host, arguments: &str) -> String {
+    host.shell(&format!("env -u NODECTL_ADDR \"$NODECTL\" {arguments} 2>&1"))
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn login_follows_events_and_changes_a_spread_app_while_its_first_server_is_cut_off() {
+    with_lab(|lab| {
+        let first = lab.init("");
+        let second = lab.join(2, &first, "");
+        assert_contains(&second.log(), "warning: the cluster has two voters");
+        let _third = lab.join(3, &first, "");
+        first.deploy("shop", "count = 3\nunique = 'node'");
+
+        let client = lab.boot(4);
+        with_login(&client, &format!("login 10.77.0.1 --token {}", first.token("operator")));
+        client.shell("env -u NODECTL_ADDR \"$NODECTL\" events --follow >events 2>&1 &");
+        wait_for_text("shop", || client.shell("cat events || true"));
+
+        first.shell("ip route add blackhole 10.77.0.2; ip route add blackhole 10.77.0.3");
+        wait_for_text("node m1 is down", || client.shell("cat events"));
+
+        client.shell("sed -i s/32MB/40MB/ app.toml");
+        for (command, outcome) in [("deploy -f app.toml", "v2 serves"), ("rollback shop", "v1 serves")] {
+            let output = with_login(&client, command);
+            assert_contains(&output, outcome);
+            assert_contains(&output, "cannot run while m1 is down");
+        }
+
+        first.shell("ip route del blackhole 10.77.0.2; ip route del blackhole 10.77.0.3");
+        second.wait_for("status shop", "3/3");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn with_wan_timing_a_one_way_partition_is_named_as_a_lost_quorum() {
+    with_lab(|lab| {
+        let first = lab.init("--timing wan");
+        let _second = lab.join(2, &first, "");
+        let third = lab.join(3, &first, "");
+
+        // The server can still connect to the others, but gets no entries from them.
+        third.shell(
+            "nft 'add table inet cut; add chain inet cut in { type filter hook input priority 0; }'
+             nft add rule inet cut in tcp dport 7400 drop",
+        );
+        first.ok("tenant add before");
+        assert_contains(&third.fails("status"), "quorum is lost");
+    });
+}
