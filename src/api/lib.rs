@@ -315,6 +315,8 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
         .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
         .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
+        .add_service(bounded!(v1::disks_server::DisksServer<Api>))
+        .add_service(peer::disks::NodeDisks::server(api.host.clone(), Some(api.clone())))
         .add_service(bounded!(v1::cluster_server::ClusterServer<Api>))
         .add_service(bounded!(v1::events_server::EventsServer<Api>))
         .add_service(bounded!(v1::tokens_server::TokensServer<Api>))
@@ -385,6 +387,7 @@ pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Route
     let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
     let database_members = peer::database_members::DatabaseMembers::server(host.clone());
     let node_drills = peer::drills::NodeDrills::server(host.clone());
+    let disks = peer::disks::NodeDisks::server(host.clone(), None);
     let addresses = peer::addresses::NodeAddresses::server(host.clone());
     let logs = peer::logs::NodeLogs::server(host.log_archive(), None);
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
@@ -393,7 +396,7 @@ pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Route
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
     routes.add_service(logs).add_service(addresses);
-    routes.add_service(database_members);
+    routes.add_service(database_members).add_service(disks);
     routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
     routes.routes()
 }

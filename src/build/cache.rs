@@ -22,6 +22,33 @@ pub struct Cache {
     entries: Mutex<Vec<Arc<Entry>>>,
 }
 
+/// A cache that is opened on first use, so that a full disk does not keep the node from starting.
+#[doc(hidden)]
+pub struct LazyCache {
+    root: PathBuf,
+    opened: Mutex<Option<Arc<Cache>>>,
+}
+
+impl LazyCache {
+    pub fn in_data_dir(data_dir: &Path) -> Self {
+        Self { root: data_dir.join("tasks/cache"), opened: Mutex::default() }
+    }
+
+    /// Blocks while the cache is read from the disk.
+    pub fn open(&self) -> io::Result<Arc<Cache>> {
+        let mut opened = self.opened.lock().expect("no panic while it is held");
+        match &*opened {
+            Some(cache) => Ok(cache.clone()),
+            None => Ok(opened.insert(Arc::new(Cache::open(&self.root)?)).clone()),
+        }
+    }
+
+    /// `None` on a node that has never built.
+    pub fn open_existing(&self) -> io::Result<Option<Arc<Cache>>> {
+        self.root.exists().then(|| self.open()).transpose()
+    }
+}
+
 /// A directory in the cache. It is deleted on drop unless it has been saved.
 pub struct Entry {
     directory: PathBuf,
@@ -97,6 +124,12 @@ impl Cache {
         }
 
         Ok(())
+    }
+
+    /// The size of all entries, including those in use.
+    #[doc(hidden)]
+    pub fn size_bytes(&self) -> u64 {
+        self.entries().iter().map(|entry| entry.record().size_bytes).sum()
     }
 
     /// Deletes the least recently used idle entries until `max_bytes` remain. Returns the bytes freed.

@@ -385,6 +385,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Operation(verb) => Box::pin(commands::operations::run(verb, client)).await?,
         Verb::Events(args) => commands::apps::events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,
+        Verb::Node(NodeVerb::Show(args)) => commands::nodes::show::run(args, client).await?,
         Verb::Node(NodeVerb::Cordon(args)) => {
             commands::nodes::node::set(args, commands::nodes::node::Mode::Cordon, client).await?
         }

@@ -48,7 +48,7 @@ pub use document::{OCI_INDEX, OCI_MANIFEST, is_index_type};
 #[doc(hidden)]
 pub use platform::first_supported;
 #[doc(hidden)]
-pub use store::BlobWriter;
+pub use store::{BlobWriter, Reclaim};
 #[doc(hidden)]
 pub use streams::digest_bytes;
 

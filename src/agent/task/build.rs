@@ -25,6 +25,8 @@ use tokio::runtime::Handle;
 
 const CACHE_SIZE_VARIABLE: &str = "NODECTL_BUILD_CACHE_SIZE";
 const DEFAULT_CACHE_BYTES: u64 = 10_000_000_000;
+/// The most space that is freed ahead of a build. One that writes more gets the rest as it goes.
+const HEADROOM_BYTES_MAX: u64 = 500_000_000;
 /// The weight of a default instance, so that a build takes only the CPU time that apps leave.
 const CPU_WEIGHT_MILLI: u32 = 100;
 const PIDS_MAX: u32 = 4096;
@@ -108,7 +110,10 @@ impl Job {
         let upload = self.cache.temporary()?;
         let context = &upload.data();
         // Exporting stores each layer twice more: as an archive, and unpacked.
-        let disk_bytes = self.session.limits.disk_bytes.min(sandbox::usable_bytes(context)? / 3);
+        let usable_bytes = sandbox::usable_bytes(context, self.runner.images.reclaimable_bytes())?;
+        let disk_bytes = self.session.limits.disk_bytes.min(usable_bytes / 3);
+        let headroom_bytes = disk_bytes.min(HEADROOM_BYTES_MAX);
+        self.runner.images.make_room(headroom_bytes);
         self.receive_context(input, context, disk_bytes)
             .map_err(|error| error.at("could not receive the build context"))?;
 
@@ -128,6 +133,7 @@ impl Job {
             image.config.insert("Labels", REVISION_LABEL, revision);
         }
         self.log("exporting the image");
+        self.runner.images.make_room(headroom_bytes);
         let imported = image.export(workspace.store)?;
         self.check_cancelled()?;
 

@@ -32,12 +32,11 @@ pub use session::{Input, Session};
 use crate::containers;
 use memory_guard::MemoryGuard;
 use nodectl_base::fair_queue::{FairQueue, Limits};
-use nodectl_build::cache::Cache;
+use nodectl_build::cache::{Cache, LazyCache};
 use nodectl_build::executor::{Failure, Result};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use tokio::sync::OnceCell;
 
 /// Few, since each build may use all cores and half of the memory.
 const BUILDS: Limits = Limits { per_tenant: 2, total: 6, reserve: 0 };
@@ -47,8 +46,7 @@ pub struct Runner {
     containers: containers::Host,
     images: nodectl_images::Store,
     directory: PathBuf,
-    /// Opened on first use, so that a full disk does not keep the node from starting.
-    cache: OnceCell<Arc<Cache>>,
+    cache: Arc<LazyCache>,
     builds: FairQueue,
     memory_guard: MemoryGuard,
     sessions: Mutex<BTreeMap<String, Weak<Session>>>,
@@ -61,11 +59,17 @@ impl Runner {
             containers,
             images,
             directory: data_dir.join("tasks"),
-            cache: OnceCell::new(),
+            cache: Arc::new(LazyCache::in_data_dir(data_dir)),
             builds: FairQueue::new(BUILDS),
             memory_guard: MemoryGuard::default(),
             sessions: Mutex::default(),
         }
+    }
+
+    /// Shares the build cache with the node, which shrinks it when it needs space.
+    #[doc(hidden)]
+    pub fn with_cache(self, cache: Arc<LazyCache>) -> Self {
+        Self { cache, ..self }
     }
 
     /// Marks a task as running here until the session is dropped.
@@ -107,8 +111,8 @@ impl Runner {
     }
 
     async fn cache(&self) -> Result<Arc<Cache>> {
-        let root = self.directory.join("cache");
-        self.cache.get_or_try_init(|| blocking(move || Ok(Arc::new(Cache::open(&root)?)))).await.cloned()
+        let cache = self.cache.clone();
+        blocking(move || Ok(cache.open()?)).await
     }
 
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<String, Weak<Session>>> {

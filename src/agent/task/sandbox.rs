@@ -112,7 +112,7 @@ impl Sandbox<'_> {
             let mut is_host_exhausted = false;
             let status = tokio::select! {
                 status = self.session.interruptible(forward_input(&mut process, input)) => status,
-                Err(failure) = quota.watch() => Err(failure),
+                Err(failure) = quota.watch(&self.runner.images) => Err(failure),
                 () = registration.chosen() => {
                     is_host_exhausted = true;
                     Ok(KILLED_STATUS)
@@ -210,14 +210,19 @@ impl DiskQuota {
     }
 
     /// Returns only when a limit is exceeded.
-    async fn watch(&self) -> Result<()> {
+    async fn watch(&self, images: &nodectl_images::Store) -> Result<()> {
         let mut next_scan = Instant::now();
         loop {
             tokio::time::sleep(DISK_CHECK_INTERVAL).await;
             if free_bytes(&self.directories[0])? < self.reserve_bytes {
-                fail!(
-                    "the node's disk is almost full; free space with `nodectl build prune` or `nodectl image gc`"
-                );
+                let images = images.clone();
+                let bytes = self.reserve_bytes;
+                tokio::task::spawn_blocking(move || images.make_room(bytes))
+                    .await
+                    .map_err(|error| Failure::of(&error))?;
+            }
+            if free_bytes(&self.directories[0])? < self.reserve_bytes {
+                fail!("the node's disk is almost full; `nodectl node show` lists what uses it");
             }
 
             let now = Instant::now();
@@ -247,7 +252,7 @@ fn free_bytes(path: &Path) -> std::io::Result<u64> {
 }
 
 /// The space that a build may fill on the file system of `path`.
-pub(super) fn usable_bytes(path: &Path) -> Result<u64> {
-    let free = free_bytes(path)?;
+pub(super) fn usable_bytes(path: &Path, reclaimable_bytes: u64) -> Result<u64> {
+    let free = free_bytes(path)?.saturating_add(reclaimable_bytes);
     Ok(free - DISK_RESERVE_BYTES.min(free / 2))
 }

@@ -182,6 +182,12 @@ pub trait Host: Send + Sync + 'static {
     /// A node's metrics in the OpenMetrics text format; `None` is this node.
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
 
+    /// Measures the disk of `node`; `None` is this node.
+    #[doc(hidden)]
+    async fn measure_disk(&self, _node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
+        Err(HostError::Unable("this host cannot measure its disk".into()))
+    }
+
     /// Runs all uptests of an instance. Dropping the future ends them.
     async fn run_uptests(&self, _instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         Err(HostError::Unable("this host cannot run uptests".into()))

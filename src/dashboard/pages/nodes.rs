@@ -150,10 +150,26 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         Box::pin(super::usage::node_charts(context, node, reserved)).await,
         topology::instance_table(context, &instances),
         app::why(context, name).await,
+        section("Disk", html! {}, disk(context, name).await),
         section("If this node is lost", html! {}, simulation(context, request).await),
     ];
 
     Page::new(name, &format!("nodectl cluster simulate --lose {name}"), parts)
+}
+
+async fn disk(context: &Context, name: &str) -> Markup {
+    let disk = match context.sample(rpc::disks::GET, v1::DiskRequest { node: name.to_owned() }).await {
+        Ok(disk) => disk,
+        Err(error) => return widgets::unavailable(&error),
+    };
+
+    let mut rows = disk.uses.iter().map(|used| {
+        html! { tr { td { (used.name) } td { (Bytes(used.bytes)) } } }
+    });
+    html! {
+        p { (Bytes(disk.free_bytes)) " of " (Bytes(disk.total_bytes)) " free" }
+        (widgets::table(&["Use", "Size"], "The disk is empty.", &mut rows))
+    }
 }
 
 pub(super) async fn zone(context: &Context, name: &str) -> Page {

@@ -225,6 +225,7 @@ impl BlobFetch<'_> {
         let refused = |fault: Fault| fault.into_error(subject, self.store.root());
         let layers = distinct(image, self.limits).map_err(refused)?;
         let workers = layers.len().min(WORKERS_MAX);
+        self.store.make_room_for(image.layers.iter());
 
         let queue = Mutex::new(layers.into_iter());
         let next = || queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).next();

@@ -82,6 +82,8 @@ fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result
         return Ok(layer);
     }
 
+    // The scratch file, the blob and the unpacked layer.
+    staging.store().make_room(bytes.saturating_mul(3));
     let scratch = staging.scratch_file()?;
     let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &scratch);
     write(&mut buffered).doing(writing)?;

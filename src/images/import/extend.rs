@@ -65,6 +65,7 @@ impl Store {
 
         let layer = uncompressed((digest, size_bytes));
         if !is_stored(staging, &layer)? {
+            self.make_room(size_bytes);
             staging.adopt_layer(&layer, file.path(), true, limits)?;
         }
 

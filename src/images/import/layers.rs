@@ -39,6 +39,8 @@ pub(super) fn stage(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), Fault> {
     let jobs = plan(staging, found, reusable)?;
+    staging.store().make_room_for(jobs.iter().map(|job| &job.layer));
+
     let mut state = Progress {
         layers: jobs.len(),
         layers_done: 0,

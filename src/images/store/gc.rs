@@ -30,11 +30,13 @@ impl Store {
     /// that are not on this machine are ignored.
     pub fn gc(&self, roots: impl FnOnce() -> BTreeSet<Digest>) -> Result<GcReport, Error> {
         self.fetches().forget_parts();
-        let trash = self.temporary_path("trash");
-        let report = self.move_unreached(roots, &trash)?;
+        let mut trash = Vec::new();
+        let report = self.move_unreached(roots, &mut trash);
         // The slow part, without the lock.
-        remove_tree(&trash).map_err(|fault| fault.into_error("the image store", self.root()))?;
-        Ok(report)
+        for path in trash {
+            remove_tree(&path).map_err(|fault| fault.into_error("the image store", self.root()))?;
+        }
+        report
     }
 
     /// Reports what [`Store::gc`] would remove, without removing it.
@@ -76,7 +78,7 @@ impl Store {
     fn move_unreached(
         &self,
         roots: impl FnOnce() -> BTreeSet<Digest>,
-        trash: &std::path::Path,
+        trash: &mut Vec<PathBuf>,
     ) -> Result<GcReport, Error> {
         let names = self.names();
         let keep = self.reached(&names, roots)?;
@@ -84,18 +86,18 @@ impl Store {
         self.move_others(&keep, Some(trash)).map_err(to_error)
     }
 
-    /// Without a `trash`, only counts.
-    fn move_others(&self, keep: &BTreeSet<Key>, trash: Option<&std::path::Path>) -> Result<GcReport, Fault> {
-        if let Some(trash) = trash {
-            fs::create_dir(trash).doing(|| format!("make {}", trash.display()))?;
-        }
-
+    /// Lists the moved files in `trash`; without one, only counts. Creates nothing, since the disk may be full.
+    fn move_others(
+        &self,
+        keep: &BTreeSet<Key>,
+        mut trash: Option<&mut Vec<PathBuf>>,
+    ) -> Result<GcReport, Fault> {
         let mut report = GcReport::default();
-        let mut number = 0;
         let mut throw_away = |path: PathBuf| -> Result<(), Fault> {
-            let Some(trash) = trash else { return Ok(()) };
-            number += 1;
-            match fs::rename(&path, trash.join(number.to_string())) {
+            let Some(trash) = &mut trash else { return Ok(()) };
+            let moved = self.temporary_path("trash");
+            trash.push(moved.clone());
+            match fs::rename(&path, moved) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
                 result => result.doing(|| format!("remove {}", path.display())),
             }

@@ -20,11 +20,13 @@ mod blob;
 mod gc;
 mod indexes;
 mod read;
+mod room;
 mod staging;
 
 pub use blob::BlobWriter;
 pub use gc::GcReport;
 pub use read::BlobReader;
+pub use room::Reclaim;
 pub(crate) use staging::Staging;
 
 use super::document::{self, Image, Layer};
@@ -42,7 +44,7 @@ use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 /// The image store of one node. Clones are the same store.
 #[derive(Clone)]
@@ -56,6 +58,7 @@ struct Inner {
     /// Downloads in progress and their partial data.
     fetches: Fetches,
     next_temporary: AtomicU64,
+    reclaimer: OnceLock<Weak<dyn Reclaim>>,
     _lock: StoreLock,
 }
 
@@ -169,6 +172,7 @@ impl Store {
             repairing: Mutex::default(),
             fetches: Fetches::default(),
             next_temporary: AtomicU64::new(0),
+            reclaimer: OnceLock::new(),
             _lock: StoreLock(lock),
         })))
     }

@@ -39,6 +39,10 @@ impl Drop for Staging {
 }
 
 impl Staging {
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// Creates an anonymous file that is deleted when closed.
     pub fn scratch_file(&self) -> Result<File, Fault> {
         let path = self.dir.join("scratch");

@@ -20,6 +20,8 @@ pub struct Variants {
     pub index: Option<Digest>,
     /// Platforms that the index is known to lack, so that the registry is asked only once.
     pub absent: BTreeSet<String>,
+    /// The image was pulled under this name from another registry, which can supply it again.
+    pub is_pulled: bool,
 }
 
 /// The platforms on which a release can run.

@@ -71,8 +71,16 @@ impl ClusterState {
     /// and not the default of `rollback`.
     #[doc(hidden)]
     pub fn expendable_images(&self) -> BTreeSet<Digest> {
-        let mut kept: BTreeSet<&Digest> = self.images.values().flat_map(|image| image.all_images()).collect();
-        let mut old = BTreeSet::new();
+        let mut kept = self.images_in_recent_use();
+        kept.extend(self.images.values().flat_map(|image| image.all_images()).cloned());
+
+        let released = self.releases.values().flat_map(|release| release.all_images());
+        released.filter(|image| !kept.contains(*image)).cloned().collect()
+    }
+
+    /// The images of stacks, and of the releases that run or are near rollback targets.
+    pub(super) fn images_in_recent_use(&self) -> BTreeSet<Digest> {
+        let mut kept: BTreeSet<Digest> = self.stack_images().map(|(_, image)| image).collect();
         for app in self.apps.values() {
             let mut in_use: BTreeSet<_> =
                 self.instances_of(&app.key).map(|instance| instance.release).collect();
@@ -83,14 +91,13 @@ impl ClusterState {
 
             let releases: Vec<_> = self.releases_of(&app.key).collect();
             for (age, release) in releases.into_iter().rev().enumerate() {
-                let is_kept = age < RELEASES_AT_HAND || in_use.contains(&release.number);
-                let images = if is_kept { &mut kept } else { &mut old };
-                images.extend(release.all_images());
+                if age < RELEASES_AT_HAND || in_use.contains(&release.number) {
+                    kept.extend(release.all_images().cloned());
+                }
             }
         }
 
-        let stacks: BTreeSet<Digest> = self.stack_images().map(|(_, image)| image).collect();
-        old.difference(&kept).copied().filter(|image| !stacks.contains(*image)).cloned().collect()
+        kept
     }
 
     /// The images that the node must not delete even when it is low on disk space.

@@ -11,6 +11,7 @@ pub(super) mod configs;
 pub(super) mod deploy;
 mod edited_rollback;
 pub(super) mod holders;
+mod image_eviction;
 mod own_secrets;
 mod rename;
 mod restore;

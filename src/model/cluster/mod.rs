@@ -39,7 +39,7 @@ use super::app::volume::VolumeRecord;
 use super::apply::Effects;
 use super::command::{Rejection, Reply};
 use super::event::EventKind;
-use super::ids::{InstanceId, NodeId};
+use super::ids::{Digest, InstanceId, NodeId};
 use super::state::ClusterState;
 use super::time::Timestamp;
 use absence::{Absence, GoneReport};
@@ -88,6 +88,9 @@ pub enum Maintenance {
     /// Replaces the addresses and public ports that a node reports.
     #[doc(hidden)]
     SetEndpoints { node: NodeId, endpoints: Endpoints },
+    /// Removes the names under which these images were pulled or cached. Other names stay.
+    #[doc(hidden)]
+    ForgetImages(Vec<Digest>),
     /// Records whether a node wraps its keys with a key service.
     #[doc(hidden)]
     SetKeysWrapped { node: NodeId, is_wrapped: bool },
@@ -125,6 +128,7 @@ impl ClusterState {
                 self.set_findings(fx, *node, *observer, findings)
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
+            Maintenance::ForgetImages(images) => Ok(self.forget_images(fx, images)),
             Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
             Maintenance::PromoteStandby { node } => self.promote_standby(fx, *node),
             Maintenance::ChangeKeys(change) => self.change_keys(fx, change),

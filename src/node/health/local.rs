@@ -1,24 +1,22 @@
-//! A node's checks of its own host: kernel support, the network, memory and disk space. Under disk pressure it
-//! collects the image copies that `nodectl image gc` would, and the images of old releases.
+//! A node's checks of its own host: kernel support, the network, memory and disk space.
 
 use crate::network::endpoints::HostNetwork;
-use crate::serve::local_host::{LocalHost, RecentImages, blocking};
+use crate::serve::local_host::LocalHost;
 use crate::state::source::StateSource;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
-use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::ids::NodeId;
 use nodectl_model::resources::Bytes;
 use nodectl_runtime::Runtime;
 use nodectl_runtime::volumes::DiskSpace;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between collections while the pressure lasts, and between reports that were stored only in part.
+/// Interval between reports under disk pressure, and between reports that were stored only in part.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(crate) struct Monitor {
@@ -26,8 +24,6 @@ pub(crate) struct Monitor {
     state_source: StateSource,
     data_dir: PathBuf,
     runtime: Runtime,
-    images: nodectl_images::Store,
-    fresh: RecentImages,
     findings: Findings,
     network: HostNetwork,
     endpoints: Endpoints,
@@ -53,8 +49,6 @@ impl Monitor {
             state_source: host.state_source.clone(),
             data_dir: host.data_dir.clone(),
             runtime: runtime.clone(),
-            images: host.images.clone(),
-            fresh: host.fresh.clone(),
             findings: kernel_findings(runtime),
             network,
             endpoints: Endpoints::default(),
@@ -84,12 +78,9 @@ impl Monitor {
             };
             if reported.as_ref().is_none_or(is_due) {
                 match self.report().await {
-                    Ok((keep, stored_network)) => {
+                    Ok(stored_network) => {
                         is_complete = stored_network;
                         reported = Some((self.findings.clone(), Instant::now()));
-                        if is_low {
-                            self.collect_images(keep).await;
-                        }
                     }
                     Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
                 }
@@ -147,9 +138,8 @@ impl Monitor {
         true
     }
 
-    /// Stores the findings and endpoints. Returns the images that the cluster relies on this node to keep, and
-    /// whether its feature level allowed the network's part.
-    async fn report(&self) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
+    /// Stores the findings and endpoints. Returns whether the feature level allowed the network's part.
+    async fn report(&self) -> anyhow::Result<bool> {
         let store = match &self.state_source {
             StateSource::Worker(link) => {
                 return link.report_findings(&self.findings, &self.endpoints, self.wraps_keys).await;
@@ -176,26 +166,12 @@ impl Monitor {
 
         for action in actions {
             let proposed = store.propose("node", Action::Maintain(action)).await;
-            // Freeing space must not depend on a write. Under pressure the report is repeated anyway.
+            // A full disk may refuse the write. Under pressure the report is repeated anyway.
             if !self.findings.contains_key(&Kind::DiskPressure) {
                 proposed?;
             }
         }
 
-        Ok((state.images_to_keep_under_pressure(self.node), stores_network))
-    }
-
-    async fn collect_images(&self, keep: BTreeSet<Digest>) {
-        // A worker's pins are only for copies of images that a server has.
-        let expendable = self.state_source.store().map(|store| store.view().state.expendable_images());
-        self.fresh.release(|image| expendable.as_ref().is_none_or(|images| images.contains(image)));
-
-        let (images, state_source, node) = (self.images.clone(), self.state_source.clone(), self.node);
-        match blocking(move || images.gc(|| &keep | &state_source.images_to_keep_under_pressure(node))).await
-        {
-            Ok(report) if report.bytes_freed == 0 => {}
-            Ok(report) => tracing::info!("freed {} of unneeded images", Bytes(report.bytes_freed)),
-            Err(error) => tracing::warn!(%error, "could not collect unneeded images"),
-        }
+        Ok(stores_network)
     }
 }

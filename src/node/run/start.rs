@@ -170,6 +170,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let floating = host.floating.clone();
     floating.spawn(&mut tasks);
     health::staging::spawn(&mut tasks, &host);
+    host.budget.clone().spawn(&mut tasks);
     let logs = host.logs.clone();
     crate::logs::spawn(&mut tasks, &context, logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());

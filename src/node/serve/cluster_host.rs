@@ -22,6 +22,8 @@ use std::sync::{Arc, Mutex};
 
 /// How many instance locations are cached, to find the logs of removed instances.
 const PLACES_KEPT: usize = 4096;
+/// A node that takes longer finishes its measurement, and has it ready for the next request.
+const MEASURE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
 
 pub struct ClusterHost {
     pub here: Arc<LocalHost>,
@@ -110,6 +112,24 @@ impl Host for ClusterHost {
         match node.filter(|node| *node != self.node) {
             None => self.here.metrics(None).await,
             Some(node) => self.remote(node).metrics().await,
+        }
+    }
+
+    async fn measure_disk(&self, node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
+        let Some(node) = node.filter(|node| *node != self.node) else {
+            return self.here.measure_disk(None).await;
+        };
+
+        let mut client =
+            nodectl_proto::v1::node_disks_client::NodeDisksClient::new(self.dialer.channel(node));
+        let call = client.measure(nodectl_proto::v1::DiskRequest::default());
+        match tokio::time::timeout(MEASURE_TIMEOUT, call).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(HostError::Unable(format!(
+                "the node is unreachable or older than version 0.5: {}",
+                status.message()
+            ))),
+            Err(_) => Err(HostError::Unable("the node did not finish measuring its disk; try again".into())),
         }
     }
 

@@ -48,6 +48,7 @@ pub struct LocalHost {
     pub started: std::time::SystemTime,
     /// Pins recently loaded images until their names are recorded.
     pub fresh: RecentImages,
+    pub budget: Arc<crate::storage::budget::Budget>,
     pub data_dir: PathBuf,
     pub http_port: u16,
     pub logs: Arc<nodectl_logs::Archive>,
@@ -121,7 +122,7 @@ pub async fn blocking<T: Send + 'static>(
 }
 
 fn loaded(imported: nodectl_images::Imported, host: &LocalHost) -> Loaded {
-    let expendable = host.state_source.store().map(|store| store.view().state.expendable_images());
+    let expendable = host.state_source.store().map(|store| store.view().state.evictable_images(store.now()));
     let is_reloaded = expendable.is_some_and(|images| images.contains(&imported.manifest));
     host.fresh.add(imported.manifest.clone(), imported.pin, is_reloaded);
 
@@ -140,7 +141,16 @@ impl Host for LocalHost {
     }
 
     fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
-        Some(nodectl_agent::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir))
+        let runner =
+            nodectl_agent::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir);
+        Some(runner.with_cache(self.budget.cache.clone()))
+    }
+
+    async fn measure_disk(&self, _: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
+        let budget = self.budget.clone();
+        let report = tokio::task::spawn_blocking(move || budget.report()).await;
+        let report = report.unwrap_or_else(|panic| Err(panic.into()));
+        report.map_err(|error| HostError::Failed(format!("could not measure the disk: {error:#}")))
     }
 
     fn http_port(&self) -> Option<u16> {
@@ -301,6 +311,9 @@ impl Host for LocalHost {
         _node: Option<NodeId>,
         job: nodectl_proto::v1::BackupJob,
     ) -> crate::storage::jobs::Outcome {
+        if crate::storage::budget::is_restore(&job) {
+            self.budget.make_room_for_restore().await;
+        }
         crate::storage::jobs::run_on(&self.containers, job).await
     }
 
@@ -309,6 +322,7 @@ impl Host for LocalHost {
     }
 
     async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        self.budget.make_room_for_restore().await;
         crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }
 

@@ -33,6 +33,7 @@ pub(crate) fn create_host(
     proxy_progress: ProxyProgress,
     http_port: u16,
 ) -> LocalHost {
+    let fresh = images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default();
     LocalHost {
         drills: crate::storage::drills::Drills::new(containers.clone()),
         containers,
@@ -43,7 +44,8 @@ pub(crate) fn create_host(
         proxy_progress,
         floating: crate::network::floating::Floating::new(context),
         started: std::time::SystemTime::now(),
-        fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
+        budget: crate::storage::budget::Budget::new(context, &images.local, fresh.clone()),
+        fresh,
         data_dir: context.data_dir.clone(),
         http_port,
         logs: Arc::new(nodectl_logs::Archive::new(&context.data_dir, nodectl_base::clock::now().unix_ms)),

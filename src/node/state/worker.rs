@@ -13,7 +13,7 @@ use nodectl_model::cluster::condition::{Findings, Kind};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::command::Report;
 use nodectl_model::edge::EdgeConfig;
-use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
+use nodectl_model::ids::{InstanceId, NodeId, ViewVersion};
 use nodectl_model::ingress::certificate_set::CertificateSet;
 use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
@@ -223,14 +223,13 @@ impl Link {
         }
     }
 
-    /// Returns the images that this node must keep under disk pressure, and whether the cluster's feature level
-    /// allowed it to store the endpoints and the network finding.
+    /// Returns whether the cluster's feature level allowed it to store the endpoints and the network finding.
     pub(crate) async fn report_findings(
         &self,
         findings: &Findings,
         endpoints: &Endpoints,
         wraps_keys: bool,
-    ) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
+    ) -> anyhow::Result<bool> {
         let reply = self.call_any_server(|mut client| {
             let mut findings = findings.clone();
             let message = v1::ReportFindingsRequest {
@@ -243,9 +242,7 @@ impl Link {
             async move { client.report_findings(message).await }
         });
 
-        let reply = reply.await?;
-        let keep = reply.keep_images.iter().map(|digest| Digest::new(digest)).collect::<Result<_, _>>()?;
-        Ok((keep, reply.stored_network))
+        Ok(reply.await?.stored_network)
     }
 
     /// This node's volumes, as a quorum confirms them now.

@@ -1,6 +1,7 @@
 //! A node's bulk data: image copies, transfers of volumes and images, and automatic backups.
 
 pub(crate) mod backups;
+pub(crate) mod budget;
 pub(crate) mod drills;
 pub(crate) mod images;
 pub(crate) mod jobs;

@@ -36,6 +36,9 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 endpoints: endpoints_to_wire(endpoints),
             }),
+            Maintenance::ForgetImages(images) => Wire::ForgetImages(v1::ForgetImages {
+                digests: images.iter().map(ToString::to_string).collect(),
+            }),
             Maintenance::SetKeysWrapped { node, is_wrapped } => Wire::SetKeysWrapped(v1::SetKeysWrapped {
                 node_id: node.to_string(),
                 is_wrapped: *is_wrapped,
@@ -86,6 +89,10 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 node: node_id(&a.node_id, "set_endpoints.node_id")?,
                 endpoints: endpoints_from_wire(a.endpoints)?,
             },
+            Wire::ForgetImages(a) => {
+                let images = a.digests.iter().map(|text| super::digest(text, "forget_images.digests"));
+                Self::ForgetImages(images.collect::<Result<_, _>>()?)
+            }
             Wire::SetKeysWrapped(a) => Self::SetKeysWrapped {
                 node: node_id(&a.node_id, "set_keys_wrapped.node_id")?,
                 is_wrapped: a.is_wrapped,

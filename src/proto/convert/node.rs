@@ -132,6 +132,7 @@ impl From<&ImageRecord> for v1::ImageRecord {
             variants: images_to_wire(&image.variants.images),
             index_digest: image.variants.index.as_ref().map(ToString::to_string).unwrap_or_default(),
             absent_platforms: image.variants.absent.iter().cloned().collect(),
+            is_pulled: image.variants.is_pulled,
             provenance: image.provenance.as_deref().map(Into::into),
         }
     }
@@ -145,6 +146,7 @@ impl TryFrom<v1::ImageRecord> for ImageRecord {
             images: images_from_wire(image.variants, "variants")?,
             index: index.map(|index| digest(index, "index_digest")).transpose()?,
             absent: image.absent_platforms.into_iter().collect(),
+            is_pulled: image.is_pulled,
         };
 
         Ok(ImageRecord {

@@ -3,6 +3,7 @@
 pub mod backup;
 pub(crate) mod conditions;
 mod database_losses;
+mod disks;
 pub(crate) mod events;
 mod keys;
 pub mod members;

@@ -27,7 +27,10 @@ impl Api {
     /// Finds or pulls an image, after a linearizable read.
     pub(crate) async fn image_to_deploy(&self, tenant: &TenantName, reference: &str) -> Result<Image, Fault> {
         match self.release_with_image(tenant, reference).await? {
-            Some(release) => self.image_of_release(&release).await,
+            Some(release) => {
+                let _pins = Box::pin(self.restore_images(&release)).await?;
+                self.image_of_release(&release).await
+            }
             None => self.ensure_image(tenant, reference, PullPolicy::IfMissing, &Progress::new().0).await,
         }
     }

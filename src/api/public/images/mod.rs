@@ -134,7 +134,9 @@ impl v1::images_server::Images for Api {
         let _naming = self.naming.read().await;
         let view = self.view(false).await?;
         let (_, record) = self.find_image(&view.state, &scope, &request.image)?;
-        let image = ImageRecord { loaded_at: self.store.now(), ..ImageRecord::clone(&record) };
+        let mut image = ImageRecord { loaded_at: self.store.now(), ..ImageRecord::clone(&record) };
+        // No registry has the image under the new name.
+        image.variants.is_pulled = false;
         let action = Action::SetImage { tenant: scope.tenant, name, image };
         self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
 

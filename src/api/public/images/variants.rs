@@ -30,7 +30,7 @@ fn node_platforms(state: &ClusterState) -> BTreeSet<&str> {
     nodes.map(|node| without_cpu_variant(&node.platform)).collect()
 }
 
-fn parse(platform: &str) -> Option<Platform> {
+pub(crate) fn parse(platform: &str) -> Option<Platform> {
     platform.split_once('/').map(|(os, architecture)| Platform::new(os, architecture, None))
 }
 
@@ -44,7 +44,9 @@ pub(crate) fn of_index(
 ) -> Variants {
     let index = index.filter(|index| index != image && state.feature_level >= LEVEL_3);
     match current {
-        Some(record) if record.digest == *image && record.variants.index == index => record.variants.clone(),
+        Some(record) if record.digest == *image && record.variants.index == index => {
+            Variants { is_pulled: false, ..record.variants.clone() }
+        }
         _ => Variants { index, ..Variants::default() },
     }
 }

@@ -1,5 +1,6 @@
 //! The `Registry` gRPC service: pulling and saving images, and the settings of other registries.
 
+mod freed;
 mod logins;
 mod pull;
 mod save;

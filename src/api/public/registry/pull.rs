@@ -10,6 +10,7 @@ use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::unrunnable_reason;
 use nodectl_images::{Fetched, Pin, Platform, pull};
 use nodectl_model::app::variants::without_cpu_variant;
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{Digest, TenantName};
 use nodectl_model::{ClusterState, manifest};
@@ -220,7 +221,8 @@ impl Api {
 
         notes.extend(secured.note.clone());
         let current = state.images.get(&(tenant.clone(), name.to_string())).map(|record| &**record);
-        let variants = variants::of_index(&state, current, &image.digest, index);
+        let mut variants = variants::of_index(&state, current, &image.digest, index);
+        variants.is_pulled = state.feature_level >= LEVEL_5;
         self.set_names_with(tenant, &image, &variants).await?;
         self.record_holders(&[(image.digest.clone(), secured)]).await?;
         tracing::info!(%name, digest = %image.digest, "pulled an image");
@@ -295,7 +297,18 @@ impl Api {
         };
 
         let download = move || {
-            Ok::<_, Fault>(store.pull_for(&machines, &name, endpoint, &options, &cancel, &mut report))
+            let mut attempt =
+                || store.pull_for(&machines, &name, endpoint.clone(), &options, &cancel, &mut report);
+            let mut result = attempt();
+
+            // A manifest tells neither the unpacked size nor the number of files, so the estimate can be too low.
+            let is_full = matches!(result, Err(pull::Error::Store(nodectl_images::Error::DiskFull { .. })));
+            if is_full && store.reclaimable_bytes() > 0 {
+                tracing::info!(%name, "the disk filled up during a pull; freeing space for a second attempt");
+                store.make_room(u64::MAX);
+                result = attempt();
+            }
+            Ok::<_, Fault>(result)
         };
         blocking(download).await?.map_err(|error| match error {
             pull::Error::Store(nodectl_images::Error::WrongPlatform { .. }) => {

@@ -61,6 +61,8 @@ impl Api {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
+            // An old image stays evictable until the deploy is committed.
+            let _pin = self.pin_if_local(&prepared.image).await;
             prepared.notes.extend(
                 self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image, &prepared.spec)
                     .await?,

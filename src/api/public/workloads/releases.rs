@@ -29,6 +29,12 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+        // The app's edits are applied with the help of the image's configuration.
+        let _named_pins =
+            match request.release.and_then(|number| state.release(&app.key, ReleaseNumber(number))) {
+                Some(named) => Box::pin(self.restore_images(named)).await?,
+                None => Vec::new(),
+            };
         let (old, release) = Box::pin(self.rollback_target(&state, app, &request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
         let mut notes = Vec::new();
@@ -60,12 +66,7 @@ impl Api {
         }
 
         // Check that the image is still available before anything is stopped.
-        self.host.image(&release.image).await.map_err(|error| {
-            Fault::Conflict(format!(
-                "the image of v{number} ({}, {}) is unavailable: {error}; load it again, or deploy another",
-                release.image_name, release.image
-            ))
-        })?;
+        let _pins = Box::pin(self.restore_images(release)).await?;
 
         if !app.scale.is_empty() {
             let counts: Vec<String> =

@@ -21,6 +21,7 @@ mod restart;
 pub(crate) mod restore;
 pub(crate) mod rotate_keys;
 pub(crate) mod service;
+pub(crate) mod show;
 mod stranding;
 pub(crate) mod sudo;
 pub(crate) mod token;

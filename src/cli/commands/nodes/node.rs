@@ -26,6 +26,9 @@ pub enum NodeVerb {
     /// List nodes with their capacity and allocated resources
     #[command(after_help = "Example:\n  nodectl node ls")]
     Ls(ReadArguments),
+    /// Show a node, and what uses its disk
+    #[command(after_help = "Example:\n  nodectl node show node-1")]
+    Show(super::show::ShowArguments),
     /// Make machines nodes over ssh; without a cluster, the first one creates it
     #[command(
         long_about = "Make machines nodes over ssh: copy nodectl to each, run `doctor`, and start a systemd \

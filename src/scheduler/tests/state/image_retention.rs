@@ -1,11 +1,14 @@
 //! The model's rules for the images that a node keeps.
 
 use crate::testing::{World, key};
+use nodectl_model::app::variants::Variants;
 use nodectl_model::app::{AppSpec, ProcessSpec};
-use nodectl_model::command::{Action, HolderChange};
+use nodectl_model::cluster::features::{LEVEL_4, LEVEL_5};
+use nodectl_model::command::{Action, HolderChange, ImageRecord};
 use nodectl_model::ids::{Digest, NodeId, ProcessName};
 use nodectl_model::resources::Resources;
 use std::sync::Arc;
+use std::time::Duration;
 
 fn digest(n: u8) -> Digest {
     Digest::new(&format!("sha256:{}", hex::encode([n; 32]))).unwrap()
@@ -50,4 +53,66 @@ fn node_retains_images_of_the_last_five_releases_of_its_apps() {
     let idle = if on == own { other } else { own };
     assert_eq!(world.state.images_to_keep_on(on), (3..=7).map(digest).collect());
     assert!(world.state.images_to_keep_on(idle).is_empty());
+}
+
+fn set_name(world: &mut World, name: &str, image: u8, is_pulled: bool) {
+    let image = ImageRecord {
+        digest: digest(image),
+        size_bytes: 1,
+        platform: String::new(),
+        loaded_at: world.state.now,
+        provenance: None,
+        variants: Variants { is_pulled, ..Variants::default() },
+    };
+    world.act(Action::SetImage { tenant: key("shop").tenant, name: name.into(), image });
+}
+
+/// Nine releases, each of a pulled tag.
+fn with_pulled_releases() -> World {
+    let mut world = World::new();
+    world.state.feature_level = LEVEL_5;
+    let processes = [(ProcessName::new("web").unwrap(), ProcessSpec::default())].into();
+    let spec = Arc::new(AppSpec { processes, ..Default::default() });
+    for image in 1..=9 {
+        set_name(&mut world, &format!("shop:{image}"), image, true);
+        world.act(Action::Deploy {
+            app: key("shop"),
+            image: digest(image),
+            image_name: format!("shop:{image}"),
+            spec: spec.clone(),
+            hash: image.to_string(),
+            force: true,
+            reset_scale: false,
+            reads: Default::default(),
+        });
+    }
+    world
+}
+
+#[test]
+fn only_names_that_a_user_gave_protect_old_images() {
+    let mut world = with_pulled_releases();
+    set_name(&mut world, "shop:keep", 2, false);
+    set_name(&mut world, "shop:source-0123456789abcdef0123456789abcdef", 3, false);
+    set_name(&mut world, "undeployed:1", 0, true);
+
+    let now = world.state.now;
+    assert_eq!(world.state.evictable_images(now), [1, 3, 4].map(digest));
+    let later = now.saturating_add(Duration::from_secs(3600));
+    assert_eq!(world.state.evictable_images(later), [1, 3, 4, 0].map(digest));
+
+    world.state.feature_level = LEVEL_4;
+    assert!(world.state.evictable_images(later).is_empty());
+}
+
+#[test]
+fn image_that_is_loaded_during_its_eviction_stays() {
+    let mut world = with_pulled_releases();
+    let actions = world.state.plan_image_eviction(NodeId(1), &[digest(1), digest(2)]);
+    set_name(&mut world, "shop:2", 2, false);
+    for action in actions {
+        world.act(action);
+    }
+
+    assert_eq!(world.state.expendable_images(), [digest(1)].into());
 }

@@ -1,0 +1,101 @@
+//! Decides which images a node may delete when it needs disk space, and in which order.
+//!
+//! A name that a user gave protects its image. A *cache name* does not: it only saves a pull or a build. Such a
+//! name is removed before its image is deleted, so every name that is listed has an image.
+
+use super::Effects;
+use crate::cluster::Maintenance;
+use crate::cluster::features::LEVEL_5;
+use crate::command::{Action, HolderChange, ImageRecord, Reply};
+use crate::event::EventKind;
+use crate::ids::{Digest, NodeId, TenantName};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A project pulls and builds all of its images before it deploys the first.
+const AWAITS_DEPLOY_FOR: Duration = Duration::from_secs(30 * 60);
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The images that only old releases and cache names refer to, the least recently deployed first. Images
+    /// without a release come last, because builds may use them as their base.
+    pub fn evictable_images(&self, now: Timestamp) -> Vec<Digest> {
+        let mut released_at: BTreeMap<&Digest, Timestamp> = BTreeMap::new();
+        for release in self.releases.values() {
+            for image in release.all_images() {
+                let latest = released_at.entry(image).or_default();
+                *latest = release.created_at.max(*latest);
+            }
+        }
+
+        let mut kept = self.images_in_recent_use();
+        for ((_, name), record) in &self.images {
+            let awaits_deploy = now.since(record.loaded_at) < AWAITS_DEPLOY_FOR
+                && released_at.get(&record.digest).is_none_or(|at| *at < record.loaded_at);
+            let may_forget = self.feature_level >= LEVEL_5 && is_cache_name(name, record);
+            if !may_forget || awaits_deploy || kept.contains(&record.digest) {
+                kept.extend(record.all_images().cloned());
+            }
+        }
+
+        let mut images: Vec<Digest> = self.needed_images().difference(&kept).cloned().collect();
+        images.sort_by_key(|image| released_at.get(image).map_or(u64::MAX, |at| at.unix_ms));
+        images
+    }
+
+    /// The images that another registry can supply again.
+    pub fn pulled_images(&self) -> BTreeSet<&Digest> {
+        let pulled = self.images.values().filter(|record| record.variants.is_pulled);
+        pulled.flat_map(|record| record.all_images()).collect()
+    }
+
+    /// The commands to commit before `node` deletes `images`, which must be evictable.
+    pub fn plan_image_eviction(&self, node: NodeId, images: &[Digest]) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if !self.cache_names_of(images).is_empty() {
+            actions.push(Action::Maintain(Maintenance::ForgetImages(images.to_vec())));
+        }
+
+        let held = images.iter().filter(|image| self.holders_of(image).any(|holder| holder.id == node));
+        let changes: Vec<HolderChange> = held
+            .map(|image| HolderChange { image: image.clone(), add: BTreeSet::new(), remove: [node].into() })
+            .collect();
+        if !changes.is_empty() {
+            actions.push(Action::SetHolders { changes });
+        }
+        actions
+    }
+
+    pub(crate) fn forget_images(&mut self, fx: &mut Effects<'_>, images: &[Digest]) -> Reply {
+        let names = self.cache_names_of(images);
+        if names.is_empty() {
+            return Reply::Unchanged;
+        }
+
+        // The default tenant sees this event, so it must not name other tenants' images.
+        let message = format!("removed {} of the unused image names to free disk space", names.len());
+        fx.event(EventKind::ImageChanged, None, "images".to_owned(), message);
+        fx.touched.images = true;
+
+        for (tenant, name) in names {
+            self.note_unnamed_image(&tenant, &name);
+            self.images.remove(&(tenant, name));
+        }
+        Reply::Done
+    }
+
+    fn cache_names_of(&self, images: &[Digest]) -> Vec<(TenantName, String)> {
+        let found = self.images.iter().filter(|((_, name), record)| {
+            is_cache_name(name, record) && record.all_images().any(|image| images.contains(image))
+        });
+        found.map(|(key, _)| key.clone()).collect()
+    }
+}
+
+/// `APP:source-HASH` is the name by which `app apply` and Compose projects skip the build of unchanged source.
+fn is_cache_name(name: &str, record: &ImageRecord) -> bool {
+    let is_hash = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    record.variants.is_pulled || name.rsplit_once(":source-").is_some_and(|(_, hash)| is_hash(hash))
+}
