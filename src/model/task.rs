@@ -37,6 +37,10 @@ pub struct Task {
     pub command: Vec<String>,
     pub revision: String,
     pub limits: Limits,
+    /// The part of the memory limit that placement counts; `None` is all of it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_reservation_bytes: Option<u64>,
     pub retries: u32,
     /// The volumes of the app that it mounts, such as `data.1`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -138,9 +142,15 @@ impl Task {
         NodeId(self.node)
     }
 
-    /// The memory held back from other tasks. The limit of a build is a ceiling that few builds reach.
+    /// The memory that counts against a quota. The limit of a build is a ceiling that few builds reach.
     pub fn reserved_bytes(&self) -> u64 {
         if self.kind == Kind::Build { 0 } else { self.limits.memory_bytes }
+    }
+
+    /// The memory held back from other tasks on its node.
+    #[doc(hidden)]
+    pub fn placed_bytes(&self) -> u64 {
+        self.memory_reservation_bytes.unwrap_or(self.reserved_bytes())
     }
 
     pub fn end(&mut self, outcome: Outcome, now_ms: u64) {

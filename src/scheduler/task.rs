@@ -61,7 +61,7 @@ impl Reservations {
     pub fn of(state: &ClusterState) -> Self {
         let mut reservations = Self::of_jobs(state);
         for task in state.tasks().iter().filter(|task| task.state == State::Running) {
-            reservations.add(task.node(), task.reserved_bytes());
+            reservations.add(task.node(), task.placed_bytes());
         }
         reservations
     }
@@ -71,7 +71,7 @@ impl Reservations {
         let mut reservations = Self(BTreeMap::new());
         for (key, run) in state.all_job_runs(ACTIVE_PREFIX) {
             let bytes =
-                state.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
+                state.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.need().memory_bytes);
             run.running_tasks().for_each(|task| reservations.add(task.node(), bytes));
         }
 

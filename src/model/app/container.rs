@@ -32,6 +32,9 @@ pub struct ContainerOptions {
     /// The part of the memory limit that placement counts; `None` is all of it.
     #[doc(hidden)]
     pub memory_reservation_bytes: Option<u64>,
+    /// `None` unless the limit has its default value, and in releases from before feature level 5.
+    #[doc(hidden)]
+    pub memory_origin: Option<super::memory::Origin>,
 }
 
 /// Overrides for TCP and HTTP probes.

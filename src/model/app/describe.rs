@@ -225,6 +225,9 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     }
 
     put("memory", Bytes(process.memory_bytes).to_string());
+    if process.states_default_memory() {
+        put("memory_reservation", Bytes(process.memory_bytes).to_string());
+    }
     put("pids_max", process.pids_max.to_string());
     if let Some(port) = process.port {
         put("port", port.to_string());

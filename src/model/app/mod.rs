@@ -20,6 +20,8 @@ pub mod files;
 pub mod job;
 #[doc(hidden)]
 pub mod membership;
+#[doc(hidden)]
+pub mod memory;
 pub mod network;
 pub mod placement;
 #[doc(hidden)]
@@ -181,7 +183,7 @@ pub struct ProcessSpec {
     pub cpu_milli: u64,
     /// Hard limit; `None` is uncapped.
     pub cpu_max_milli: Option<u64>,
-    /// The limit, which is also reserved unless the container options have a reservation.
+    /// The limit. [`ProcessSpec::need`] has the part of it that is reserved.
     pub memory_bytes: u64,
     pub pids_max: u64,
     /// The listening port, passed as `$PORT`; `None` if the process serves nothing.
@@ -223,7 +225,7 @@ impl Default for ProcessSpec {
             count: 1,
             cpu_milli: 100,
             cpu_max_milli: None,
-            memory_bytes: 256_000_000,
+            memory_bytes: memory::DEFAULT_LIMIT_BYTES,
             // Docker sets no limit, but a fork bomb should hit one. Systemd's default is of this order.
             pids_max: 4096,
             port: None,
@@ -256,7 +258,8 @@ impl ProcessSpec {
             Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => 0,
         });
         let disk_bytes = disk.fold(0, u64::saturating_add);
-        let reserved = self.container.memory_reservation_bytes.unwrap_or(self.memory_bytes);
+        let reserved = self.container.memory_reservation_bytes.or(self.default_reservation_bytes());
+        let reserved = reserved.unwrap_or(self.memory_bytes);
         Resources { cpu_milli: self.cpu_milli, memory_bytes: reserved.min(self.memory_bytes), disk_bytes }
     }
 

@@ -4,6 +4,7 @@ use super::Error;
 use crate::v1;
 use nodectl_model::app::ContainerOptions;
 use nodectl_model::app::files::{FileMount, FileSource};
+use nodectl_model::app::memory::Origin;
 use nodectl_model::app::restart::Restart;
 use std::net::IpAddr;
 
@@ -25,6 +26,7 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
                 .collect(),
             restart_retries: options.restart.retries(),
             memory_reservation_bytes: options.memory_reservation_bytes,
+            is_memory_defaulted: options.memory_origin.map(|origin| origin == Origin::Default),
         }
     }
 }
@@ -44,6 +46,9 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             extra_hosts: wire.extra_hosts.iter().filter_map(|entry| host_from_wire(entry)).collect(),
             restart: wire.restart_retries.map_or(Restart::Always, |retries| Restart::OnFailure { retries }),
             memory_reservation_bytes: wire.memory_reservation_bytes,
+            memory_origin: wire
+                .is_memory_defaulted
+                .map(|is_default| if is_default { Origin::Default } else { Origin::Stated }),
         }
     }
 }

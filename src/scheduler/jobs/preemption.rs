@@ -61,7 +61,7 @@ pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item 
             .any(|action| action.name.as_str() == assigned.task.action && action.retries > 0);
         let priority = job.process.priority.unwrap_or(if has_retries { LOW } else { NORMAL });
         let rank = is_preemptible.then(|| state.rank(&assigned.job.app.tenant, priority));
-        let task = Task { assigned, memory_bytes: job.process.memory_bytes, rank };
+        let task = Task { assigned, memory_bytes: job.process.need().memory_bytes, rank };
         by_node.entry(assigned.task.node()).or_default().push(task);
     }
 

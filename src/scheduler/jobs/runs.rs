@@ -305,7 +305,7 @@ fn start_tasks(
         // The node may have been the cause.
         needs.avoided.extend(failed.map(RunTask::node));
 
-        match new_task(context, draft, run, *slot, attempt, &needs) {
+        match new_task(context, draft, run, *slot, attempt, &needs, spec.process.memory_bytes) {
             Ok(task) => {
                 if let Some(failed) = failed {
                     let cause = describe(context.state, draft, failed);
@@ -337,9 +337,10 @@ fn new_task(
     slot: Slot<'_>,
     attempt: u32,
     needs: &Requirements,
+    limit_bytes: u64,
 ) -> Result<RunTask, String> {
     let (state, now_ms) = (context.state, context.now_ms);
-    let (tenant, need) = (draft.key.app.tenant.clone(), Reservation::of_task(needs.memory_bytes));
+    let (tenant, need) = (draft.key.app.tenant.clone(), Reservation::of_task(limit_bytes));
     let starting = context.starting.get(&tenant).copied().unwrap_or_default();
     state.check_task_quota(&tenant, starting, need)?;
 
@@ -426,7 +427,7 @@ fn describe(state: &ClusterState, draft: &Draft<'_>, task: &RunTask) -> String {
 fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Requirements {
     let image = context.state.images.values().find(|image| image.digest == release.image);
     Requirements {
-        memory_bytes: spec.process.memory_bytes,
+        memory_bytes: spec.process.need().memory_bytes,
         placement: Some(spec.process.placement.clone()),
         platform: release.spec.images.keys().next().or(image.map(|image| &image.platform)).cloned(),
         unreachable: context.unreachable.clone(),

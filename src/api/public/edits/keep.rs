@@ -4,6 +4,7 @@ use crate::public::workloads::deploy::content_hash;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Edit, Metadata, Source};
+use nodectl_model::app::memory;
 use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::ids::{AppKey, Digest};
@@ -196,6 +197,8 @@ impl Api {
         let rebased_edits = merge::rebase(&key.app, &unedited, &merged.kept, image);
         merged.kept.extend(of_image);
 
+        memory::apply_defaults(&mut merged.spec, state.feature_level);
+        memory::keep_old_reservations(&mut merged.spec, &old.spec);
         state.resolve_shared_volumes(key, &mut merged.spec)?;
         let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {
             Fault::Conflict(format!("v{} uses the {missing}, which does not exist", old.number))

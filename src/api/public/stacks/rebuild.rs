@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodectl_base::background;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
+use nodectl_model::app::memory;
 use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::cluster::services::Service;
 use nodectl_model::command::{Action, ImageRecord, Reply as Applied};
@@ -245,6 +246,8 @@ impl Api {
         let rebuilt_from = Some(original.unwrap_or_else(|| base.image.clone()));
         spec.provenance = Some(Arc::new(Provenance { rebuilt_from, ..provenance.clone() }));
         spec.images = record.by_platform();
+        memory::apply_defaults(&mut spec, state.feature_level);
+        memory::keep_old_reservations(&mut spec, &base.spec);
 
         privileges::check_confinement(state, &base.app, &spec)?;
         Ok(spec)

@@ -63,6 +63,9 @@ impl Api {
         let mut prepared = match start.work {
             Some(task_start::Work::Run(spec)) => {
                 let mut run = self.prepare_run(state, scope.tenant, spec).await?;
+                if start.limits.as_ref().is_some_and(|limits| !limits.memory.is_empty()) {
+                    run.task.memory_reservation_bytes = None;
+                }
                 run.task.limits = override_limits(run.task.limits, &start.limits.unwrap_or_default())?;
                 run
             }
@@ -71,7 +74,7 @@ impl Api {
             }
             None => return Err(Fault::Invalid("a task needs a command or a build".into())),
         };
-        prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
+        prepared.requirements.memory_bytes = prepared.task.placed_bytes();
         prepared.requirements.preferred.extend(self.node);
         prepared.requirements.needs_server |= prepared.task.kind == Kind::Build;
         prepared.requirements.tolerates_cordon = true;
@@ -136,6 +139,7 @@ impl Api {
             command: exec.command.clone(),
             revision: manifest::built::revision(&release.spec).to_owned(),
             retries: spec.retries,
+            memory_reservation_bytes: process.default_reservation_bytes(),
             limits: Limits {
                 cpu_max_milli: process.cpu_max_milli,
                 memory_bytes: process.command_memory_bytes(),

@@ -1,15 +1,63 @@
 //! Rejects instance counts that would not fit even on empty nodes, before anything changes. The
 //! scheduler decides whether they fit under the current load.
 
-use super::plan;
+use super::deploy::content_hash;
+use super::{plan, target};
+use crate::public::edits::keep::SpecFrom;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, AppSpec, ProcessSpec};
+use nodectl_model::app::{App, AppSpec, ProcessSpec, memory};
 use nodectl_model::command::Action;
-use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::ids::{AppKey, Digest, ProcessName};
 use nodectl_model::resources::{Bytes, Cpu, Resources};
 use nodectl_scheduler::simulate::{all_back, blocked_restarts};
 use nodectl_scheduler::{RECREATE_ADVICE, Remedy, Unplaced};
+use std::sync::Arc;
+
+/// Applies the default memory reservation to a complete spec. Only a manifest tells whether an older release stated
+/// its limit, and the new default alone is no reason to restart an app.
+pub(super) fn reserve_memory(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &mut AppSpec,
+    image: &Digest,
+    from: SpecFrom,
+) {
+    memory::apply_defaults(spec, state.feature_level);
+    let Some(base) = state.app(key).and_then(|app| target::base_of(state, app)) else { return };
+
+    let mut as_before = spec.clone();
+    memory::keep_old_reservations(&mut as_before, &base.spec);
+    if !matches!(from, SpecFrom::Manifest { .. }) || content_hash(image, &as_before) == base.hash {
+        *spec = as_before;
+    }
+}
+
+/// Refuses a release whose instances cannot be placed, if it has a release command. A migration cannot be undone.
+pub(super) async fn check_before_release_command(
+    state: &ClusterState,
+    app: &AppKey,
+    spec: &AppSpec,
+    action: &Action,
+) -> Result<(), Fault> {
+    if spec.release_command().is_none() {
+        return Ok(());
+    }
+
+    // Returning to the serving release only ends a rollout, which must always be possible.
+    let serving = state.app(app).and_then(|app| app.serving);
+    if matches!(action, Action::Rollback { release, .. } if Some(*release) == serving) {
+        return Ok(());
+    }
+
+    // A simulation would wait for the rehearsal, and never reach the instances.
+    let mut action = action.clone();
+    if let Action::Deploy { spec, .. } = &mut action {
+        Arc::make_mut(spec).deploy.rehearse = false;
+    }
+    let hint = "the release command did not run; `nodectl node ls` shows the free capacity";
+    check_capacity(state, app, &action, hint).await
+}
 
 /// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
 pub(crate) fn check(

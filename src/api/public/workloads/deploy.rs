@@ -63,6 +63,13 @@ impl Api {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
             // An old image stays evictable until the deploy is committed.
             let _pin = self.pin_if_local(&prepared.image).await;
+            Box::pin(capacity::check_before_release_command(
+                &prepared.state,
+                &prepared.app,
+                &prepared.spec,
+                &prepared.action,
+            ))
+            .await?;
             prepared.notes.extend(
                 self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image, &prepared.spec)
                     .await?,
@@ -217,9 +224,10 @@ impl Api {
             &app,
             &without_pending(&resolved.spec, &app, &request.deployed_first),
         )?;
-        let configured = state
+        let mut configured = state
             .configure(&app, &resolved.spec)
             .map_err(|missing| deploy_source.missing(&state, &app, &missing))?;
+        capacity::reserve_memory(&state, &app, &mut configured.spec, &record.digest, from);
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;

@@ -84,6 +84,9 @@ impl Api {
             true => edited_rollback(&state, release, request.force),
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
+        Box::pin(super::capacity::check_before_release_command(&state, &app.key, &release.spec, &action))
+            .await?;
+
         let mut after = state.clone();
         after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
         let deployed = after.app(&app.key).and_then(|app| target::base_of(&after, app));

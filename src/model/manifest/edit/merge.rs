@@ -222,7 +222,10 @@ fn is_changed_in(manifest: &Keyed, edit: &Edit, edits: &[&Edit]) -> bool {
         let path = [table, &[(*rival).to_owned()]].concat();
         manifest.get(&path).is_some() && edits.iter().all(|other| other.path != path)
     };
-    manifest.get(&edit.path) != edit.original || rivals.iter().any(is_new)
+    // An edit from before feature level 5 records no original for a limit that the manifest states at its default.
+    let value = manifest.get(&edit.path);
+    let is_default = key == "memory" && edit.original.is_none() && value.as_deref() == Some("\"256MB\"");
+    (value != edit.original && !is_default) || rivals.iter().any(is_new)
 }
 
 /// Parses an edited manifest. `like` has the parts of a spec that no manifest has.

@@ -79,6 +79,12 @@ fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
     let (lacks_key, mut table) = differing(&inherited, own);
     let (lacks_variable, env) = differing(&inherited_env, own_env);
     table.put_filled("env", env);
+    if job.process.states_default_memory() && !base.states_default_memory() && table.get("memory").is_none() {
+        table.put("memory", Value::size(job.process.memory_bytes));
+    }
+    let reserves_more = base.states_default_memory()
+        && job.process.has_default_memory()
+        && !job.process.states_default_memory();
 
     // `where` replaces the conditions of `cluster` too.
     if table.get("cluster").is_some() {
@@ -88,7 +94,7 @@ fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
 
     let written = table.0.len();
     table.0.retain(|(key, _)| JOB_KEYS.known.contains(&key.as_str()));
-    (lacks_key || lacks_variable || table.0.len() < written, table)
+    (lacks_key || lacks_variable || reserves_more || table.0.len() < written, table)
 }
 
 /// Whether `own` lacks a key of `inherited`, and its entries that differ.

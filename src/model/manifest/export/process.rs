@@ -28,7 +28,10 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     table.put_some("autoscale", process.autoscale.as_ref().map(autoscale));
     table.put_filled("schedule", Value::tables(process.schedule.iter().map(window)));
 
-    let usual = inheritable(&ProcessSpec::default());
+    let mut usual = inheritable(&ProcessSpec::default());
+    if process.states_default_memory() {
+        usual.remove("memory");
+    }
     let own = inheritable(process).0.into_iter().filter(|(key, value)| usual.get(key) != Some(value));
     table.0.extend(own);
 

@@ -25,6 +25,8 @@ macro_rules! container_keys {
                 $($field: read_key(section, $key, $parse),)*
                 // Set by the `health` key.
                 image_health: false,
+                // Set by the `memory` key.
+                memory_origin: None,
             }
         }
 

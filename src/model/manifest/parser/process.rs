@@ -147,6 +147,9 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         spec.port = field.integer(1..=65_535, 8080).and_then(|port| u16::try_from(port).ok());
     }
     spec.container = container::read(section);
+    if section.get("memory").is_some() && spec.has_default_memory() {
+        spec.container.memory_origin = Some(crate::app::memory::Origin::Stated);
+    }
     if let Some(field) = section.get("memory_reservation")
         && spec.container.memory_reservation_bytes > Some(spec.memory_bytes)
     {

@@ -1,0 +1,114 @@
+//! The default memory limit, and the smaller reservation that goes with it.
+//!
+//! A limit that a manifest states is reserved in full, even if it equals the default. Releases from before feature
+//! level 5 do not record the difference, so they reserve in full until their manifest is deployed with a change.
+
+use super::{AppSpec, ProcessSpec};
+use crate::cluster::features::LEVEL_5;
+
+pub const DEFAULT_LIMIT_BYTES: u64 = 256_000_000;
+/// About what a small web process uses when idle.
+pub const DEFAULT_RESERVATION_BYTES: u64 = 64_000_000;
+
+/// The source of a limit that has the default value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// Set by the manifest parser.
+    Stated,
+    /// Set by [`apply_defaults`].
+    Default,
+}
+
+#[doc(hidden)]
+impl ProcessSpec {
+    /// The reservation of a process that states no memory.
+    pub fn default_reservation_bytes(&self) -> Option<u64> {
+        (self.container.memory_origin == Some(Origin::Default)).then_some(DEFAULT_RESERVATION_BYTES)
+    }
+
+    pub(crate) fn states_default_memory(&self) -> bool {
+        self.container.memory_origin == Some(Origin::Stated)
+    }
+
+    pub(crate) fn has_default_memory(&self) -> bool {
+        self.memory_bytes == DEFAULT_LIMIT_BYTES && self.container.memory_reservation_bytes.is_none()
+    }
+}
+
+/// Gives the default reservation to each process and job that states no memory.
+pub fn apply_defaults(spec: &mut AppSpec, feature_level: u32) {
+    let jobs = spec.jobs.iter_mut().map(|job| &mut job.process);
+    for process in spec.processes.values_mut().chain(jobs) {
+        let applies = feature_level >= LEVEL_5 && process.has_default_memory();
+        let origin = process.container.memory_origin.unwrap_or(Origin::Default);
+        process.container.memory_origin = applies.then_some(origin);
+    }
+}
+
+/// Keeps the full reservation of each process and job whose limit has no recorded origin in `base`.
+pub fn keep_old_reservations(spec: &mut AppSpec, base: &AppSpec) {
+    let is_old =
+        |process: &ProcessSpec| process.has_default_memory() && process.container.memory_origin.is_none();
+    for (name, process) in &mut spec.processes {
+        if base.processes.get(name).is_some_and(is_old) {
+            process.container.memory_origin = None;
+        }
+    }
+    for job in &mut spec.jobs {
+        if base.jobs.iter().any(|old| old.name == job.name && is_old(&old.process)) {
+            job.process.container.memory_origin = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::features::LEVEL_4;
+    use crate::manifest::{self, edit::Draft};
+
+    fn parse(web: &str, job: &str) -> manifest::Manifest {
+        let text = format!(
+            "app = 'shop'\n[deploy]\nrelease_command = 'migrate'\n[process.web]\n{web}\n\
+             [[job]]\nname = 'mail'\ncommand = 'mail'\n{job}"
+        );
+        manifest::parse("nodectl.toml", &text).unwrap()
+    }
+
+    /// Of the release command, the web process and the job.
+    fn reserved_mb(spec: &AppSpec) -> Vec<u64> {
+        let all = spec.processes.values().chain(spec.jobs.iter().map(|job| &job.process));
+        all.map(|process| process.need().memory_bytes / 1_000_000).collect()
+    }
+
+    #[test]
+    fn stated_memory_is_reserved_in_full_also_after_an_export() {
+        for (web, job, expected) in [
+            ("", "", [64, 64, 64]),
+            ("memory = '256MB'", "", [256, 256, 256]),
+            ("", "memory = '256MB'", [64, 64, 256]),
+            ("memory = '512MB'", "memory = '256MB'", [512, 512, 256]),
+            ("memory_reservation = '100MB'", "memory = '32MB'", [64, 100, 32]),
+        ] {
+            let mut manifest = parse(web, job);
+            apply_defaults(&mut manifest.spec, LEVEL_5);
+            assert_eq!(reserved_mb(&manifest.spec), expected, "{web}, {job}");
+
+            let mut exported = Draft::new(&manifest.app, "shop:1", &manifest.spec, false).parse().unwrap();
+            apply_defaults(&mut exported.spec, LEVEL_5);
+            assert_eq!(reserved_mb(&exported.spec), expected, "exported: {web}, {job}");
+        }
+    }
+
+    #[test]
+    fn older_releases_keep_their_reservations() {
+        let mut old = parse("", "memory = '256MB'").spec;
+        let mut new = old.clone();
+        apply_defaults(&mut old, LEVEL_4);
+        assert_eq!(reserved_mb(&old), [256, 256, 256]);
+
+        apply_defaults(&mut new, LEVEL_5);
+        keep_old_reservations(&mut new, &old);
+        assert_eq!(new, old);
+    }
+}
