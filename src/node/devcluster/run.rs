@@ -91,6 +91,7 @@ fn prepare(options: &Options) -> anyhow::Result<(File, Listeners, tokio::runtime
     if !rustix::process::geteuid().is_root() {
         bail!("nodes need root for their containers and namespaces: try again with sudo");
     }
+    nodectl_runtime::host::preflight::check_privileges()?;
 
     let lock = lock(&options.data_dir)?;
     let listener = std::net::TcpListener::bind(options.http).with_context(|| {

@@ -16,8 +16,6 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-/// The first kernel with overlayfs on idmapped mounts.
-const KERNEL_MIN: (u32, u32) = (5, 19);
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 #[derive(Debug)]
@@ -68,7 +66,10 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
         cgroups(),
         memfd(&read("/proc/sys/vm/memfd_noexec")),
     ];
-    if rustix::process::geteuid().is_root() {
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root && let Err(confined) = preflight::check_privileges() {
+        checks.push(Check::new("root", confined.problem).fail_if(true, preflight::PRIVILEGES_FIX));
+    } else if is_root {
         checks.extend([runtime.block_on(user_namespaces(dir)), container_network()]);
         checks.extend(super::neighbours::network_checks());
         checks.push(binary());
@@ -110,11 +111,9 @@ fn is_node_running(data_dir: &Path) -> bool {
     read(data_dir.join("lock")).parse::<u32>().is_ok_and(|pid| read(format!("/proc/{pid}/comm")) == "nodectl")
 }
 
-/// Only a warning, because distributions backport features; the other checks try them.
+/// The version decides nothing, because distributions backport features. The other checks try them.
 fn kernel(release: &str) -> Check {
-    let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    let version = numbers.next().zip(numbers.next()).unwrap_or_default();
-    Check::new("kernel", format!("Linux {release}")).warn_if(version < KERNEL_MIN, "use Linux 5.19 or later")
+    Check::new("kernel", format!("Linux {release}"))
 }
 
 fn cgroups() -> Check {
@@ -237,10 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernels_and_forbidden_memfds_are_reported() {
-        for (release, is_old) in [("5.4.0-150-generic", true), ("5.19-rc1", false), ("6.1.0", false)] {
-            assert_eq!(kernel(release).fix.is_some(), is_old, "{release}");
-        }
+    fn forbidden_memfds_are_reported() {
         assert_eq!(["", "0", "1", "2"].map(|value| memfd(value).is_failure), [false, false, false, true]);
     }
 

@@ -8,10 +8,13 @@ use crate::setup::settings::Settings;
 use nodectl_model::cluster::members::Timing;
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::SealedExe;
-use nodectl_runtime::network::{self, Network};
+use nodectl_runtime::network::{self, Network, SourceFilter};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+
+const NO_SOURCE_FILTER: &str = "this kernel lacks the bridge family of nftables (CONFIG_NF_TABLES_BRIDGE), so a \
+    container can forge another's address and bypass the network policy; only `nodectl dev` runs without it";
 
 /// The parts of a node that carry its clients' traffic.
 pub(crate) struct Frontend {
@@ -38,7 +41,10 @@ impl Frontend {
             Part::Member => settings.expect("a member has a cluster").http,
         };
 
-        let network = Arc::new(Network::open(network_config(settings, data_dir, run_dir, http)).await?);
+        let is_dev = options.dev_https.is_some();
+        let filter = if is_dev { SourceFilter::probe() } else { SourceFilter::On };
+        let network =
+            Arc::new(Network::open_with(network_config(settings, data_dir, run_dir, http), filter).await?);
         let config = nodectl_proxy::Config {
             run_dir: run_dir.join("proxy"),
             program: program.path().to_path_buf(),
@@ -53,9 +59,13 @@ impl Frontend {
             },
         };
 
-        let frontend = Self::start_proxy(options, settings, network.clone(), config, http).await;
-        if frontend.is_err() {
-            clean_up(&network, data_dir, run_dir).await;
+        let mut frontend = Self::start_proxy(options, settings, network.clone(), config, http).await;
+        match &mut frontend {
+            Ok(opened) if filter == SourceFilter::Off => {
+                opened.ingress.warnings.push(NO_SOURCE_FILTER.into())
+            }
+            Ok(_) => {}
+            Err(_) => clean_up(&network, data_dir, run_dir).await,
         }
         frontend
     }

@@ -63,6 +63,7 @@ pub(super) async fn open(options: &Options) -> anyhow::Result<Opened> {
             "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo"
         );
     }
+    nodectl_runtime::host::preflight::check_privileges()?;
 
     let data_dir = open_data_dir(options)?;
     let unlocked = keys::wait_and_unlock(&data_dir.path, systemd::report_waiting_for_keys).await?;

@@ -131,6 +131,7 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(nodectl_runtime::Error::NotRoot.into());
     }
+    nodectl_runtime::host::preflight::check_privileges()?;
 
     nodectl_runtime::cgroup::layout().map_err(nodectl_runtime::Error::NoControlGroups)?;
     if let Some(subnet) = &choice.container_subnet {

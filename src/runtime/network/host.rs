@@ -20,6 +20,7 @@ use super::netlink::Socket;
 use super::nft::{self, Family, Table};
 use super::records::Records;
 use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
+use super::source_filter::{SourceFilter, is_unsupported};
 use super::subnet::{self, Subnet, mac_of};
 use super::{Attachment, Config, Error, Inside, Proto, kernel};
 use super::{firewalld, forwarding};
@@ -34,6 +35,7 @@ pub struct Host {
     bridge_index: u32,
     table: String,
     veth_prefix: String,
+    source_filter: SourceFilter,
     allowed_gateway_ports: Vec<(Proto, u16)>,
     client_ports: BTreeSet<u16>,
     inside: Mutex<Redirects>,
@@ -70,14 +72,19 @@ struct Wanted {
 impl Host {
     /// Opens or creates the bridge and its tables. Allows traffic from the `recorded` slots and from slots
     /// that already have a veth.
-    pub fn open(config: &Config, records: &Records, recorded: BTreeSet<u32>) -> Result<Host, Error> {
+    pub fn open(
+        config: &Config,
+        records: &Records,
+        recorded: BTreeSet<u32>,
+        filter: SourceFilter,
+    ) -> Result<Host, Error> {
         // Two nodes that start at once must not choose the same subnet.
         let _lock = lock_namespace()?;
         let bridge = bridge_name(&config.tag);
         let mut socket = route()?;
         let existed = find(&mut socket, &bridge)?.is_some();
 
-        let opened = Host::make(config, records, &mut socket, &bridge).and_then(|host| {
+        let opened = Host::make(config, records, &mut socket, &bridge, filter).and_then(|host| {
             let mut slots = recorded;
             slots.extend(host.connected_slots()?);
             host.put_tables(slots.into_iter().collect())?;
@@ -94,7 +101,13 @@ impl Host {
         opened
     }
 
-    fn make(config: &Config, records: &Records, socket: &mut Socket, bridge: &str) -> Result<Host, Error> {
+    fn make(
+        config: &Config,
+        records: &Records,
+        socket: &mut Socket,
+        bridge: &str,
+        source_filter: SourceFilter,
+    ) -> Result<Host, Error> {
         let subnet = find_subnet(socket, bridge, records, &config.addressing)?;
         let gateway = subnet.gateway();
         let failed = |operation: &str| kernel(format!("{operation} the bridge {bridge}"));
@@ -117,6 +130,7 @@ impl Host {
             bridge_index: index,
             table: table_name(&config.tag),
             veth_prefix: veth_prefix(&config.tag),
+            source_filter,
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
             client_ports: config.people_ports.iter().copied().collect(),
             inside: Mutex::new(Redirects { to: config.inside, ..Redirects::default() }),
@@ -217,6 +231,9 @@ impl Host {
     fn tables(&self, slots: Vec<u32>) -> Result<Wanted, Error> {
         let other_bridges = self.other_bridges()?;
         let mut tables = rules::tables(&self.facts(&self.inside(), other_bridges.clone(), slots));
+        tables.retain(|table| {
+            self.source_filter == SourceFilter::On || !matches!(table.family, Family::Bridge)
+        });
         tables.extend(lock(&self.forwarding_guard).clone());
         Ok(Wanted { tables, other_bridges })
     }
@@ -299,12 +316,20 @@ impl Host {
 
     /// Allows traffic from the container in `slot`, from its own address only.
     pub fn admit(&self, slot: u32) -> Result<(), Error> {
+        if self.source_filter == SourceFilter::Off {
+            return Ok(());
+        }
+
         let key = rules::owner_of_port(&self.veth_prefix, self.subnet, slot);
         nft::add_elements(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &[key])
             .map_err(kernel(format!("admit {}{slot} to the network", self.veth_prefix)))
     }
 
     pub fn dismiss(&self, slot: u32) -> Result<(), Error> {
+        if self.source_filter == SourceFilter::Off {
+            return Ok(());
+        }
+
         let key = rules::owner_of_port(&self.veth_prefix, self.subnet, slot);
         nft::delete_element(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &key)
             .map_err(kernel(format!("dismiss {}{slot} from the network", self.veth_prefix)))
@@ -389,8 +414,10 @@ fn veth_prefix(tag: &str) -> String {
 fn remove(bridge: &str, table: &str) -> Result<(), Error> {
     links::delete(&mut route()?, bridge).map_err(kernel(format!("delete the bridge {bridge}")))?;
     for family in [Family::Bridge, Family::Inet] {
-        nft::delete(&mut netfilter()?, family, table)
-            .map_err(kernel(format!("delete the nftables table {table}")))?;
+        match nft::delete(&mut netfilter()?, family, table) {
+            Err(error) if matches!(family, Family::Bridge) && is_unsupported(&error) => {}
+            result => result.map_err(kernel(format!("delete the nftables table {table}")))?,
+        }
     }
     Ok(())
 }

@@ -39,6 +39,7 @@ mod records;
 mod rule;
 mod rules;
 mod slow;
+mod source_filter;
 mod subnet;
 mod uninstall;
 mod watch;
@@ -65,6 +66,8 @@ pub use inspect::{HostProblems, inspect_host};
 use records::{Records, is_key};
 #[doc(hidden)]
 pub use rules::METADATA;
+#[doc(hidden)]
+pub use source_filter::SourceFilter;
 #[doc(hidden)]
 pub use uninstall::remove_host_network;
 
@@ -98,7 +101,7 @@ fn hint(source: &io::Error) -> &'static str {
     match source.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => " (container networks need root)",
         Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::EPROTONOSUPPORT | libc::ENOENT) => {
-            " (does the kernel have its modules for bridge, veth and nf_tables?)"
+            " (does the kernel have its modules for bridge, veth and nf_tables, with CONFIG_NF_TABLES_BRIDGE?)"
         }
         _ => "",
     }
@@ -249,7 +252,13 @@ impl Network {
     /// # Errors
     /// A kernel operation fails, or no subnet is free. No partial state is left.
     pub async fn open(config: Config) -> Result<Network, Error> {
-        let shared = blocking(move || Shared::open(&config)).await?;
+        Self::open_with(config, SourceFilter::On).await
+    }
+
+    /// As [`Network::open`], with a choice of the source filter.
+    #[doc(hidden)]
+    pub async fn open_with(config: Config, filter: SourceFilter) -> Result<Network, Error> {
+        let shared = blocking(move || Shared::open(&config, filter)).await?;
         Ok(Network { shared: Arc::new(shared) })
     }
 

@@ -4,12 +4,12 @@ use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
-use super::{Warning, firewalld, kernel, subnet};
+use super::{SourceFilter, Warning, firewalld, kernel, subnet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 impl Shared {
-    pub(super) fn open(config: &Config) -> Result<Shared, Error> {
+    pub(super) fn open(config: &Config, filter: SourceFilter) -> Result<Shared, Error> {
         host::check_tag(&config.tag)?;
 
         let records = Records::open(&config.run_dir, &config.state_dir)?;
@@ -20,7 +20,7 @@ impl Shared {
             .collect();
 
         let recorded = entries.values().map(|entry| entry.slot).collect();
-        let host = Host::open(config, &records, recorded)?;
+        let host = Host::open(config, &records, recorded, filter)?;
         let state = State { entries, next_slot: records.next_slot() };
         let shared = Shared {
             host,
