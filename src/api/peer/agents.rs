@@ -182,8 +182,11 @@ impl v1::agents_server::Agents for Api {
         let mut findings = findings_from_wire(report.findings).map_err(invalid)?;
         let endpoints = endpoints_from_wire(report.endpoints).map_err(invalid)?;
 
-        let newer =
-            [(Kind::ContainerNetwork, report.network_finding), (Kind::MemoryPressure, report.memory_finding)];
+        let newer = [
+            (Kind::ContainerNetwork, report.network_finding),
+            (Kind::MemoryPressure, report.memory_finding),
+            (Kind::PortUnavailable, report.port_finding),
+        ];
         findings.extend(newer.into_iter().filter(|(_, text)| !text.is_empty()));
 
         let feature_level = self.store.view().state.feature_level;

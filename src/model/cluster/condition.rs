@@ -4,7 +4,7 @@
 //! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
-use super::features::{LEVEL_3, LEVEL_4};
+use super::features::{LEVEL_3, LEVEL_4, LEVEL_5};
 use super::node_event;
 use crate::app::volume::start_failure;
 use crate::apply::Effects;
@@ -40,6 +40,7 @@ pub enum Kind {
     AddressUnavailable,
     LinkBlocked,
     NodeFlapping,
+    PortUnavailable,
     ContainerNetwork,
     NoUserNamespaces,
     DnsFailing,
@@ -91,6 +92,7 @@ impl Kind {
             Kind::BuildFailed,
             Kind::AddressUnavailable,
             Kind::NodeFlapping,
+            Kind::PortUnavailable,
             Kind::MemoryPressure,
             Kind::ContainerNetwork,
             Kind::KeysNotWrapped,
@@ -109,6 +111,7 @@ impl Kind {
             Kind::AddressUnavailable => "address-unavailable",
             Kind::LinkBlocked => "link-blocked",
             Kind::NodeFlapping => "node-flapping",
+            Kind::PortUnavailable => "port-unavailable",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
             Kind::DnsFailing => "dns-failing",
@@ -162,6 +165,7 @@ impl Kind {
             Kind::NodeFlapping => {
                 "check its network link and its load; `nodectl node drain` moves its instances away meanwhile"
             }
+            Kind::PortUnavailable => "stop the program that uses the port, and the node takes it over",
             Kind::ContainerNetwork => {
                 "correct the host's firewall or forwarding; `nodectl doctor` on that node checks them"
             }
@@ -214,6 +218,7 @@ impl Kind {
         match self {
             Kind::ContainerNetwork => feature_level >= LEVEL_3,
             Kind::MemoryPressure => feature_level >= LEVEL_4,
+            Kind::PortUnavailable => feature_level >= LEVEL_5,
             _ => true,
         }
     }
@@ -222,6 +227,7 @@ impl Kind {
     fn observer(self) -> Option<Observer> {
         match self {
             Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
+            Kind::PortUnavailable => Some(Observer::Node),
             Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure | Kind::MemoryPressure => {
                 Some(Observer::Node)
             }

@@ -88,10 +88,12 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     checks.extend(ports.iter().map(|address| port(*address, is_running)));
     // A node starts without its default HTTPS port, but not without a chosen one.
     let https = settings.as_ref().map(|own| own.https).unwrap_or_default();
-    if let Some(address) = ports.last().and_then(|http| https.address(*http, HttpsListen::PORT)) {
+    let https_address = ports.last().and_then(|http| https.address(*http, HttpsListen::PORT));
+    if let Some(address) = https_address {
         let check = port(address, is_running);
         checks.push(Check { is_failure: check.is_failure && !https.is_default(), ..check });
     }
+    checks.extend(super::neighbours::web_ports(ports.last().copied().into_iter().chain(https_address)));
     let mut servers: Vec<Vec<String>> =
         settings.iter().flat_map(|own| own.servers.values().cloned()).collect();
     servers.push(options.server.iter().map(ToString::to_string).collect());

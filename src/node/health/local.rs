@@ -26,6 +26,7 @@ pub(crate) struct Monitor {
     runtime: Runtime,
     findings: Findings,
     network: HostNetwork,
+    ingress: tokio::sync::watch::Receiver<nodectl_api::IngressStatus>,
     endpoints: Endpoints,
     wraps_keys: bool,
 }
@@ -51,6 +52,7 @@ impl Monitor {
             runtime: runtime.clone(),
             findings: kernel_findings(runtime),
             network,
+            ingress: host.ingress.clone(),
             endpoints: Endpoints::default(),
             wraps_keys: crate::keys::is_wrapped(&host.data_dir),
         }
@@ -93,6 +95,12 @@ impl Monitor {
     async fn check_network(&mut self) -> bool {
         self.findings.remove(&Kind::ContainerNetwork);
         self.findings.extend(self.network.finding().map(|text| (Kind::ContainerNetwork, text)));
+
+        self.findings.remove(&Kind::PortUnavailable);
+        if let Some((port, cause)) = self.ingress.borrow().closed_ports.first_key_value() {
+            let text = format!("cannot serve port {port}: {}", cause.replace(char::is_control, " "));
+            self.findings.insert(Kind::PortUnavailable, text);
+        }
 
         match self.network.endpoints().await {
             Ok(endpoints) => std::mem::replace(&mut self.endpoints, endpoints) != self.endpoints,

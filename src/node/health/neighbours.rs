@@ -25,6 +25,17 @@ pub(super) fn network_checks() -> Vec<Check> {
     vec![firewall(&problems.firewall), forwarding(&problems.forwarding, disables_forwarding(files))]
 }
 
+/// A warning if the host's firewall closes one of the listeners. [`network_checks`] reports unreadable rules.
+pub(super) fn web_ports(listeners: impl Iterator<Item = std::net::SocketAddr>) -> Option<Check> {
+    let ports: Vec<u16> = listeners.filter(|it| !it.ip().is_loopback()).map(|it| it.port()).collect();
+    let blocked = network::blocked_ports(&ports).ok().filter(|blocked| !blocked.is_empty())?;
+    let listed = Vec::from_iter(blocked.iter().map(|port| format!("port {port}"))).join(" and ");
+    Some(Check::new("inbound", format!("the host's firewall closes {listed} to clients")).warn_if(
+        true,
+        "run `ufw allow PORT/tcp`, or `iptables -I INPUT -p tcp --dport PORT -j ACCEPT` and save the rules",
+    ))
+}
+
 pub(super) fn software_checks() -> [Check; 3] {
     [link_managers::check(Path::new("/")), selinux(&read("/sys/fs/selinux/enforce")), git()]
 }

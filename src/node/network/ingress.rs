@@ -44,6 +44,8 @@ pub(crate) struct Ingress {
     supervisor: Arc<Supervisor>,
     /// Public TCP ports use the address of the HTTP listener.
     ip: IpAddr,
+    /// The HTTPS address, while another program has it.
+    pending_https: Option<SocketAddr>,
     local_ca: Option<LocalCa>,
     /// From the local CA, by host.
     issued: BTreeMap<String, EdgeCertificate>,
@@ -75,13 +77,17 @@ impl Ingress {
         }
 
         let mut warnings = Vec::new();
+        let mut pending_https = None;
         let https = match wanted.map(|address| edge.listen(address, ListenerProtocol::Https)).transpose() {
             Ok(bound) => bound,
             Err(error) => {
                 let problem =
                     format!("{}: choose another address with --https, or use --https off", describe(&error));
                 anyhow::ensure!(listen.is_default(), problem);
-                warnings.push(format!("HTTPS is off, because {problem}"));
+                // Development nodes often share a machine, and must not take each other's port.
+                pending_https = wanted.filter(|_| dev_https.is_none());
+                let until = if pending_https.is_some() { " until its port is free" } else { "" };
+                warnings.push(format!("HTTPS is off{until}, because {problem}"));
                 None
             }
         };
@@ -108,6 +114,7 @@ impl Ingress {
             warnings,
             supervisor,
             ip: http.ip(),
+            pending_https,
             local_ca,
             issued: BTreeMap::new(),
         })
@@ -133,6 +140,7 @@ impl Ingress {
         let mut tables = self.supervisor.tables();
         let mut published: Configs = None;
         loop {
+            let mut closed = BTreeMap::from_iter(self.retry_https());
             let (config, table) = (configs.borrow_and_update().clone(), tables.borrow_and_update().clone());
             // Without the table's hosts, an adopted proxy would lose its local certificates.
             if let Some((mut config, certificates)) =
@@ -146,12 +154,13 @@ impl Ingress {
                 if published != current {
                     self.supervisor.edge().publish(config.clone(), certificates);
                 }
-                self.bind_tcp_ports(&config);
+                closed.extend(self.bind_tcp_ports(&config));
                 self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
                 published = current;
             }
 
-            let has_closed_ports = !self.status.borrow().closed_ports.is_empty();
+            let has_closed_ports = !closed.is_empty();
+            self.status.send_modify(|status| status.closed_ports = closed);
             tokio::select! {
                 changed = configs.changed() => if changed.is_err() { return },
                 Ok(()) = tables.changed(), if self.local_ca.is_some() => {}
@@ -192,7 +201,26 @@ impl Ingress {
         config.certificates.extend(self.issued.values().cloned());
     }
 
-    fn bind_tcp_ports(&self, config: &EdgeConfig) {
+    /// Returns the port and the cause if HTTPS is still unavailable.
+    fn retry_https(&mut self) -> Option<(u16, String)> {
+        let address = self.pending_https?;
+        let edge = self.supervisor.edge();
+        let bound = match edge.listen(address, ListenerProtocol::Https) {
+            Ok(bound) => bound,
+            Err(error) => return Some((address.port(), describe(&error))),
+        };
+        if let Err(error) = edge.listen_on_other_family(bound, ListenerProtocol::Https) {
+            tracing::warn!("serving only one IP version, because {}", describe(&error));
+        }
+
+        tracing::info!(address = %bound, "the HTTPS port has become free; serving HTTPS");
+        self.status.send_modify(|status| status.https_port = Some(bound.port()));
+        self.pending_https = None;
+        None
+    }
+
+    /// Returns the ports that could not be bound, with the cause.
+    fn bind_tcp_ports(&self, config: &EdgeConfig) -> BTreeMap<u16, String> {
         let edge = self.supervisor.edge();
         let wanted: Vec<SocketAddr> = config.tcp.keys().map(|port| SocketAddr::new(self.ip, *port)).collect();
         edge.close_others(ListenerProtocol::Tcp, &wanted);
@@ -209,7 +237,7 @@ impl Ingress {
                 tracing::warn!("a public TCP port is closed, because {}; retrying", describe(&error));
             }
         }
-        self.status.send_modify(|status| status.closed_ports = closed);
+        closed
     }
 }
 

@@ -139,7 +139,7 @@ fn first_of(names: &[&str], is_right: impl Fn(&str) -> bool) -> Option<String> {
 
 /// Each iptables program in use, with its rules. A table that iptables cannot parse is a native nftables
 /// ruleset with iptables' names, and is skipped.
-fn readable_rules() -> io::Result<Vec<(String, String)>> {
+pub(super) fn readable_rules() -> io::Result<Vec<(String, String)>> {
     let mut found = Vec::new();
     for program in programs_in_use()? {
         match run(&program, &["-S".to_owned()]) {

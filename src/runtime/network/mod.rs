@@ -28,6 +28,7 @@ pub mod floating;
 mod foreign;
 mod forwarding;
 mod host;
+mod inbound;
 mod inside;
 mod inspect;
 mod isolation;
@@ -60,6 +61,8 @@ use std::sync::{Arc, Mutex};
 pub use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
+#[doc(hidden)]
+pub use inbound::blocked_ports;
 use inside::Namespace;
 #[doc(hidden)]
 pub use inspect::{HostProblems, inspect_host};
