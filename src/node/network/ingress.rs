@@ -84,8 +84,8 @@ impl Ingress {
                 let problem =
                     format!("{}: choose another address with --https, or use --https off", describe(&error));
                 anyhow::ensure!(listen.is_default(), problem);
-                // Development nodes often share a machine, and must not take each other's port.
-                pending_https = wanted.filter(|_| dev_https.is_none());
+                // A node without port 80 may be behind another web server, which must get 443 back after a restart.
+                pending_https = wanted.filter(|_| dev_https.is_none() && http.port() == 80);
                 let until = if pending_https.is_some() { " until its port is free" } else { "" };
                 warnings.push(format!("HTTPS is off{until}, because {problem}"));
                 None

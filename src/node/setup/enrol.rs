@@ -435,14 +435,6 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
         return Ok(choice.listen);
     }
 
-    // Queries the routing table: connecting a UDP socket sends nothing.
-    let towards = towards.unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
-    let any: IpAddr = if towards.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
-    let found = UdpSocket::bind((any, 0)).and_then(|socket| {
-        socket.connect(towards)?;
-        socket.local_addr()
-    });
-
     let alone = || {
         // Fall back to the only IPv4 address that is neither loopback nor link-local.
         let mut all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| {
@@ -451,16 +443,26 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
         });
         all.next().filter(|_| all.next().is_none())
     };
-    match found {
-        Ok(address) if !address.ip().is_unspecified() => {
-            Ok(SocketAddr::new(address.ip(), choice.listen.port()))
-        }
-        _ if towards.is_ipv4() && alone().is_some() => {
-            let ip = alone().context("the address went away")?;
-            Ok(SocketAddr::new(ip, choice.listen.port()))
-        }
-        _ => bail!("could not detect this machine's address: specify it with --advertise IP:PORT"),
-    }
+    // Without a peer, an address that is reserved for documentation selects the default route.
+    let found = match towards {
+        Some(peer) => source_address(peer).or_else(|| alone().filter(|_| peer.is_ipv4())),
+        None => source_address(SocketAddr::from(([192, 0, 2, 1], 9)))
+            .or_else(alone)
+            .or_else(|| source_address(SocketAddr::from(([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1], 9)))),
+    };
+    let ip = found.context("could not detect this machine's address: specify it with --advertise IP:PORT")?;
+    Ok(SocketAddr::new(ip, choice.listen.port()))
+}
+
+/// The local address of the route to `peer`, if there is one. Connecting a UDP socket sends nothing.
+fn source_address(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+
+    let ip = socket.local_addr().ok()?.ip();
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    (!ip.is_unspecified() && !is_link_local).then_some(ip)
 }
 
 #[cfg(test)]

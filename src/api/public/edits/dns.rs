@@ -2,18 +2,20 @@
 
 use crate::{Api, auth};
 use futures_util::{StreamExt, stream};
-use nodectl_base::outbound::names;
+use nodectl_base::outbound::{self, names};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// For all names together. A slow resolver must not hold up the command.
 const TIMEOUT: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_LOOKUPS: usize = 32;
 /// Keeps the advice readable in a large cluster.
 const SHOWN_MAX: usize = 3;
@@ -40,12 +42,17 @@ impl Api {
             app.zip(IngressOption::Domain.get(state)).map(|(app, domain)| app.default_host(domain));
         let nodes = state.nodes.values().filter(|node| !node.witness).flat_map(|node| &node.addresses);
         let node_hosts = nodes.filter_map(|address| Some(address.rsplit_once(':')?.0.to_owned()));
-        let cluster_names: Vec<String> = own_host.into_iter().chain(node_hosts).collect();
+        let cluster_names: Vec<String> = node_hosts.collect();
         let hosts: Vec<String> = domains.iter().map(|domain| domain.host.replace('*', "any-name")).collect();
 
         let deadline = Instant::now() + TIMEOUT;
-        let (of_cluster, answers) = tokio::join!(look_up(cluster_names, deadline), look_up(hosts, deadline));
-        let mut cluster = BTreeSet::new();
+        let (mut cluster, of_cluster, answers) = tokio::join!(
+            serving_addresses(own_host, deadline),
+            look_up(cluster_names, deadline),
+            look_up(hosts, deadline)
+        );
+        let labels = state.nodes.values().filter_map(|node| node.labels.get(ADDRESS_LABEL));
+        cluster.extend(labels.filter_map(|label| parse_addresses(label).ok()).flatten());
         for answer in of_cluster {
             if let Answer::Addresses(addresses) = answer {
                 cluster.extend(addresses);
@@ -70,6 +77,35 @@ impl Api {
             judge(domain, answer, &is_own, &is_shown, &targets);
         }
     }
+}
+
+/// The addresses of `host` at which a nodectl proxy answers. The cluster domain may itself still point at an old
+/// server. Only that domain is probed, since an administrator chose it.
+async fn serving_addresses(host: Option<String>, deadline: Instant) -> BTreeSet<IpAddr> {
+    let mut serving = BTreeSet::new();
+    let Some(host) = host else { return serving };
+    let Answer::Addresses(addresses) = look_up_one(host.clone(), deadline).await else { return serving };
+
+    let probes: Vec<_> = addresses.iter().map(|address| is_proxy(*address, &host)).collect();
+    for (address, result) in addresses.iter().zip(futures_util::future::join_all(probes).await) {
+        match result {
+            Ok(is_serving) => serving.extend(is_serving.then_some(*address)),
+            Err(error) => {
+                tracing::debug!(%address, %error, "an address of the cluster domain does not answer")
+            }
+        }
+    }
+    serving
+}
+
+async fn is_proxy(address: IpAddr, host: &str) -> reqwest::Result<bool> {
+    let client = outbound::http_client().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let client =
+        client.timeout(PROBE_TIMEOUT).tls_backend_preconfigured(outbound::tls::client_config("")).build()?;
+    let url = format!("http://{}/.well-known/nodectl/health", SocketAddr::new(address, 80));
+
+    let mut response = client.get(url).header("host", host).send().await?;
+    Ok(matches!(response.chunk().await?.as_deref(), Some(b"ok\n" | b"draining\n" | b"starting\n")))
 }
 
 async fn look_up(hosts: Vec<String>, deadline: Instant) -> Vec<Answer> {
