@@ -506,6 +506,12 @@ impl Containers for Host {
         })?;
         figures::STARTS.took(began.elapsed());
 
+        if assignment.process().is_some_and(|process| process.is_database_server())
+            && let Err(error) = container.protect_from_oom_killer()
+        {
+            tracing::info!(%error, container = container.name(), "could not lower a database's OOM score");
+        }
+
         if let Some(hook) = assignment.process().and_then(|process| process.stop.pre_stop.as_ref()) {
             pre_stop::store(&container, hook);
         }

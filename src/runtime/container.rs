@@ -426,6 +426,21 @@ impl Container {
         crate::pause::Paused::begin(&self.shared.runtime.exe, &self.shared.order.cgroup, limit).await
     }
 
+    /// Has the kernel kill its processes after those of other containers, but before the node's own (-900).
+    ///
+    /// # Errors
+    /// This process lacks `CAP_SYS_RESOURCE`.
+    #[doc(hidden)]
+    pub fn protect_from_oom_killer(&self) -> std::io::Result<()> {
+        let protect = |pid: i32| std::fs::write(format!("/proc/{pid}/oom_score_adj"), "-800");
+        // The first process comes first, so that later children inherit the score. The others may have ended.
+        protect(self.pid())?;
+        for pid in self.shared.order.cgroup.pids() {
+            _ = protect(pid);
+        }
+        Ok(())
+    }
+
     /// The memory that is left below the cap of all containers together.
     #[doc(hidden)]
     pub fn shared_headroom_bytes(&self) -> Option<u64> {

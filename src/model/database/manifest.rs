@@ -85,6 +85,17 @@ impl ClusterState {
     }
 }
 
+impl ProcessSpec {
+    /// Whether it has the shape of a managed database's server. A worker knows only the spec. A manifest can imitate
+    /// the shape, but only by reserving all the memory that the process can use.
+    #[doc(hidden)]
+    pub fn is_database_server(&self) -> bool {
+        let is_postgres = self.container.entrypoint.iter().flatten().any(|word| word == layout::PROGRAM);
+        let is_valkey = self.secret_files.iter().any(|secret| secret.file == VALKEY_CONFIG_FILE);
+        (is_postgres || is_valkey) && self.need().memory_bytes == self.memory_bytes
+    }
+}
+
 /// The count is always 1. The members are set by scaling the app, so that adding some restarts none.
 pub fn app_spec(database: &Database, size: Size) -> AppSpec {
     let engine = database.engine;
