@@ -447,6 +447,10 @@ impl Copy {
     fn obey(&mut self, planned: &Plan, queue: &mut WorkQueue) {
         let first = self.state.next_instance;
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
+        // Each stage gets a new deadline, which would end the deployment and hide what blocks it.
+        if planned.changes.iter().any(|change| matches!(change.kind, ChangeKind::Advance { .. })) {
+            *self = Self::of(&self.state);
+        }
 
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));
         let stopped = planned.changes.iter().filter_map(|change| match &change.kind {

@@ -75,7 +75,7 @@ mod tests {
         manifest::parse("nodectl.toml", &text).unwrap()
     }
 
-    /// Of the release command, the web process and the job.
+    /// Of the release command, the processes and the job.
     fn reserved_mb(spec: &AppSpec) -> Vec<u64> {
         let all = spec.processes.values().chain(spec.jobs.iter().map(|job| &job.process));
         all.map(|process| process.need().memory_bytes / 1_000_000).collect()
@@ -84,11 +84,12 @@ mod tests {
     #[test]
     fn stated_memory_is_reserved_in_full_also_after_an_export() {
         for (web, job, expected) in [
-            ("", "", [64, 64, 64]),
-            ("memory = '256MB'", "", [256, 256, 256]),
-            ("", "memory = '256MB'", [64, 64, 256]),
-            ("memory = '512MB'", "memory = '256MB'", [512, 512, 256]),
-            ("memory_reservation = '100MB'", "memory = '32MB'", [64, 100, 32]),
+            ("", "", vec![64, 64, 64]),
+            ("memory = '256MB'", "", vec![256, 256, 256]),
+            ("", "memory = '256MB'", vec![64, 64, 256]),
+            ("memory = '512MB'", "memory = '256MB'", vec![512, 512, 256]),
+            ("memory = '512MB'\n[process.worker]", "process = 'worker'", vec![512, 512, 64, 64]),
+            ("memory_reservation = '100MB'", "memory = '32MB'", vec![64, 100, 32]),
         ] {
             let mut manifest = parse(web, job);
             apply_defaults(&mut manifest.spec, LEVEL_5);

@@ -57,17 +57,18 @@ fn settings(job: &JobSpec, app: &AppSpec) -> Table {
     let primary = primary_process(app).and_then(|name| app.processes.get(name));
     let implicit = overrides(job, primary.unwrap_or(&ProcessSpec::default()));
     let named = app.processes.iter().filter(|(_, process)| !process.once).map(|(name, process)| {
-        let (is_lossy, table) = overrides(job, process);
-        (is_lossy, table.with("process", name.as_str()))
+        let (flaws, table) = overrides(job, process);
+        (flaws, table.with("process", name.as_str()))
     });
 
     let candidates = std::iter::once(implicit).chain(named);
-    let best = candidates.min_by_key(|(is_lossy, table)| (*is_lossy, table.0.len()));
+    let best = candidates.min_by_key(|(flaws, table)| (*flaws, table.0.len()));
     best.map(|(_, table)| table).unwrap_or_default()
 }
 
-/// Whether the job would inherit something from `base` that it cannot override, and the overrides.
-fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
+/// Whether the job would inherit something from `base` that it cannot override, whether it would reserve more
+/// memory, and the overrides.
+fn overrides(job: &JobSpec, base: &ProcessSpec) -> ([bool; 2], Table) {
     let mut base = of_main(base, Vec::new());
     if job.is_everywhere() {
         base.placement = Default::default();
@@ -82,9 +83,10 @@ fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
     if job.process.states_default_memory() && !base.states_default_memory() && table.get("memory").is_none() {
         table.put("memory", Value::size(job.process.memory_bytes));
     }
-    let reserves_more = base.states_default_memory()
-        && job.process.has_default_memory()
-        && !job.process.states_default_memory();
+    // Both a written and an inherited `memory` count as stated, and are reserved in full.
+    let would_state = base.states_default_memory() || table.get("memory").is_some();
+    let reserves_more =
+        would_state && job.process.has_default_memory() && !job.process.states_default_memory();
 
     // `where` replaces the conditions of `cluster` too.
     if table.get("cluster").is_some() {
@@ -94,7 +96,8 @@ fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
 
     let written = table.0.len();
     table.0.retain(|(key, _)| JOB_KEYS.known.contains(&key.as_str()));
-    (lacks_key || lacks_variable || reserves_more || table.0.len() < written, table)
+    let is_lossy = lacks_key || lacks_variable || table.0.len() < written;
+    ([is_lossy, reserves_more], table)
 }
 
 /// Whether `own` lacks a key of `inherited`, and its entries that differ.
