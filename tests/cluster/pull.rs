@@ -1,6 +1,6 @@
 //! Pulls from the reference registry (Debian's docker-registry), which each test starts.
 
-use super::harness::{Node, get, on_own_network, text, wait_for};
+use super::harness::{Disk, Node, get, on_own_network, text, wait_for};
 pub use super::https::has_tools as has_programs;
 use super::image;
 use super::stage::{SOON, with_nodes};
@@ -206,5 +206,40 @@ fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
 
         stage.ok_at("node-3", &["registry", "logout", host]);
         assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "denied access");
+    });
+}
+
+#[test]
+fn old_pulled_images_give_way_and_a_rollback_pulls_them_by_digest() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    on_own_network(|| {
+        let disk = Disk::of_bytes(256 << 20);
+        let node = Node::start_at(disk.path().join("data"));
+        let registry = Registry::start([127, 0, 0, 1].into(), false);
+        node.ok(&["image", "load", &web_image(registry.dir.path(), "loaded:1", "loaded")]);
+        for version in 1..=7 {
+            registry.push(&format!("shop:{version}"), &format!("page{version}"), "oci");
+            node.ok(&["deploy", "--image", &format!("127.0.0.1:5000/shop:{version}")]);
+        }
+
+        let fill = "fallocate -l $(($(stat -f -c '%a * %S' .) - 30000000)) ballast";
+        assert!(Command::new("sh").args(["-c", fill]).current_dir(disk.path()).status().unwrap().success());
+        wait_for("two of the eight images to go", SOON, || {
+            let count = std::fs::read_dir(disk.path().join("data/images/manifests")).unwrap().count();
+            if count == 6 { Ok(()) } else { Err(count.to_string()) }
+        });
+        let listed = node.ok(&["image", "ls"]);
+        assert_eq!(["shop:2", "shop:3", "loaded:1"].map(|name| listed.contains(name)), [false, true, true]);
+
+        registry.push("shop:1", "moved", "oci");
+        node.ok(&["rollback", "shop", "v1"]);
+        wait_for_page("page1");
+
+        drop(registry);
+        assert_fails(node.run(&["rollback", "shop", "v2"]), "deleted to free disk space");
+        node.ok(&["rollback", "shop", "v3"]);
+        wait_for_page("page3");
     });
 }

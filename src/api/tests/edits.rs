@@ -2,7 +2,7 @@
 
 use super::World;
 use nodectl_model::app::{App, AppSpec};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5};
 use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;
@@ -385,4 +385,36 @@ async fn a_rename_names_its_obstacles_and_changes_nothing() {
         "{refusal}"
     );
     assert_eq!(world.store.state().apps, before);
+}
+
+fn reserved_mb(world: &World) -> u64 {
+    spec(world, "shop").processes.values().map(|process| process.need().memory_bytes / 1_000_000).sum()
+}
+
+#[tokio::test]
+async fn default_reservation_applies_with_the_first_changed_manifest_after_an_upgrade() {
+    let world = shop().await;
+    world.store.change(|state| state.feature_level = LEVEL_5);
+    assert!(world.deploy(SHOP).await.unwrap().reused);
+    world.settle();
+    set(&world, "env.OTHER=1").await;
+    assert_eq!(reserved_mb(&world), 256);
+
+    world.deployed("app = 'shop'\nenv.MODE = 'new'").await;
+    assert_eq!(reserved_mb(&world), 64);
+    set(&world, "process.web.memory=256MB").await;
+    world.deployed(SHOP).await;
+    assert_eq!(reserved_mb(&world), 256);
+}
+
+#[tokio::test]
+async fn edit_of_a_stated_default_limit_survives_an_upgrade() {
+    let manifest = "app = 'shop'\nprocess.web.memory = '256MB'";
+    let world = shop().await;
+    world.deployed(manifest).await;
+    set(&world, "process.web.memory=512MB").await;
+
+    world.store.change(|state| state.feature_level = LEVEL_5);
+    world.deployed(manifest).await;
+    assert_eq!(reserved_mb(&world), 512);
 }

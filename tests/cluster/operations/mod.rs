@@ -18,6 +18,7 @@ mod reboots;
 mod rehearsals;
 mod rotation;
 mod sharing;
+mod small_server;
 mod status;
 mod stored;
 mod upkeep;

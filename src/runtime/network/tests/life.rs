@@ -27,6 +27,31 @@ fn close_removes_all_host_network_state() {
 }
 
 #[test]
+fn network_works_without_a_table_of_the_bridge_family() {
+    if !is_root() {
+        return;
+    }
+
+    let host = Host::new();
+    let before = leftovers(&host);
+    assert_eq!(host.space.run(SourceFilter::probe), SourceFilter::On, "the other tests need the family");
+    let config = host.config("t");
+    let network =
+        host.space.run(move || block_on(Network::open_with(config, SourceFilter::Off))).expect("opens");
+    let mut scene = Scene { host, network: Arc::new(network), containers: Vec::new() };
+    scene.add("1.1");
+
+    let chains =
+        scene.host.space.run(|| nft::hooked_chains(&mut netlink::Socket::netfilter()?)).expect("chains");
+    assert!(chains.iter().all(|chain| chain.family != nft::Family::Bridge as u8));
+    let (container, attachment) = &scene.containers[0];
+    converse(&scene.host.space, container, attachment.address, 8080).expect("the host reaches the container");
+
+    scene.detach("1.1").expect("detaches");
+    assert_eq!(leftovers(&scene.close()), before);
+}
+
+#[test]
 fn repeated_attach_and_detach_leaks_nothing() {
     if !is_root() {
         return;
