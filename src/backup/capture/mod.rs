@@ -176,8 +176,8 @@ impl Obstacle {
     fn explain(&self, options: &Options) -> String {
         let reason = match self {
             Self::TooSlow => format!(
-                "the changing files could not be copied within a pause of {:?}; raise max_pause, give a dump command, \
-                 or keep volumes on XFS or btrfs",
+                "the changing files could not be copied within a pause of {:?}; raise max_pause, or give a dump \
+                 command",
                 options.max_pause
             ),
             Self::TooManyFiles => {

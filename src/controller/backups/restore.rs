@@ -170,7 +170,7 @@ impl Planner<'_> {
             let is_current = |it: &Backup| {
                 state.volumes.get(source).is_some_and(|record| it.provenance.is_of(record, it.at_ms))
             };
-            backups.retain(|backup| is_current(backup) || !is_of_earlier_volume(backup, empty_start_ms));
+            backups.retain(|backup| is_current(backup) || !backup.is_of_earlier_volume(empty_start_ms));
             if backups.is_empty() {
                 return Err(Rejection::NotFound(format!(
                     "the backups of {source} are all of an earlier volume of that name: choose one with --id"
@@ -188,7 +188,6 @@ impl Planner<'_> {
             }));
         };
 
-        let id = chosen.short_id();
         if !is_listed {
             self.notes
                 .push(format!("the store has not been read yet, and may have newer backups of {source}"));
@@ -203,6 +202,19 @@ impl Planner<'_> {
                 _ => format!("a newer backup of {source} is of the volume as it started empty: {hint}"),
             });
         }
+
+        let substitute = state.substitute_for_torn(self.store, &repository, chosen);
+        if substitute.is_some() {
+            self.notes.push(format!(
+                "a newer backup of {source}, from {}, is torn: its files changed while they were read; --id {} \
+                 restores it",
+                format_time(chosen.at_ms, "UTC"),
+                chosen.short_id()
+            ));
+        }
+        let chosen = substitute.as_ref().unwrap_or(chosen);
+
+        let id = chosen.short_id();
         if chosen.is_foreign {
             self.notes.push(format!("backup {id} of {source} is from another copy of this cluster"));
         }
@@ -297,11 +309,6 @@ impl Planner<'_> {
         }
         Ok(())
     }
-}
-
-/// Whether the backup is from before its volume started empty at `empty_start_ms`.
-pub fn is_of_earlier_volume(backup: &Backup, empty_start_ms: u64) -> bool {
-    backup.at_ms.max(backup.provenance.generation.unwrap_or(0)) < empty_start_ms
 }
 
 /// The backup whose id begins with `id`.

@@ -22,6 +22,8 @@ pub enum Status {
     /// Its current data has no backup yet.
     Missing,
     Late,
+    /// The files changed while its newest backup read them.
+    Torn,
     Failed,
     OptedOut,
     Off,
@@ -29,11 +31,16 @@ pub enum Status {
 }
 
 impl Status {
+    pub fn is_failing(self) -> bool {
+        matches!(self, Status::Failed | Status::Late | Status::Torn)
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             Status::Ok => "ok",
             Status::Missing => "none",
             Status::Late => "late",
+            Status::Torn => "torn",
             Status::Failed => "failed",
             Status::OptedOut => "opted-out",
             Status::Off => "off",
@@ -161,9 +168,17 @@ impl Series {
             Status::Late
         } else if self.current_backup().is_none() {
             Status::Missing
+        } else if self.is_torn() {
+            Status::Torn
         } else {
             Status::Ok
         }
+    }
+
+    fn is_torn(&self) -> bool {
+        self.record.is_some()
+            && !self.policy.accepts_torn()
+            && self.current_backup().is_some_and(Backup::is_torn)
     }
 
     fn has_no_data(&self) -> bool {

@@ -34,6 +34,7 @@ struct Cluster {
     without_data: Option<Subject>,
     /// Of the next snapshots.
     size_bytes: u64,
+    consistency: v1::SnapshotConsistency,
 }
 
 fn volume(name: &str) -> VolumeKey {
@@ -68,6 +69,7 @@ impl Cluster {
             is_locked: false,
             without_data: None,
             size_bytes: 0,
+            consistency: v1::SnapshotConsistency::Paused,
         };
         cluster.schedule();
         cluster
@@ -146,7 +148,7 @@ impl Cluster {
                 id: format!("{:x}", self.world.state.index),
                 time_ms: job.started_ms,
                 size_bytes: self.size_bytes,
-                consistency: v1::SnapshotConsistency::Paused.into(),
+                consistency: self.consistency.into(),
                 labels: super::execute::labels(&self.world.state, job, subject),
                 ..Default::default()
             });
@@ -609,4 +611,38 @@ fn a_removed_tenants_last_backup_expires_after_one_more_retention() {
     cluster.is_broken = false;
     assert_eq!(cluster.work(), ["prune"]);
     assert_eq!(cluster.world.state.repository_paths().count(), 0);
+}
+
+#[test]
+fn torn_backup_is_reported_and_passed_over_unless_pauses_are_ruled_out() {
+    for (max_pause, status, age_ms) in [("1s", Status::Torn, 86_400_000), ("0s", Status::Ok, 0)] {
+        let mut cluster = Cluster::new(&format!(
+            "{{ name = 'data', path = '/data', backup = {{ max_pause = '{max_pause}' }} }}"
+        ));
+        cluster.work();
+        cluster.consistency = v1::SnapshotConsistency::Live;
+        cluster.world.advance(DAY);
+        cluster.work();
+
+        let (chosen_ms, notes) = cluster.choice();
+        assert_eq!(cluster.series("data").status(), status);
+        assert_eq!(cluster.world.now.unix_ms - chosen_ms, age_ms);
+        assert_eq!(notes.contains("is torn"), status == Status::Torn, "{notes}");
+        assert_eq!(cluster.world.state.latest_backup(&volume("data")).unwrap().at_ms, chosen_ms);
+    }
+}
+
+#[test]
+fn torn_backup_is_preferred_to_the_data_of_an_earlier_volume() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.world.advance(DAY);
+    cluster.reset_data();
+    cluster.work();
+
+    cluster.consistency = v1::SnapshotConsistency::Live;
+    cluster.world.advance(DAY);
+    cluster.work();
+
+    assert_eq!(cluster.choice().0, cluster.world.now.unix_ms);
 }

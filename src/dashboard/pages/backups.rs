@@ -15,6 +15,7 @@ pub(super) fn state(series: &v1::BackupSeries) -> State {
     match series.status.as_str() {
         "failed" => (Tone::Failed, "failed"),
         "late" => (Tone::Degraded, "late"),
+        "torn" => (Tone::Failed, "torn"),
         "opted-out" => (Tone::Stopped, "opted out"),
         "deleted" => (Tone::Stopped, "volume deleted"),
         _ if series.is_running => (Tone::Changing, "running"),

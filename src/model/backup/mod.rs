@@ -87,6 +87,11 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Whether the user has ruled out pauses, and so expects copies of changing files.
+    pub fn accepts_torn(&self) -> bool {
+        self.spec.max_pause == Some(Duration::ZERO)
+    }
+
     /// The first time after `ms` at which a backup is due.
     pub fn due_after(&self, ms: u64) -> Option<u64> {
         let zone = self.spec.timezone.as_deref().and_then(|name| find_zone(name).ok());

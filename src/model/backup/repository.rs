@@ -85,6 +85,16 @@ impl Backup {
     pub fn is_good(&self) -> bool {
         !self.is_damaged && !self.is_foreign
     }
+
+    /// Whether its files changed while they were read, and it has no dump. A database in it may be corrupt.
+    pub fn is_torn(&self) -> bool {
+        self.consistency == Consistency::Live
+    }
+
+    /// Whether it is from before its volume started empty at `empty_start_ms`.
+    pub fn is_of_earlier_volume(&self, empty_start_ms: u64) -> bool {
+        self.at_ms.max(self.provenance.generation.unwrap_or(0)) < empty_start_ms
+    }
 }
 
 /// A sudden loss of almost all of a volume's data.
@@ -198,9 +208,35 @@ impl ClusterState {
         pages.filter_map(|(_, page)| page.readable(&BACKUP_CATALOGUE)).flatten().collect()
     }
 
-    /// The newest backup of the volume that is not known to be damaged.
+    /// The newest backup of the volume that is not known to be damaged. A torn backup is the last resort.
     pub fn latest_backup(&self, key: &VolumeKey) -> Option<Backup> {
-        self.repository(&self.backup_store()?, &Subject::Volume(key.clone())).latest
+        let store = self.backup_store()?;
+        let repository = self.repository(&store, &Subject::Volume(key.clone()));
+        let latest = repository.latest.clone()?;
+        Some(self.substitute_for_torn(&store, &repository, &latest).unwrap_or(latest))
+    }
+
+    /// The older backup that a restore prefers if `backup` is torn. An empty volume, or an earlier volume of the
+    /// same name, is no substitute.
+    #[doc(hidden)]
+    pub fn substitute_for_torn(
+        &self,
+        store: &Store,
+        repository: &Repository,
+        backup: &Backup,
+    ) -> Option<Backup> {
+        if !backup.is_torn() || self.backup_policy(store, &repository.subject).accepts_torn() {
+            return None;
+        }
+
+        let empty_start_ms = self.empty_start_ms(repository.subject.volume()?).unwrap_or(0);
+        self.catalogue(repository).into_iter().rfind(|other| {
+            other.at_ms <= backup.at_ms
+                && other.is_good()
+                && !other.is_torn()
+                && !other.is_blank
+                && other.is_of_earlier_volume(empty_start_ms) == backup.is_of_earlier_volume(empty_start_ms)
+        })
     }
 
     /// The changes that make `backups` the catalogue of the repository at `path`.

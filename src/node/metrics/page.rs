@@ -4,7 +4,7 @@
 use crate::state::source::StateSource;
 use nodectl_agent::containers;
 use nodectl_base::telemetry::figures::{self, Taken};
-use nodectl_controller::backups::series::{Series, Status};
+use nodectl_controller::backups::series::Series;
 use nodectl_model::cluster::condition::Condition;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, RaftId};
@@ -228,7 +228,7 @@ fn of_backups(raft: &nodectl_raft::Handle) -> Vec<Family> {
         let mut labels = vec![("subject", series.subject().to_string())];
         labels.extend(series.subject().app().and_then(tenant_label));
 
-        let is_failing = matches!(series.status(), Status::Failed | Status::Late);
+        let is_failing = series.status().is_failing();
         let latest = series.repository.latest.unwrap_or_default();
         made = made.with(labels.clone(), Value::Gauge((latest.at_ms / 1000) as f64));
         size = size.with(labels.clone(), Value::Gauge(latest.size_bytes as f64));

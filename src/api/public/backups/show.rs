@@ -1,7 +1,7 @@
 //! Backups as the API shows them: in lists, in `cluster status` and in `why`.
 
 use nodectl_controller::backups::operation::{Operation, Replacement, Task};
-use nodectl_controller::backups::series::{Series, Status};
+use nodectl_controller::backups::series::Series;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeRecord;
@@ -132,7 +132,7 @@ pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOv
 
     for series in Series::all(state, &store, now_ms) {
         let latest = series.repository.latest.as_ref();
-        if matches!(series.status(), Status::Failed | Status::Late) {
+        if series.status().is_failing() {
             overview.failing.push(series.subject().qualified());
         }
         if *series.subject() == Subject::Cluster {

@@ -168,7 +168,7 @@ fn status_table(reply: &v1::ListBackupsReply) -> Table {
     for series in reply.cluster.iter().chain(&reply.volumes) {
         let tone = match series.status.as_str() {
             "ok" => Tone::Good,
-            "failed" | "late" => Tone::Bad,
+            "failed" | "late" | "torn" => Tone::Bad,
             "none" | "off" => Tone::Warn,
             _ => Tone::Dim,
         };

@@ -21,14 +21,22 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         let (rule, summary) = match series.status() {
             Status::Failed => (BACKUP_FAILED, format!("backups of {subject} are failing")),
             Status::Late => (BACKUP_LATE, format!("the backup of {subject} is late")),
+            Status::Torn => (BACKUP_FAILED, format!("the newest backup of {subject} is torn")),
             _ => continue,
         };
 
-        let last = match &series.repository.latest {
+        let last_good = match subject.volume() {
+            Some(key) => {
+                inputs.state.latest_backup(key).filter(|it| !it.is_torn() || series.policy.accepts_torn())
+            }
+            None => series.repository.latest.clone(),
+        };
+        let last = match last_good {
             Some(latest) => format!("the last good backup is from {}", format_time(latest.at_ms, "UTC")),
             None => "there is no good backup".to_owned(),
         };
-        let details = series.problem().into_iter().chain([last]).collect::<Vec<_>>().join("\n");
+        let warning = Some(series.repository.warning.clone()).filter(|warning| !warning.is_empty());
+        let details = series.problem().or(warning).into_iter().chain([last]).collect::<Vec<_>>().join("\n");
         let alert = Alert::new(rule, subject.app(), &subject.to_string(), &summary).with_details(&details);
 
         let covered_by = series.record.as_ref().and_then(|record| outages.of_node(record.node));

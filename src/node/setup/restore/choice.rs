@@ -1,10 +1,9 @@
 //! Chooses the snapshots that a rebuild may use. Pure. `model::backup::Lineage` explains the terms.
 
 use nodectl_controller::backups::read_snapshot;
-use nodectl_controller::backups::restore::is_of_earlier_volume;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::backup::Provenance;
+use nodectl_model::backup::{Provenance, Subject};
 use nodectl_proto::v1::StoredSnapshot;
 
 /// Keeps the cluster's states that the store's `owner` wrote, if there are any. Another copy may have had the store
@@ -22,7 +21,7 @@ pub(super) fn states(mut snapshots: Vec<StoredSnapshot>, owner: &str) -> Vec<Sto
 /// The backups that a volume may be restored from, the best last. `state` was saved at `state_at_ms`.
 ///
 /// Those of its current content come first, and of content that has replaced it since. Earlier content is a last
-/// resort, except that of an earlier volume of the name.
+/// resort, except that of an earlier volume of the name. Torn backups rank below all others that have data.
 pub(super) fn volume(
     snapshots: &[StoredSnapshot],
     state: &ClusterState,
@@ -41,13 +40,23 @@ pub(super) fn volume(
 
         if backup.provenance.is_of(record, backup.at_ms) || is_later && !backup.is_blank {
             current.push(snapshot.clone());
-        } else if !is_later && !is_of_earlier_volume(&backup, empty_start_ms) {
+        } else if !is_later && !backup.is_of_earlier_volume(empty_start_ms) {
             earlier.push(snapshot.clone());
         }
     }
 
     earlier.append(&mut current);
-    earlier
+    let mut ranked = earlier;
+
+    let store = state.backup_store().unwrap_or_default();
+    let accepts_torn = state.backup_policy(&store, &Subject::Volume(record.key.clone())).accepts_torn();
+    if !accepts_torn && ranked.iter().any(|snapshot| read_snapshot(snapshot).is_torn()) {
+        ranked.sort_by_cached_key(|snapshot| {
+            let backup = read_snapshot(snapshot);
+            !backup.is_torn() && !backup.is_blank
+        });
+    }
+    ranked
 }
 
 #[cfg(test)]
@@ -58,13 +67,16 @@ mod tests {
     use nodectl_model::cluster::settings::Setting;
     use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
     use nodectl_model::time::Timestamp;
+    use nodectl_proto::v1::SnapshotConsistency;
     use std::sync::Arc;
 
     /// `labels` is like `writer=a generation=10`.
     fn snapshot(time_ms: u64, labels: &str) -> StoredSnapshot {
+        let consistency =
+            if labels.contains("torn") { SnapshotConsistency::Live } else { SnapshotConsistency::Paused };
         let labels = labels.split(' ').filter_map(|label| label.split_once('='));
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        StoredSnapshot { time_ms, labels, ..Default::default() }
+        StoredSnapshot { time_ms, labels, consistency: consistency.into(), ..Default::default() }
     }
 
     fn times(snapshots: &[StoredSnapshot]) -> Vec<u64> {
@@ -117,6 +129,14 @@ mod tests {
             (91, "writer=a generation=90 blank=true"),
         ];
         assert_eq!(chosen(&later, None), [80]);
+    }
+
+    #[test]
+    fn torn_backup_ranks_below_a_consistent_one_and_above_a_blank_one() {
+        assert_eq!(
+            chosen(&[(51, "blank=true"), (55, ""), (60, "torn"), (65, "torn")], None),
+            [51, 60, 65, 55]
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::source::{Source, is_damage};
 use super::{WORK_DIR, choice};
 use crate::setup::data_dir::DataDir;
 use anyhow::Context;
+use nodectl_controller::backups::read_snapshot;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
@@ -118,6 +119,7 @@ impl Restorer<'_> {
         }
         if let Some(restored) = remaining.last() {
             self.warnings.extend(consistency_warning(&record.key, remaining));
+            self.warnings.extend(torn_warning(&record.key, restored, remaining));
             self.warnings.extend(generation_warning(record, restored));
             return Ok(Some(restored.time_ms));
         }
@@ -247,6 +249,18 @@ fn consistency_warning(key: &VolumeKey, snapshots: &[StoredSnapshot]) -> Option<
     }
 
     Some(warning)
+}
+
+/// Warns if a torn backup is newer than the restored one.
+fn torn_warning(key: &VolumeKey, restored: &StoredSnapshot, snapshots: &[StoredSnapshot]) -> Option<String> {
+    let torn = snapshots.iter().map(read_snapshot).rfind(|it| it.is_torn() && it.at_ms > restored.time_ms)?;
+    Some(format!(
+        "a newer backup of volume {}, from {}, is torn: `{} backups restore {key} --id {}` restores it",
+        qualified(key),
+        format_time(torn.at_ms, "UTC"),
+        command(&key.app),
+        torn.short_id()
+    ))
 }
 
 /// The last backup of a volume outlives its opt-out, and may be very old.
