@@ -74,6 +74,15 @@ fn is_deleted(claim: &Claim, view: &Assignments) -> bool {
     view.deleted_volumes().any(|record| claim.is_of(&record))
 }
 
+fn is_protected(claim: &Claim, view: &Assignments) -> bool {
+    view.protected_volumes().any(|record| claim.is_of(&record))
+}
+
+/// Whether disk pressure may take the volume. Nobody deleted a volume that a restored cluster does not know.
+fn is_expendable(claim: &Claim, view: &Assignments) -> bool {
+    is_deleted(claim, view) && !is_protected(claim, view)
+}
+
 /// Reconciles local volumes with each view. Volumes in use are left for a later pass.
 pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
     // A view from before the node's restart may list a volume as deleted that has since been undeleted.
@@ -157,7 +166,7 @@ pub(super) fn prepare(volumes: &Volumes, record: &VolumeRecord, incarnation: u64
         record.former_records().try_for_each(|former| volumes.leave_name(&former, record, clock::now()))?;
         // Another volume had the name. A later pass deletes it from the trash if it was purged.
         if volumes.claim(&record.key)?.is_some_and(|other| !other.is_of(record)) {
-            volumes.set_aside(&record.key, true, clock::now())?;
+            volumes.set_aside_protected(&record.key, clock::now())?;
         }
         volumes.undelete(record)?;
         volumes.prepare(record, incarnation)
@@ -244,7 +253,11 @@ impl Pass<'_> {
             Some(current)
                 if (current.made_at, current.created_at_ms) == (claim.made_at, claim.created_at_ms) =>
             {
-                self.volumes.set_aside(&key, is_held, self.now)
+                if is_held && !is_expendable(claim, self.view) {
+                    self.volumes.set_aside_protected(&key, self.now)
+                } else {
+                    self.volumes.set_aside(&key, is_held, self.now)
+                }
             }
             _ => Ok(()),
         };
@@ -281,16 +294,19 @@ impl Pass<'_> {
             return Ok(());
         }
 
+        let has_expired = entry.held_since.saturating_add(HELD_FOR) < self.now && !is_protected(claim, view);
         let reason = match fate(claim, self.volumes.node, view) {
             Fate::Delete => "it was purged",
             Fate::Vouch => return self.volumes.vouch_in_trash(entry, view.version.incarnation),
-            _ if entry.held_since.saturating_add(HELD_FOR) < self.now => "it expired",
-            // Nobody deleted a volume that a restored cluster merely does not know, so that one stays.
-            _ if is_deleted(claim, view) && needs_space() => "the disk is low on space",
-            Fate::Keep | Fate::Hold => return Ok(()),
+            _ if has_expired => "it expired",
+            _ if is_expendable(claim, view) && needs_space() => "the disk is low on space",
+            Fate::Keep | Fate::Hold => {
+                let _moving = lock_moves();
+                return self.volumes.set_protected(entry, !is_expendable(claim, view)).map(drop);
+            }
         };
         tracing::info!(volume = %claim.key(), reason, "deleting a volume from the trash");
-        self.volumes.purge(entry)
+        self.volumes.purge(&self.volumes.set_protected(entry, false)?)
     }
 }
 

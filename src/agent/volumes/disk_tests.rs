@@ -29,7 +29,12 @@ fn view(incarnation: u64, live: &[&VolumeRecord], deleted: &[&VolumeRecord]) -> 
         state.volumes.insert(record.key.clone(), Arc::new(record.clone()));
     }
     for (id, &record) in (1..).zip(deleted) {
-        let deleted = DeletedVolume { record: record.clone(), id, deleted_at: Timestamp::default() };
+        let deleted = DeletedVolume {
+            record: record.clone(),
+            id,
+            deleted_at: Timestamp::default(),
+            is_protected: record.key.name == "protected",
+        };
         state.trash.insert(deleted.key(), Arc::new(deleted));
     }
 
@@ -186,6 +191,23 @@ fn disk_pressure_evicts_the_oldest_deleted_volumes_only() {
 
     assert_eq!(disk.trash(), ["unknown", "newer"]);
     assert_eq!(disk.volumes.presence(&older).unwrap(), Presence::Missing);
+}
+
+#[test]
+fn protected_volume_outlasts_pressure_and_age_until_it_is_purged() {
+    let mut disk = Disk::new();
+    let data = record("protected", 5);
+    disk.write(&data, "rows");
+    disk.pass_with(&view(1, &[], &[&data]), || true);
+
+    disk.now = disk.now.saturating_add(HELD_FOR * 2);
+    disk.pass_with(&view(1, &[], &[&data]), || true);
+    disk.volumes.empty_trash(disk.now).unwrap();
+    disk.volumes.purge(&disk.volumes.list_trash().unwrap()[0]).unwrap();
+    assert_eq!(disk.trash(), ["protected"]);
+
+    disk.pass(&view(1, &[], &[]));
+    assert!(disk.trash().is_empty());
 }
 
 /// `record` after its app was given the name `app` at log index `index`.

@@ -150,7 +150,7 @@ async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
         html! { tr id={ "deleted-" (name) "-" (id) } {
             td { (name) }
             td { (time(it.deleted_at_ms)) }
-            td { (time(it.expires_at_ms)) }
+            td { @if it.is_protected { "never" } @else { (time(it.expires_at_ms)) } }
             td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
             td { (it.node) }
             td class="end" { @if !is_of_postgres(&name) {

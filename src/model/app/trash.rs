@@ -13,6 +13,10 @@ pub const RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// Marks a deleted volume in a node's list of volumes to keep. No volume's name can contain `~`, so no
 /// instance mounts such a volume.
 const DELETED_SUFFIX: &str = "~deleted";
+/// Takes the place of [`DELETED_SUFFIX`] for a protected volume.
+const PROTECTED_SUFFIX: &str = "~protected";
+/// The start of the year 9999, for clients that expect every volume in the trash to have a date of expiry.
+const NEVER_MS: u64 = 253_370_764_800_000;
 
 /// A volume in the trash. Its record is unchanged, so its node recognizes the directory if it is undeleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +25,9 @@ pub struct DeletedVolume {
     /// Tells apart deleted volumes of the same name; a later deletion has a higher id.
     pub id: u64,
     pub deleted_at: Timestamp,
+    /// It was replaced while its data was out of reach, so it may have writes that exist nowhere else. Neither
+    /// age nor disk pressure deletes it.
+    pub is_protected: bool,
 }
 
 impl DeletedVolume {
@@ -29,20 +36,32 @@ impl DeletedVolume {
     }
 
     pub fn expires_at(&self) -> Timestamp {
+        if self.is_protected {
+            return Timestamp::from_unix_ms(NEVER_MS);
+        }
         self.deleted_at.saturating_add(RETENTION)
     }
 
     /// The form in which it is sent to its node; [`unmark`] is the inverse.
     pub(crate) fn marked_record(&self) -> VolumeRecord {
         let mut record = self.record.clone();
-        record.key.name.push_str(DELETED_SUFFIX);
+        record.key.name.push_str(if self.is_protected { PROTECTED_SUFFIX } else { DELETED_SUFFIX });
         record
     }
 }
 
 /// The original record, if `record` stands for a deleted volume.
 pub(crate) fn unmark(record: &VolumeRecord) -> Option<VolumeRecord> {
-    let name = record.key.name.strip_suffix(DELETED_SUFFIX)?;
+    without_suffix(record, DELETED_SUFFIX).or_else(|| unmark_protected(record))
+}
+
+/// The original record, if `record` stands for a protected volume.
+pub(crate) fn unmark_protected(record: &VolumeRecord) -> Option<VolumeRecord> {
+    without_suffix(record, PROTECTED_SUFFIX)
+}
+
+fn without_suffix(record: &VolumeRecord, suffix: &str) -> Option<VolumeRecord> {
+    let name = record.key.name.strip_suffix(suffix)?;
     let mut original = record.clone();
     original.key.name = name.to_owned();
     Some(original)

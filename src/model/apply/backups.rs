@@ -21,11 +21,12 @@ impl ClusterState {
         records.iter().try_for_each(|record| self.check_restore(record))?;
 
         for record in records {
+            if let Some(old) = self.volumes.get(&record.key).cloned() {
+                self.add_replaced_to_trash(fx, &old);
+            }
             self.release_volume(fx, &record.key);
             let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
-            if let Some(old) = self.volumes.insert(record.key.clone(), new) {
-                self.add_to_trash(fx, &old);
-            }
+            self.volumes.insert(record.key.clone(), new);
 
             fx.touched.nodes.insert(record.node);
             fx.touch(&record.key.app);

@@ -7,7 +7,8 @@ mod tests;
 use super::Effects;
 use crate::app::trash::{DeletedVolume, Selection, VolumeChange};
 use crate::app::volume::VolumeRecord;
-use crate::cluster::features::LEVEL_3;
+use crate::cluster::features::{LEVEL_3, LEVEL_5};
+use crate::cluster::node::NodeStatus;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
@@ -97,6 +98,22 @@ impl ClusterState {
 
     /// Adds a volume that is being removed or replaced to the trash. Returns whether that was possible.
     pub(crate) fn add_to_trash(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord) -> bool {
+        self.insert_into_trash(fx, record, false)
+    }
+
+    /// Adds a volume to the trash because other data takes its place. If its node is down or its disk is missing,
+    /// nobody could check what it holds, so it is protected. Call before its instances are stopped.
+    pub(super) fn add_replaced_to_trash(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord) {
+        let is_down = self.nodes.get(&record.node).is_some_and(|node| node.status != NodeStatus::Up);
+        let is_missing = self.user_of(record).is_some_and(|user| record.is_reported_missing(user));
+        // The other members of a database have the same data.
+        let is_replicated = self.postgres(&record.key.app).is_some();
+
+        let is_protected = self.feature_level >= LEVEL_5 && (is_down || is_missing) && !is_replicated;
+        self.insert_into_trash(fx, record, is_protected);
+    }
+
+    fn insert_into_trash(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord, is_protected: bool) -> bool {
         if !self.can_trash(record) {
             return false;
         }
@@ -104,7 +121,8 @@ impl ClusterState {
         // Nodes expire the data by themselves; this only bounds the size of the state.
         self.retain_trash(fx, |state, deleted| state.is_retained(deleted, state.now));
 
-        let deleted = DeletedVolume { record: record.clone(), id: fx.index, deleted_at: self.now };
+        let deleted =
+            DeletedVolume { record: record.clone(), id: fx.index, deleted_at: self.now, is_protected };
         self.trash.insert(deleted.key(), Arc::new(deleted));
         fx.touched.nodes.insert(record.node);
         true
@@ -184,7 +202,10 @@ impl ClusterState {
             self.remove_from_trash(fx, &deleted);
             let record = &deleted.record;
             if let Some(current) = self.volumes.get(&record.key).cloned() {
-                self.drop_volume(fx, &current, Disposal::Trash);
+                let outcome = if self.can_trash(&current) { "removed to the trash" } else { "removed" };
+                self.add_replaced_to_trash(fx, &current);
+                fx.touched.nodes.insert(current.node);
+                volume_event(fx, &current, outcome);
             }
             self.volumes.insert(record.key.clone(), Arc::new(record.clone()));
             volume_event(fx, record, "undeleted");
@@ -204,7 +225,7 @@ impl ClusterState {
         let reply = self.bind_volume(fx, record, app_modified)?;
 
         if let Some(old) = elsewhere {
-            self.add_to_trash(fx, &old);
+            self.add_replaced_to_trash(fx, &old);
         }
         Ok(reply)
     }
@@ -223,7 +244,7 @@ impl ClusterState {
 
         for old in chosen {
             // The old data may still reappear, when its disk is mounted again.
-            self.add_to_trash(fx, &old);
+            self.add_replaced_to_trash(fx, &old);
             let created_at = self.now.max(old.created_at.saturating_add(Duration::from_millis(1)));
             let record = VolumeRecord { created_at, modified: fx.index, ..VolumeRecord::clone(&old) };
             self.note_empty_start(&record);

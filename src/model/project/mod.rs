@@ -64,6 +64,12 @@ impl Assignments {
         self.volumes.iter().filter_map(|record| trash::unmark(record))
     }
 
+    /// The volumes in the trash that only a person may delete.
+    #[doc(hidden)]
+    pub fn protected_volumes(&self) -> impl Iterator<Item = VolumeRecord> {
+        self.volumes.iter().filter_map(|record| trash::unmark_protected(record))
+    }
+
     pub fn is_nothing(&self) -> bool {
         self.instances.is_empty() && self.volumes.is_empty()
     }

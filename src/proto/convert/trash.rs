@@ -7,7 +7,12 @@ use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
 
 impl From<&DeletedVolume> for v1::DeletedVolume {
     fn from(deleted: &DeletedVolume) -> Self {
-        Self { record: Some((&deleted.record).into()), id: deleted.id, deleted_at_ms: ms(deleted.deleted_at) }
+        Self {
+            record: Some((&deleted.record).into()),
+            id: deleted.id,
+            deleted_at_ms: ms(deleted.deleted_at),
+            is_protected: deleted.is_protected,
+        }
     }
 }
 
@@ -15,7 +20,12 @@ impl TryFrom<v1::DeletedVolume> for DeletedVolume {
     type Error = Error;
     fn try_from(deleted: v1::DeletedVolume) -> Result<Self, Error> {
         let record = required(deleted.record, "record")?;
-        Ok(Self { record, id: deleted.id, deleted_at: timestamp(deleted.deleted_at_ms) })
+        Ok(Self {
+            record,
+            id: deleted.id,
+            deleted_at: timestamp(deleted.deleted_at_ms),
+            is_protected: deleted.is_protected,
+        })
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! `held-MS-NUMBER` is a whole volume with its ownership record, retained since that time. `gone-…` is being
 //! deleted and may be partial, so it is never brought back.
+//!
+//! `held-MS-NUMBER-protected` is a volume that nobody has deleted. No function here deletes it. The mark is part of
+//! the name so that it can be set on a full disk.
 
 use super::{Claim, RECORD, Volumes, folders, read_json, remove_all, write_json};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
@@ -14,6 +17,7 @@ use std::path::PathBuf;
 const TRASH: &str = ".trash";
 const GONE: &str = "gone";
 const HELD: &str = "held";
+const PROTECTED: &str = "-protected";
 
 /// A volume that is retained in the trash.
 #[derive(Clone, Debug)]
@@ -21,6 +25,8 @@ const HELD: &str = "held";
 pub struct TrashEntry {
     pub claim: Claim,
     pub held_since: Timestamp,
+    /// [`Volumes::purge`] leaves it alone.
+    pub is_protected: bool,
     pub(super) dir: PathBuf,
 }
 
@@ -31,14 +37,26 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn set_aside(&self, key: &VolumeKey, is_held: bool, now: Timestamp) -> io::Result<()> {
+        self.move_to_trash(key, if is_held { HELD } else { GONE }, "", now)
+    }
+
+    /// Like [`Volumes::set_aside`], but the volume stays until [`Volumes::set_protected`] releases it.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    #[doc(hidden)]
+    pub fn set_aside_protected(&self, key: &VolumeKey, now: Timestamp) -> io::Result<()> {
+        self.move_to_trash(key, HELD, PROTECTED, now)
+    }
+
+    fn move_to_trash(&self, key: &VolumeKey, kind: &str, suffix: &str, now: Timestamp) -> io::Result<()> {
         let trash = self.root.join(TRASH);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
 
         let dir = self.folder(key);
-        let kind = if is_held { HELD } else { GONE };
         // The inode number makes the name unique within the trash.
         let number = fs::metadata(&dir)?.ino();
-        fs::rename(&dir, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
+        fs::rename(&dir, trash.join(format!("{kind}-{}-{number}{suffix}", now.unix_ms)))?;
         let app = dir.parent().expect("it has an app");
         File::open(app)?.sync_all()?;
         File::open(&trash)?.sync_all()?;
@@ -50,7 +68,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Deletes volumes that are not retained, and those held since before `held_until`.
+    /// Deletes volumes that are not retained, and those held since before `held_until` unless they are protected.
     ///
     /// # Errors
     /// Disk I/O fails; the remaining entries are still attempted.
@@ -81,7 +99,12 @@ impl Volumes {
         let read = |name: &String| {
             let (HELD, held_since) = parse_name(name)? else { return None };
             let dir = trash.join(name);
-            Some(TrashEntry { claim: read_json(&dir.join(RECORD)).ok()??, held_since, dir })
+            Some(TrashEntry {
+                claim: read_json(&dir.join(RECORD)).ok()??,
+                held_since,
+                is_protected: name.ends_with(PROTECTED),
+                dir,
+            })
         };
 
         let mut entries: Vec<_> = folders(&trash)?.iter().filter_map(read).collect();
@@ -121,7 +144,7 @@ impl Volumes {
     /// Disk I/O fails.
     pub fn leave_name(&self, former: &VolumeRecord, record: &VolumeRecord, now: Timestamp) -> io::Result<()> {
         if self.claim(&former.key)?.is_some_and(|claim| claim.is_of(former)) {
-            self.set_aside(&former.key, true, now)?;
+            self.set_aside_protected(&former.key, now)?;
         }
         self.move_staged(former, record)
     }
@@ -134,7 +157,23 @@ impl Volumes {
         self.vouch_at(&entry.dir, &entry.claim, incarnation)
     }
 
-    /// Deletes a retained volume.
+    /// Protects or releases a retained volume, and returns its new entry.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn set_protected(&self, entry: &TrashEntry, is_protected: bool) -> io::Result<TrashEntry> {
+        let name = entry.dir.file_name().unwrap_or_default().to_string_lossy();
+        let suffix = if is_protected { PROTECTED } else { "" };
+        let dir = entry.dir.with_file_name(format!("{}{suffix}", name.trim_end_matches(PROTECTED)));
+
+        if dir != entry.dir {
+            fs::rename(&entry.dir, &dir)?;
+            File::open(self.root.join(TRASH))?.sync_all()?;
+        }
+        Ok(TrashEntry { is_protected, dir, ..entry.clone() })
+    }
+
+    /// Deletes a retained volume, unless it is protected.
     ///
     /// # Errors
     /// Disk I/O fails.
@@ -148,6 +187,10 @@ impl Volumes {
 
     /// Renames the directory first, so that a half-deleted volume cannot be undeleted.
     fn delete_held(&self, name: &str) -> io::Result<()> {
+        if name.ends_with(PROTECTED) {
+            return Ok(());
+        }
+
         let trash = self.root.join(TRASH);
         let gone = trash.join(name.replacen(HELD, GONE, 1));
         fs::rename(trash.join(name), &gone)?;

@@ -204,6 +204,7 @@ impl Api {
             node: state.nodes.get(&record.node).map(|node| node.name.to_string()).unwrap_or_default(),
             usage,
             usage_unknown,
+            is_protected: deleted.is_protected,
         }
     }
 }

@@ -153,6 +153,8 @@ struct DeletedVolume {
     usage_unknown: Option<String>,
     deleted_at: String,
     expires_at: String,
+    /// It stays until it is purged.
+    protected: bool,
 }
 
 impl DeletedVolume {
@@ -165,6 +167,7 @@ impl DeletedVolume {
             usage_unknown: view.usage.is_none().then(|| view.usage_unknown.clone()),
             deleted_at: units::rfc3339(view.deleted_at_ms),
             expires_at: units::rfc3339(view.expires_at_ms),
+            protected: view.is_protected,
         }
     }
 }
@@ -200,11 +203,23 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
             view.id.to_string().into(),
             view.node.clone().into(),
             format!("{} ago", units::age(view.deleted_at_ms)).into(),
-            units::rfc3339(view.expires_at_ms).into(),
+            if view.is_protected {
+                Cell::toned("never", Tone::Warn)
+            } else {
+                units::rfc3339(view.expires_at_ms).into()
+            },
             size,
         ]);
     }
     out.table(&table)?;
+    for view in deleted.iter().filter(|view| view.is_protected) {
+        out.note(format!(
+            "{0} on {1} may have writes that exist nowhere else: `nodectl volume rm {0} --purge --id {2}` deletes it",
+            name_of(view),
+            view.node,
+            view.id
+        ));
+    }
     out.next("nodectl volume undelete VOLUME");
     Ok(())
 }

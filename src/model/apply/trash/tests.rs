@@ -25,6 +25,13 @@ impl Cluster {
         cluster
     }
 
+    fn with_two_nodes(level: u32) -> Self {
+        let mut cluster = Self::at_level(1);
+        cluster.apply(Action::RegisterNode(NodeFacts::plain(NodeId(2), "node-2"))).unwrap();
+        cluster.state.feature_level = level;
+        cluster
+    }
+
     /// Also checks that workers, whose projection is incremental, are told the same as servers.
     fn apply(&mut self, action: Action) -> Result<Reply, String> {
         let command = Command::new(self.state.now, "test", action);
@@ -194,4 +201,26 @@ fn reset_creates_a_new_volume_and_keeps_the_old_one_in_the_trash() {
     let new = cluster.live().remove(0);
     assert!(new.created_at > old.created_at && new.modified > old.modified, "{new:?}");
     assert_eq!(cluster.deleted(), [old]);
+}
+
+#[test]
+fn volume_that_is_replaced_while_its_node_is_down_never_expires() {
+    for (level, status, kept) in [(5, NodeStatus::Down, 1), (5, NodeStatus::Up, 0), (4, NodeStatus::Down, 0)]
+    {
+        for is_import in [false, true] {
+            let mut cluster = Cluster::with_two_nodes(level);
+            let record = VolumeRecord { node: NodeId(2), ..cluster.create() };
+            cluster.apply(Action::SetNodeStatus { node: NODE, status }).unwrap();
+
+            let change = match is_import {
+                true => VolumeChange::Overwrite { record, app_modified: 0 },
+                false => VolumeChange::Restore(vec![record]),
+            };
+            cluster.change(change).unwrap();
+
+            let next_year = cluster.state.now.saturating_add(RETENTION * 52);
+            assert_eq!(cluster.state.deleted_volumes(next_year).count(), kept);
+            assert_eq!(assignments(&cluster.state, NODE).protected_volumes().count(), kept);
+        }
+    }
 }
