@@ -4,7 +4,7 @@ use crate::backend::{Backend, to_rustic};
 use crate::error::{Error, Result};
 use crate::repository::Session;
 use crate::snapshot::{DATA, DUMP};
-use crate::walk::{Entry, Stamp};
+use crate::walk::{Entry, Stamp, stored_name};
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile, SnapshotId};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, ReadSourceOpen, RusticResult};
@@ -226,6 +226,7 @@ fn node(entry: &Entry) -> Node {
         ..Metadata::default()
     };
     for (name, value) in &entry.attributes {
+        let name = stored_name(name);
         // rustic_core does not export the type.
         let attribute = serde_json::json!({ "name": name, "value": data_encoding::BASE64.encode(value) });
         metadata

@@ -21,3 +21,6 @@ pub mod requests;
 #[doc(hidden)]
 pub mod shared_socket;
 pub mod telemetry;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod tree;

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::key::hash;
 use crate::repository::{Repository, Session};
 use crate::snapshot::{self, Consistency, Snapshot};
-use crate::walk::{Attributes, Found, Walk};
+use crate::walk::{Attributes, Found, fingerprint, walk};
 use rustic_core::FileType;
 use rustic_core::jiff::{Timestamp, tz::TimeZone};
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
@@ -294,14 +294,14 @@ impl Draft {
         let is_settled = cutoff.follows(&entry.stamp) && file.is_some() == is_file;
 
         self.entries += 1;
-        self.digest.update(&entry.fingerprint());
+        self.digest.update(&fingerprint(&entry));
         self.has_unsettled |= !is_settled;
         if is_file && !is_settled {
             return Ok(None);
         }
 
         if is_file && self.entries <= ENTRIES_MAX {
-            self.settled.insert(entry.fingerprint(), entry.attributes.clone());
+            self.settled.insert(fingerprint(&entry), entry.attributes.clone());
         }
         Ok(Some(Item { entry, content: file.map_or(Content::None, Content::Settled) }))
     }
@@ -327,7 +327,7 @@ impl<'a> Volume<'a> {
         let (cutoff, draft) = (flush(&root)?, Arc::new(Mutex::new(Draft::default())));
         let shared = draft.clone();
         let add = move |found| shared.lock().expect("no panic while it is held").add(found, cutoff);
-        let items = Walk::new(&root).filter_map(move |found| found.and_then(&add).transpose());
+        let items = walk(&root).filter_map(move |found| found.and_then(&add).transpose());
         let snapshot = archive::upload(&session, Box::new(items), source.dump.as_deref(), parent)?;
 
         let draft = std::mem::take(&mut *draft.lock().expect("no panic while it is held"));
@@ -342,8 +342,8 @@ impl<'a> Volume<'a> {
         }
 
         let mut digest = blake3::Hasher::new();
-        for found in Walk::new(&self.root) {
-            digest.update(&found?.entry.fingerprint());
+        for found in walk(&self.root) {
+            digest.update(&fingerprint(&found?.entry));
         }
         Ok(digest.finalize() == self.draft.digest.finalize())
     }
@@ -364,7 +364,7 @@ impl<'a> Volume<'a> {
             let content = if is_settled { Content::Settled(file) } else { Content::Unsettled(file) };
             Ok(Some(Item { entry: found.entry, content }))
         };
-        self.upload(Box::new(Walk::new(&self.root).filter_map(move |found| found.and_then(read).transpose())))
+        self.upload(Box::new(walk(&self.root).filter_map(move |found| found.and_then(read).transpose())))
     }
 
     fn upload(&mut self, items: archive::Items) -> Result<()> {

@@ -5,7 +5,7 @@ use super::settle::Cutoff;
 use super::{Draft, Obstacle};
 use crate::archive::{Content, Item, Items};
 use crate::error::Error;
-use crate::walk::{Entry, Stamp, Walk};
+use crate::walk::{Entry, Found, Stamp, fingerprint, walk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
@@ -102,7 +102,7 @@ impl Staging {
         let mut touched = BTreeSet::new();
         let walked = std::thread::scope(|scope| {
             (0..COPIERS).for_each(|_| drop(scope.spawn(copy_all)));
-            self.walk(Walk::new(root), draft, round, &mut touched, &check, jobs)
+            self.walk(walk(root), draft, round, &mut touched, &check, jobs)
         });
 
         let outcome = walked.and_then(|()| obstacle.into_inner().map_or(Ok(()), Err));
@@ -118,7 +118,7 @@ impl Staging {
 
     fn walk(
         &mut self,
-        walk: Walk,
+        walk: impl Iterator<Item = Result<Found, Error>>,
         draft: &Draft,
         round: Round<'_>,
         touched: &mut BTreeSet<(u64, u64)>,
@@ -136,10 +136,10 @@ impl Staging {
             let is_mapped =
                 matches!(round, Round::Last { mapped, .. } if mapped.contains(&found.entry.stamp.inode));
             let mut number = None;
-            if let Some(attributes) = draft.settled.get(&found.entry.fingerprint()).filter(|_| !is_mapped) {
+            if let Some(attributes) = draft.settled.get(&fingerprint(&found.entry)).filter(|_| !is_mapped) {
                 found.entry.attributes = attributes.clone();
             } else if found.entry.stamp.is_file() {
-                let Some(original) = found.open()? else { continue };
+                let Some(original) = found.open().map_err(Error::from)? else { continue };
                 let stamp = found.entry.stamp;
                 let id = (stamp.device, stamp.inode);
 

@@ -3,7 +3,7 @@
 use super::history::History;
 use super::{SEGMENT_BYTES, parse_lsn, segment_name, segment_start};
 use crate::error::{Error, Result};
-use crate::walk::{Found, Walk, open_at};
+use crate::walk::{Found, open_at, walk};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -93,7 +93,7 @@ impl DataDirectory {
 
     /// The directories and files that belong in a copy, each directory before its entries.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Found>> + Send + use<> {
-        Walk::new(&self.root).filter(|found| {
+        walk(&self.root).filter(|found| {
             let Ok(found) = found else { return true };
             let is_plain = matches!(found.entry.stamp.kind(), FileType::Directory | FileType::RegularFile);
             is_plain && is_copied(&found.entry.path)

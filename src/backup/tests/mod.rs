@@ -108,7 +108,7 @@ fn noise(seed: u8, length: usize) -> Vec<u8> {
 }
 
 fn entries(root: &Path) -> impl Iterator<Item = walk::Found> + use<> {
-    walk::Walk::new(&Arc::new(File::open(root).unwrap())).map(Result::unwrap)
+    walk::walk(&Arc::new(File::open(root).unwrap())).map(Result::unwrap)
 }
 
 /// Everything that a restore must preserve, by path, as other programs see it.

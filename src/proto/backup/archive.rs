@@ -3,126 +3,98 @@
 //! out. `images::tree` unpacks the archive.
 //!
 //! Holes use GNU's own sparse format instead of the PAX ones, which version 0.2 would unpack wrongly.
-//!
-//! A running container can change the tree during an export, for example by replacing a directory with a link
-//! to the host's files. Every entry is therefore opened relative to the volume, and no link is followed.
 
-use nodectl_model::app::volume::is_copied_attribute;
-use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
-use rustix::io::Errno;
+use nodectl_base::tree::{Entry, Stamp, Walk, data_extents};
+use rustix::fs::FileType;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::fs::{self, File, Metadata};
+use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::mem::ManuallyDrop;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: u64 = 512;
-/// Below the limit of our reader. Further holes of a file are written as zeros.
-const EXTENTS_MAX: usize = 1_000_000;
-/// Linux's limit for an attribute's value, and for a file's list of names.
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+/// PATH_MAX. An archive with a longer path could not be imported.
+const PATH_BYTES_MAX: usize = 4095;
 
 /// Writes the tree under the open directory `root`. Returns the latest time at which an entry changed before
 /// it was read.
 pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<SystemTime> {
     // A dropped builder writes the end marker, which would make a failed export look complete.
     let tar = ManuallyDrop::new(tar::Builder::new(out));
-    let mut packer = Packer {
-        tar,
-        pending: vec![".".into()],
-        linked: BTreeMap::new(),
-        buffer: vec![0; ATTRIBUTE_BYTES_MAX],
-    };
+    let mut packer = Packer { tar, linked: BTreeMap::new() };
 
-    let mut changed_at = SystemTime::UNIX_EPOCH;
-    while let Some(path) = packer.pending.pop() {
-        let context = |error: io::Error| io::Error::new(error.kind(), format!("{path:?}: {error}"));
-        let Some(entry) = open_entry(root, &path).map_err(context)? else { continue };
-        packer.append(&entry, &path).map_err(context)?;
-        changed_at = changed_at.max(change_time(&entry.metadata()?));
+    let mut changed_nanos = 0;
+    for found in Walk::new(&Arc::new(root.try_clone()?)).with_depth_max(PATH_BYTES_MAX) {
+        let mut found = found?;
+        let is_file = found.entry.stamp.is_file();
+        let file = if is_file { found.open()? } else { None };
+        if is_file && file.is_none() {
+            continue;
+        }
+
+        let entry = &found.entry;
+        let context = |error: io::Error| io::Error::new(error.kind(), format!("{:?}: {error}", entry.path));
+        packer.append(entry, file.as_ref()).map_err(context)?;
+
+        let after = file.as_ref().map_or(Ok(entry.stamp), Stamp::of)?;
+        changed_nanos = after.changed.max(changed_nanos);
     }
 
     packer.tar.finish()?;
-    Ok(changed_at)
-}
-
-fn change_time(metadata: &Metadata) -> SystemTime {
-    let (seconds, nanos) = (metadata.ctime().try_into(), metadata.ctime_nsec().try_into());
-    SystemTime::UNIX_EPOCH + Duration::new(seconds.unwrap_or(0), nanos.unwrap_or(0))
-}
-
-/// `None` if the entry was removed or replaced since its directory was listed.
-fn open_entry(root: &File, path: &Path) -> io::Result<Option<File>> {
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-    match rustix::fs::openat2(root, path, flags, Mode::empty(), resolve) {
-        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
-        opened => Ok(Some(opened?.into())),
-    }
+    Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(changed_nanos.try_into().unwrap_or(u64::MAX)))
 }
 
 struct Packer<W: Write> {
     tar: ManuallyDrop<tar::Builder<W>>,
-    pending: Vec<PathBuf>,
     /// The first path of each device and inode that has several.
     linked: BTreeMap<(u64, u64), PathBuf>,
-    buffer: Vec<u8>,
 }
 
 impl<W: Write> Packer<W> {
-    fn append(&mut self, entry: &File, path: &Path) -> io::Result<()> {
-        let (metadata, pinned) = (entry.metadata()?, format!("/proc/self/fd/{}", entry.as_raw_fd()));
-        let kind = metadata.file_type();
-        if kind.is_socket() || kind.is_char_device() || kind.is_block_device() {
-            return Ok(());
+    /// `file` is the opened entry, if that is a regular file.
+    fn append(&mut self, entry: &Entry, file: Option<&File>) -> io::Result<()> {
+        if entry.path.as_os_str().len() > PATH_BYTES_MAX {
+            return Err(rustix::io::Errno::NAMETOOLONG.into());
         }
+        let stamp = &entry.stamp;
+        let path: PathBuf = Path::new(".").components().chain(entry.path.components()).collect();
+        let mut header = header_of(stamp);
 
-        let mut header = Header::new_gnu();
-        header.set_metadata(&metadata);
-        header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
-
-        if !kind.is_dir() && metadata.nlink() > 1 {
-            let first = self.linked.entry((metadata.dev(), metadata.ino())).or_insert_with(|| path.into());
-            if first.as_path() != path {
+        if stamp.kind() != FileType::Directory && stamp.links > 1 {
+            let first = self.linked.entry((stamp.device, stamp.inode)).or_insert_with(|| path.clone());
+            if *first != path {
                 header.set_entry_type(EntryType::Link);
                 header.set_size(0);
                 return self.tar.append_link(&mut header, path, first);
             }
         }
 
-        self.append_extensions(&pinned, &metadata)?;
-        if kind.is_file() {
-            return self.append_file(header, path, &File::open(pinned)?, &metadata);
+        self.append_extensions(entry)?;
+        if let Some(file) = file {
+            return self.append_file(header, &path, file, stamp.size);
         }
-        if kind.is_dir() {
-            for child in fs::read_dir(pinned)? {
-                self.pending.push(path.join(child?.file_name()));
-            }
-        } else if kind.is_symlink() {
-            // `append_link` would normalize a short target.
-            let target = rustix::fs::readlinkat(entry, "", Vec::new())?;
-            if header.set_link_name_literal(target.as_bytes()).is_err() {
-                return self.tar.append_link(&mut header, path, OsStr::from_bytes(target.as_bytes()));
-            }
+        // `append_link` would normalize a short target.
+        if let Some(target) = entry.link_target.as_deref()
+            && header.set_link_name_literal(target.as_os_str().as_bytes()).is_err()
+        {
+            return self.tar.append_link(&mut header, path, target);
         }
         self.tar.append_data(&mut header, path, io::empty())
     }
 
     /// Writes a PAX header with the extended attributes and a time before 1970, if there are any.
-    fn append_extensions(&mut self, pinned: &str, metadata: &Metadata) -> io::Result<()> {
+    fn append_extensions(&mut self, entry: &Entry) -> io::Result<()> {
         let mut records = Vec::new();
-        if metadata.mtime() < 0 {
-            push_record(&mut records, b"mtime", metadata.mtime().to_string().as_bytes());
+        if entry.stamp.modified < 0 {
+            push_record(&mut records, b"mtime", entry.stamp.modified_at().tv_sec.to_string().as_bytes());
         }
-        if metadata.is_file() || metadata.is_dir() {
-            self.push_attributes(&mut records, pinned)?;
+        for (name, value) in &entry.attributes {
+            push_record(&mut records, &attribute_key(name), value);
         }
         if records.is_empty() {
             return Ok(());
@@ -134,35 +106,13 @@ impl<W: Write> Packer<W> {
         self.tar.append_data(&mut header, "PaxHeader", &records[..])
     }
 
-    fn push_attributes(&mut self, records: &mut Vec<u8>, pinned: &str) -> io::Result<()> {
-        let names = match rustix::fs::listxattr(pinned, &mut self.buffer[..]) {
-            Err(Errno::NOTSUP) => return Ok(()),
-            length => self.buffer[..length?].to_vec(),
-        };
-
-        for name in names.split(|byte| *byte == 0).filter(|name| is_copied_attribute(name)) {
-            let length = match rustix::fs::getxattr(pinned, name, &mut self.buffer[..]) {
-                Err(Errno::NODATA) => continue,
-                length => length?,
-            };
-            push_record(records, &attribute_key(name), &self.buffer[..length]);
-        }
-        Ok(())
-    }
-
-    fn append_file(
-        &mut self,
-        mut header: Header,
-        path: &Path,
-        mut file: &File,
-        metadata: &Metadata,
-    ) -> io::Result<()> {
-        let extents = data_extents(file, metadata)?;
+    fn append_file(&mut self, mut header: Header, path: &Path, mut file: &File, size: u64) -> io::Result<()> {
+        let extents = data_extents(file, size)?;
         let data_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
         let mut map = Vec::new();
-        if data_bytes < metadata.len() {
+        if data_bytes < size {
             header.set_size(data_bytes);
-            map = describe_holes(&mut header, &extents, metadata.len());
+            map = describe_holes(&mut header, &extents, size);
         }
         self.tar.append_data(&mut header, path, &map[..])?;
 
@@ -174,6 +124,22 @@ impl<W: Write> Packer<W> {
         }
         io::copy(&mut io::repeat(0).take(data_bytes.wrapping_neg() % BLOCK_BYTES), out).map(drop)
     }
+}
+
+fn header_of(stamp: &Stamp) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(match stamp.kind() {
+        FileType::Directory => EntryType::Directory,
+        FileType::Symlink => EntryType::Symlink,
+        FileType::Fifo => EntryType::Fifo,
+        _ => EntryType::Regular,
+    });
+    header.set_size(if stamp.is_file() { stamp.size } else { 0 });
+    header.set_mode(stamp.mode & 0o7777);
+    header.set_uid(stamp.uid.into());
+    header.set_gid(stamp.gid.into());
+    header.set_mtime(stamp.modified_at().tv_sec.try_into().unwrap_or(0));
+    header
 }
 
 /// The PAX key of an extended attribute, escaped as GNU tar does.
@@ -195,30 +161,6 @@ fn push_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let digits = |number: usize| number.to_string().len();
     records.extend(format!("{} ", rest + digits(rest + digits(rest))).bytes());
     records.extend([key, b"=", value, b"\n"].concat());
-}
-
-/// The parts of a file that are not holes, in order. All but the last are whole blocks.
-fn data_extents(file: &File, metadata: &Metadata) -> io::Result<Vec<Range<u64>>> {
-    let size = metadata.len();
-    let (mut extents, mut position) = (Vec::new(), 0);
-    while position < size {
-        let found = rustix::fs::seek(file, SeekFrom::Data(position))
-            .and_then(|start| Ok((start, rustix::fs::seek(file, SeekFrom::Hole(start))?)));
-        let (start, end) = match found {
-            _ if extents.len() == EXTENTS_MAX => (position, size),
-            Err(Errno::NXIO) => break,
-            // The file system cannot report holes.
-            Err(Errno::INVAL | Errno::NOTSUP) => (position, size),
-            found => found?,
-        };
-        if start >= size {
-            break;
-        }
-
-        position = end.max(start + 1).next_multiple_of(BLOCK_BYTES).min(size);
-        extents.push(start - start % BLOCK_BYTES..position);
-    }
-    Ok(extents)
 }
 
 /// Makes `header` that of a sparse file, and returns the blocks with the rest of its map.
@@ -254,6 +196,7 @@ fn describe_holes(header: &mut Header, extents: &[Range<u64>], size: u64) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
     use std::os::unix::fs::FileExt;
 
     fn packed(directory: &Path) -> Vec<u8> {

@@ -1,22 +1,19 @@
 //! Initializes a new volume with the image's content at its mount path, as Docker does for named
-//! volumes. Owners, modes, times, links and `user.` attributes come along; sockets and devices
+//! volumes. Owners, modes, times, links, holes and `user.` attributes come along; sockets and devices
 //! don't: a volume is mounted without devices.
 //!
-//! Nothing runs in the image's root yet. Even so, no symlinks are followed: each name is opened relative to
-//! its parent's descriptor.
+//! No symlink is followed: each name is created relative to its parent's descriptor.
 
-use rustix::fs::{
-    AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timestamps, Uid, XattrFlags,
-};
+use nodectl_base::tree::{Entry, Found, Stamp, Walk, data_extents};
+use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
-use std::ffi::{CStr, CString};
+use std::ffi::OsStr;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
-
-/// Each level keeps two descriptors open; no real image nests directories this deeply.
-const DEPTH_MAX: usize = 200;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Copies the content, owner and mode of `from` to the directory `to`. Host ids from `id_base` up become
 /// container ids from 0 up. Existing files and mounts in `to` are kept.
@@ -24,158 +21,123 @@ const DEPTH_MAX: usize = 200;
 /// # Errors
 /// Disk I/O fails, or directories are nested too deeply.
 pub fn copy(from: &OwnedFd, to: &OwnedFd, id_base: Option<u32>) -> io::Result<()> {
-    Copier { id_base, links: BTreeMap::new(), root: to.try_clone()? }.folder(from, to, &mut Vec::new())
+    let mut copier = Copier { id_base, links: BTreeMap::new(), root: to };
+    let mut directories = Vec::new();
+    for found in Walk::new(&Arc::new(File::from(from.try_clone()?))) {
+        let mut found = found?;
+        match copier.create(&mut found) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created?,
+        }
+        if found.entry.stamp.kind() == FileType::Directory {
+            directories.push(found.entry);
+        }
+    }
+
+    // Last, because new entries change a directory's time.
+    for entry in directories.iter().rev() {
+        if let Some(directory) = copier.open_directory(&entry.path)? {
+            copier.set_metadata(entry, directory)?;
+        }
+    }
+    Ok(())
 }
 
-struct Copier {
+struct Copier<'a> {
     id_base: Option<u32>,
     /// The first copy of each hard-linked file, by (device, inode).
-    links: BTreeMap<(u64, u64), CString>,
-    root: OwnedFd,
+    links: BTreeMap<(u64, u64), PathBuf>,
+    root: &'a OwnedFd,
 }
 
-impl Copier {
-    /// Copies one directory; `path` holds its path components.
-    fn folder(&mut self, from: &OwnedFd, to: &OwnedFd, path: &mut Vec<CString>) -> io::Result<()> {
-        if path.len() > DEPTH_MAX {
-            return Err(io::Error::other("the image's directories are nested too deeply"));
+impl Copier<'_> {
+    /// `None` if a file, link or mount has taken the place of the directory.
+    fn open_directory(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
+        match rustix::fs::openat2(self.root, Path::new(".").join(path), flags, Mode::empty(), resolve) {
+            Err(Errno::XDEV | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+            opened => Ok(Some(opened?)),
         }
-
-        for entry in Dir::read_from(from)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            if name == c"." || name == c".." {
-                continue;
-            }
-            path.push(name.to_owned());
-            match self.entry(from, to, name, path) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                copied => copied?,
-            }
-            path.pop();
-        }
-
-        self.attributes(from, to)
     }
 
     /// # Errors
-    /// `AlreadyExists`: the name is taken in `to`.
-    fn entry(
-        &mut self,
-        from: &OwnedFd,
-        to: &OwnedFd,
-        name: &CStr,
-        path: &mut Vec<CString>,
-    ) -> io::Result<()> {
-        let stat = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let read = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => {
-                let source = rustix::fs::openat(from, name, read | OFlags::DIRECTORY, Mode::empty())?;
-                match rustix::fs::mkdirat(to, name, Mode::from_raw_mode(0o700)) {
-                    Ok(()) | Err(Errno::EXIST) => {}
-                    Err(error) => return Err(error.into()),
-                }
-                let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-                match rustix::fs::openat2(to, name, read | OFlags::DIRECTORY, Mode::empty(), resolve) {
-                    Ok(target) => self.folder(&source, &target, path),
-                    Err(Errno::XDEV | Errno::NOTDIR | Errno::LOOP) => Ok(()),
-                    Err(error) => Err(error.into()),
-                }
-            }
-            FileType::RegularFile => {
-                let inode = (stat.st_dev, stat.st_ino);
-                if let Some(first) = self.links.get(&inode) {
-                    return Ok(rustix::fs::linkat(&self.root, first, to, name, AtFlags::empty())?);
-                }
+    /// `AlreadyExists`: the name is taken.
+    fn create(&mut self, found: &mut Found) -> io::Result<()> {
+        let path = found.entry.path.clone();
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+        let Some(parent) = self.open_directory(parent)? else { return Ok(()) };
 
-                let source = rustix::fs::openat(from, name, read | OFlags::NONBLOCK, Mode::empty())?;
-                let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                let target = rustix::fs::openat(to, name, create, Mode::from_raw_mode(0o600))?;
-                let (mut source, mut target) = (File::from(source), File::from(target));
-                io::copy(&mut source, &mut target)?;
-                self.attributes(&source, &target)?;
-                if stat.st_nlink > 1 {
-                    self.links.insert(inode, joined(path));
-                }
-
-                Ok(())
-            }
-            FileType::Symlink => {
-                let leads_to = rustix::fs::readlinkat(from, name, Vec::new())?;
-                rustix::fs::symlinkat(&leads_to, to, name)?;
-                self.own(&stat, to, name)
-            }
-            FileType::Fifo => {
-                let mode = Mode::from_raw_mode(stat.st_mode & 0o7777);
-                rustix::fs::mknodat(to, name, FileType::Fifo, mode, 0)?;
-                self.own(&stat, to, name)
-            }
-            _ => Ok(()),
+        let stamp = found.entry.stamp;
+        if stamp.is_file() {
+            return self.create_file(found, &parent, name);
         }
+        if stamp.kind() == FileType::Directory {
+            return Ok(rustix::fs::mkdirat(&parent, name, Mode::RWXU)?);
+        }
+
+        match found.entry.link_target.as_deref() {
+            Some(target) => rustix::fs::symlinkat(target, &parent, name)?,
+            None => rustix::fs::mknodat(&parent, name, FileType::Fifo, permissions(&stamp), 0)?,
+        }
+        let (uid, gid) = self.owners(&stamp);
+        rustix::fs::chownat(&parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(rustix::fs::utimensat(&parent, name, &times(&stamp), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Converts a host id to a container id; ids below the container's range are unchanged.
-    fn unshifted(&self, id: u32) -> u32 {
-        self.id_base.map_or(id, |base| id.checked_sub(base).unwrap_or(id))
+    fn create_file(&mut self, found: &mut Found, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+        let Some(mut source) = found.open()? else { return Ok(()) };
+        let stamp = found.entry.stamp;
+        let inode = (stamp.device, stamp.inode);
+        if let Some(first) = self.links.get(&inode) {
+            return Ok(rustix::fs::linkat(self.root, first, parent, name, AtFlags::empty())?);
+        }
+
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let mut target = File::from(rustix::fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR)?);
+        for extent in data_extents(&source, stamp.size)? {
+            source.seek(SeekFrom::Start(extent.start))?;
+            target.seek(SeekFrom::Start(extent.start))?;
+            io::copy(&mut Read::take(&source, extent.end - extent.start), &mut target)?;
+        }
+        target.set_len(stamp.size)?;
+
+        if stamp.links > 1 {
+            self.links.insert(inode, found.entry.path.clone());
+        }
+        self.set_metadata(&found.entry, target)
     }
 
-    fn owners(&self, stat: &Stat) -> (Option<Uid>, Option<Gid>) {
-        let (uid, gid) = (self.unshifted(stat.st_uid), self.unshifted(stat.st_gid));
-        (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
+    /// Converts host ids to container ids; ids below the container's range are unchanged.
+    fn owners(&self, stamp: &Stamp) -> (Option<Uid>, Option<Gid>) {
+        let unshifted = |id: u32| self.id_base.map_or(id, |base| id.checked_sub(base).unwrap_or(id));
+        (Some(Uid::from_raw(unshifted(stamp.uid))), Some(Gid::from_raw(unshifted(stamp.gid))))
     }
 
-    fn own(&self, stat: &Stat, to: &OwnedFd, name: &CStr) -> io::Result<()> {
-        let (uid, gid) = self.owners(stat);
-        rustix::fs::chownat(to, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
-        Ok(rustix::fs::utimensat(to, name, &times(stat), AtFlags::SYMLINK_NOFOLLOW)?)
-    }
+    /// The owner is set before the mode, because chown clears set-uid bits.
+    fn set_metadata(&self, entry: &Entry, target: impl AsFd) -> io::Result<()> {
+        // ACLs and capabilities are omitted, because the image's mount shifts the ids in them.
+        let is_kept = |name: &[u8]| name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+        for (name, value) in entry.attributes.iter().filter(|(name, _)| is_kept(name)) {
+            match rustix::fs::fsetxattr(&target, name.as_slice(), value, XattrFlags::empty()) {
+                Ok(()) | Err(Errno::NOTSUP) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
 
-    /// Copies metadata. The owner is set before the mode, because chown clears set-uid bits.
-    fn attributes(&self, from: impl AsFd, to: impl AsFd) -> io::Result<()> {
-        let stat = rustix::fs::fstat(&from)?;
-        copy_xattrs(&from, &to)?;
-        let (uid, gid) = self.owners(&stat);
-        rustix::fs::fchown(&to, uid, gid)?;
-        rustix::fs::fchmod(&to, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
-        Ok(rustix::fs::futimens(&to, &times(&stat))?)
+        let (uid, gid) = self.owners(&entry.stamp);
+        rustix::fs::fchown(&target, uid, gid)?;
+        rustix::fs::fchmod(&target, permissions(&entry.stamp))?;
+        Ok(rustix::fs::futimens(&target, &times(&entry.stamp))?)
     }
 }
 
-fn joined(path: &[CString]) -> CString {
-    let parts: Vec<&[u8]> = path.iter().map(|part| part.to_bytes()).collect();
-    CString::new(parts.join(&b'/')).expect("its parts have no NUL")
+fn permissions(stamp: &Stamp) -> Mode {
+    Mode::from_raw_mode(stamp.mode & 0o7777)
 }
 
-fn times(stat: &Stat) -> Timestamps {
-    let time = |seconds: i64, nanos: u64| rustix::fs::Timespec { tv_sec: seconds, tv_nsec: nanos as _ };
-    Timestamps {
-        last_access: time(stat.st_atime, stat.st_atime_nsec),
-        last_modification: time(stat.st_mtime, stat.st_mtime_nsec),
-    }
-}
-
-/// Copies `user.` attributes. File capabilities are omitted: execve grants none in a container.
-fn copy_xattrs(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
-    let mut names = vec![0u8; 64 << 10];
-    let length = match rustix::fs::flistxattr(&from, names.as_mut_slice()) {
-        Ok(length) => length,
-        Err(Errno::NOTSUP) => return Ok(()),
-        Err(error) => return Err(error.into()),
-    };
-    for name in names[..length].split(|byte| *byte == 0) {
-        if !name.starts_with(b"user.") || name.starts_with(b"user.overlay.") {
-            continue;
-        }
-        let mut value = vec![0u8; 64 << 10];
-        let length = rustix::fs::fgetxattr(&from, name, value.as_mut_slice())?;
-        match rustix::fs::fsetxattr(&to, name, &value[..length], XattrFlags::empty()) {
-            Ok(()) | Err(Errno::NOTSUP) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-
-    Ok(())
+fn times(stamp: &Stamp) -> Timestamps {
+    Timestamps { last_access: stamp.modified_at(), last_modification: stamp.modified_at() }
 }
 
 #[cfg(test)]

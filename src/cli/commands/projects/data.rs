@@ -16,6 +16,7 @@ use nodectl_project::compose::{Data, Deployed, Project};
 use nodectl_proto::backup::pipe;
 use nodectl_proto::v1::{self, volume_data_client::VolumeDataClient};
 use std::collections::BTreeSet;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Drops the directories whose volumes exist, and checks that the others can be copied.
@@ -133,10 +134,8 @@ async fn import(
     target: v1::VolumeLocation,
     client: &Client,
 ) -> anyhow::Result<v1::VolumeLocation> {
-    let contents = dir.join(".");
-    let tar = pipe::produce(move |output| {
-        nodectl_base::files::pack(&contents, output, &mut |warning: String| confirm::warn(&[warning]))
-    });
+    let dir = dir.to_owned();
+    let tar = pipe::produce(move |output| pack(&dir, output));
 
     let (data, failure) = pipe::split_error(tar);
     let first = v1::ImportVolumeRequest { target: Some(target), ..Default::default() };
@@ -147,4 +146,19 @@ async fn import(
         error = failure => Err(error.into()),
         reply = service.import(messages) => Ok(reply.map_err(from_status)?.into_inner()),
     }
+}
+
+#[cfg(target_os = "linux")]
+fn pack(dir: &Path, output: &mut dyn Write) -> io::Result<()> {
+    let started_at = std::time::SystemTime::now();
+    if nodectl_proto::backup::archive::pack(&std::fs::File::open(dir)?, output)? >= started_at {
+        confirm::warn(&[format!("{} changed during the copy, which may be inconsistent", dir.display())]);
+    }
+    Ok(())
+}
+
+/// The walker of volumes needs Linux, so this copy has no extended attributes, hard links or holes.
+#[cfg(not(target_os = "linux"))]
+fn pack(dir: &Path, output: &mut dyn Write) -> io::Result<()> {
+    nodectl_base::files::pack(&dir.join("."), output, &mut |warning: String| confirm::warn(&[warning]))
 }
