@@ -12,6 +12,7 @@ use crate::parallel::try_map;
 use crate::repository::Repository;
 use crate::snapshot::{DATA, DUMP, Snapshot};
 use crate::walk::{DEPTH_MAX, attribute_name, open_at};
+use nodectl_base::tree::Reserve;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{DataId, Id, TreeId};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
@@ -31,8 +32,6 @@ pub const DUMP_FILE: &str = "nodectl-backup.dump";
 const QUEUED_MAX: usize = 65_536;
 /// Blocks of zeros become holes.
 const BLOCK_BYTES: usize = 4096;
-/// A restore stops before it fills the disk that other apps are writing to.
-const FREE_BYTES_MIN: u64 = 64 << 20;
 
 impl Repository {
     /// Restores the snapshot with this id, prefix of an id, or `latest`, into an empty or absent directory,
@@ -61,8 +60,9 @@ impl Repository {
 
         let is_resumed = has_entries(target);
         let root = open_root(target).map_err(Error::file("restore into", target))?;
+        let reserve = root.try_clone().and_then(Reserve::of).map_err(Error::file("restore into", target))?;
         let mut restore = Restore {
-            target: Target { repository: self, root: &root, is_resumed },
+            target: Target { repository: self, root: &root, reserve: &reserve, is_resumed },
             blobs: &blobs,
             queue: Queue::default(),
             linked: BTreeMap::new(),
@@ -192,6 +192,7 @@ impl Restore<'_> {
         }
 
         let failed = Error::file::<io::Error>("restore", &path);
+        self.target.reserve.check(0, 1).map_err(&failed)?;
         let vacate = || self.target.vacate(directory, &name);
         match &node.node_type {
             NodeType::File => self.queue_file(&path, node),
@@ -267,6 +268,7 @@ impl Restore<'_> {
 struct Target<'a> {
     repository: &'a Repository,
     root: &'a File,
+    reserve: &'a Reserve,
     is_resumed: bool,
 }
 
@@ -308,6 +310,7 @@ impl Target<'_> {
 
     fn write(&self, part: Part, content: &[u8]) -> Result<()> {
         let file = self.open_file(&part.file.path)?;
+        self.reserve.check(content.len() as u64, 0).map_err(Error::file("restore", &part.file.path))?;
         match part.is_dirty {
             true => file.write_all_at(content, part.offset),
             false => write_sparse(&file, content, part.offset),
@@ -338,6 +341,7 @@ impl Target<'_> {
         // A snapshot may name a pipe and a file alike.
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = || -> io::Result<File> {
+            self.reserve.check(0, 1)?;
             let (parent, name) = self.open_parent(path)?;
             Ok(rustix::fs::openat(&parent, name, flags, Mode::RUSR | Mode::WUSR)?.into())
         };
@@ -359,13 +363,6 @@ impl Target<'_> {
 }
 
 fn write_sparse(file: &File, mut content: &[u8], mut offset: u64) -> io::Result<()> {
-    let space = rustix::fs::fstatvfs(file)?;
-    if space.f_bavail.saturating_mul(space.f_frsize)
-        < FREE_BYTES_MIN.min(space.f_blocks * space.f_frsize / 50)
-    {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "the node's disk is nearly full"));
-    }
-
     while !content.is_empty() {
         let (first, rest) = content.split_at(content.len().min(BLOCK_BYTES - offset as usize % BLOCK_BYTES));
         let is_zero = |block: &[u8]| *block == [0; BLOCK_BYTES][..block.len()];

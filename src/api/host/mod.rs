@@ -143,6 +143,16 @@ pub trait Host: Send + Sync + 'static {
         Err(HostError::Unable("this host cannot import volumes".into()))
     }
 
+    /// Fails with [`HostError::Exhausted`] if the volume's node has no space for a copy of that size.
+    #[doc(hidden)]
+    async fn check_volume_space(
+        &self,
+        _volume: &VolumeRecord,
+        _required: VolumeUsage,
+    ) -> Result<(), HostError> {
+        Ok(())
+    }
+
     /// Deletes the staged content for a record that the cluster rejected.
     async fn discard_staged_volume(&self, _volume: &VolumeRecord) -> Result<(), HostError> {
         Ok(())

@@ -139,8 +139,14 @@ impl v1::machine_server::Machine for Machine {
         &self,
         request: Request<v1::VolumeUsageRequest>,
     ) -> Result<Response<v1::VolumeUsageReply>, Status> {
+        let required = request.get_ref().required;
         let record = request.into_inner().volume.unwrap_or_default();
         let record = VolumeRecord::try_from(record).map_err(|e| Fault::Invalid(e.to_string()))?;
+        if let Some(v1::VolumeUsage { bytes, files }) = required {
+            self.host.check_volume_space(&record, VolumeUsage { bytes, files }).await.map_err(Fault::from)?;
+            return Ok(Response::new(v1::VolumeUsageReply::default()));
+        }
+
         let usage = self.host.volume_usage(&record).await.map_err(Fault::from)?;
         let usage = usage.map(|usage| v1::VolumeUsage { bytes: usage.bytes, files: usage.files });
         Ok(Response::new(v1::VolumeUsageReply { usage }))
@@ -268,9 +274,21 @@ impl Remote {
     /// The node returned an error or is unreachable.
     pub async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let mut client = self.client.clone();
-        let call = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
+        let call =
+            client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()), required: None });
         let reply = self.within(call).await?;
         Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    #[doc(hidden)]
+    pub async fn check_volume_space(
+        &self,
+        volume: &VolumeRecord,
+        required: VolumeUsage,
+    ) -> Result<(), HostError> {
+        let required = Some(v1::VolumeUsage { bytes: required.bytes, files: required.files });
+        let request = v1::VolumeUsageRequest { volume: Some(volume.into()), required };
+        self.within(self.client.clone().volume_usage(request)).await.map(drop)
     }
 
     /// Takes as long as the tests do, so the caller sets the deadline.

@@ -7,7 +7,7 @@ mod tests;
 use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
 use super::tar::{Entry, Kind, Reader};
-use nodectl_model::app::volume::is_copied_attribute;
+use nodectl_base::tree::{Reserve, is_copied_attribute};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -30,13 +30,21 @@ const IMPLIED_MODE: Mode = Mode::from_raw_mode(0o755);
 /// # Errors
 /// The archive is invalid or truncated, an entry leads out of `directory`, or it cannot be reproduced.
 pub fn unpack(from: impl Read, directory: &Path) -> io::Result<()> {
+    unpack_within(from, directory, &Reserve::of(File::open(directory)?)?)
+}
+
+/// Like [`unpack`], with the caller's reserve of disk space.
+///
+/// # Errors
+/// As for [`unpack`], or the files would reach into the reserve.
+pub fn unpack_within(from: impl Read, directory: &Path, reserve: &Reserve) -> io::Result<()> {
     let mut from = io::BufReader::with_capacity(BUFFER_BYTES, from);
     let root = File::open(directory)?;
     fs::fchmod(&root, IMPLIED_MODE)?;
 
     let unpacked = match from.fill_buf()?.starts_with(&GZIP_MAGIC) {
-        true => unpack_plain(&mut flate2::bufread::MultiGzDecoder::new(from), root),
-        false => unpack_plain(&mut from, root),
+        true => unpack_plain(&mut flate2::bufread::MultiGzDecoder::new(from), root, reserve),
+        false => unpack_plain(&mut from, root, reserve),
     };
     unpacked.map_err(|fault| match fault {
         Fault::Refused(reason) => io::Error::new(io::ErrorKind::InvalidData, reason),
@@ -46,10 +54,10 @@ pub fn unpack(from: impl Read, directory: &Path) -> io::Result<()> {
     })
 }
 
-fn unpack_plain(from: &mut dyn Read, root: File) -> Result<(), Fault> {
+fn unpack_plain(from: &mut dyn Read, root: File, reserve: &Reserve) -> Result<(), Fault> {
     let limits = Limits { max_header_bytes: HEADER_BYTES_MAX, ..Limits::default() };
     let mut reader = Reader::new(&mut *from, &limits, u64::MAX);
-    let mut tree = Tree { root, directories: BTreeMap::new(), buffer: vec![0; BUFFER_BYTES] };
+    let mut tree = Tree { root, reserve, directories: BTreeMap::new(), buffer: vec![0; BUFFER_BYTES] };
     while let Some(entry) = reader.next()? {
         tree.add(entry, &mut reader)?;
     }
@@ -67,14 +75,15 @@ fn unpack_plain(from: &mut dyn Read, root: File) -> Result<(), Fault> {
     tree.finish()
 }
 
-struct Tree {
+struct Tree<'a> {
     root: File,
+    reserve: &'a Reserve,
     /// Directories get their attributes last: new entries would change their times and inherit their ACLs.
     directories: BTreeMap<Vec<u8>, Entry>,
     buffer: Vec<u8>,
 }
 
-impl Tree {
+impl Tree<'_> {
     fn add(&mut self, entry: Entry, reader: &mut Reader<'_, impl Read>) -> Result<(), Fault> {
         check_supported(&entry)?;
         let path = components(&entry.path)?;
@@ -93,6 +102,8 @@ impl Tree {
             return Ok(());
         }
 
+        // An entry without content, such as a directory, takes space too.
+        self.reserve.check(BLOCK_BYTES as u64, 1).doing(unpacking)?;
         let parent = self.open_directory(parents).doing(unpacking)?;
         self.directories.remove(&key);
         make_room(&parent, name, entry.kind).doing(unpacking)?;
@@ -152,6 +163,7 @@ impl Tree {
             while left > 0 {
                 let wanted = left.min(BUFFER_BYTES as u64) as usize;
                 let read = reader.read_payload(&mut self.buffer[..wanted])?;
+                self.reserve.check(left, 0).doing(writing)?;
                 file.write_all(&self.buffer[..read]).doing(writing)?;
                 left -= read as u64;
             }

@@ -109,4 +109,13 @@ pub enum VolumeChange {
     /// Points volumes at staged backups, moves the data that they replace to the trash, and stops the instances
     /// that use it. Each `modified` is that of the replaced record, or 0 if there is none.
     Restore(Vec<VolumeRecord>),
+    /// Points volumes at their copies on another node: all of them, or none.
+    Move(Vec<StagedCopy>),
+}
+
+/// Data that is staged on `record.node`. `record.modified` and `app_modified` are the versions from before the copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StagedCopy {
+    pub record: VolumeRecord,
+    pub app_modified: u64,
 }

@@ -89,6 +89,7 @@ impl ClusterState {
             VolumeChange::PurgeApp(app) => self.purge_app(fx, app),
             VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
             VolumeChange::Restore(records) => self.restore_volumes(fx, records),
+            VolumeChange::Move(copies) => self.bind_copies(fx, copies),
             VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
             VolumeChange::Overwrite { record, app_modified } => {
                 self.overwrite_volume(fx, record, *app_modified)

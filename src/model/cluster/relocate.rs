@@ -1,5 +1,6 @@
 //! Moves an instance or a volume to another node.
 
+use crate::app::trash::StagedCopy;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::command::{Change, ChangeKind, Rejection, Reply};
@@ -78,14 +79,23 @@ impl ClusterState {
         self.sharers_of(key).iter().map(|app| app.modified).fold(own, u64::max)
     }
 
-    pub(crate) fn bind_volume(
+    pub(crate) fn bind_copies(
         &mut self,
         fx: &mut Effects<'_>,
-        record: &VolumeRecord,
-        app_modified: u64,
+        copies: &[StagedCopy],
     ) -> Result<Reply, Rejection> {
+        for copy in copies {
+            self.check_copy_is_current(&copy.record, copy.app_modified)?;
+        }
+        for copy in copies {
+            self.bind_volume(fx, &copy.record, copy.app_modified)?;
+        }
+        Ok(Reply::Done)
+    }
+
+    fn check_copy_is_current(&self, record: &VolumeRecord, app_modified: u64) -> Result<(), Rejection> {
         let key = &record.key;
-        let node = self.cloned_node(record.node)?;
+        self.cloned_node(record.node)?;
         self.check_volume_unused(record)?;
 
         let old = self.volumes.get(key);
@@ -95,8 +105,20 @@ impl ClusterState {
                 "volume {key} or its app changed during the copy, so the copy was not used: try again"
             )));
         }
+        Ok(())
+    }
 
-        fx.touched.nodes.extend(old.map(|old| old.node));
+    pub(crate) fn bind_volume(
+        &mut self,
+        fx: &mut Effects<'_>,
+        record: &VolumeRecord,
+        app_modified: u64,
+    ) -> Result<Reply, Rejection> {
+        self.check_copy_is_current(record, app_modified)?;
+        let key = &record.key;
+        let node = self.cloned_node(record.node)?;
+
+        fx.touched.nodes.extend(self.volumes.get(key).map(|old| old.node));
         fx.touched.nodes.insert(node.id);
         fx.touch(&key.app);
 

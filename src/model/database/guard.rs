@@ -81,7 +81,7 @@ impl ClusterState {
 
     fn check_volume_change(&self, change: &VolumeChange) -> Result<(), Rejection> {
         match change {
-            VolumeChange::PurgeDeleted(_) => Ok(()),
+            VolumeChange::PurgeDeleted(_) | VolumeChange::Move(_) => Ok(()),
             VolumeChange::PurgeApp(app) => self.check_app_removable(app),
             VolumeChange::Purge(selection)
             | VolumeChange::Reset(selection)

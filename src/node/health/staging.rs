@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// A server commits a complete copy at once. This is far beyond the time that a proposal can take.
+/// A server commits the copies of an instance once the last is complete. This is
+/// far beyond the time that a proposal can take.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
@@ -34,6 +35,9 @@ async fn sweep(
 ) -> anyhow::Result<()> {
     let sweeper = volumes.clone();
     let complete = tokio::task::spawn_blocking(move || sweeper.sweep_staged(&[])).await??;
+    if volumes.is_receiving() {
+        first_seen.clear();
+    }
     let since = |copy: &PathBuf| first_seen.get(copy).copied().unwrap_or_else(Instant::now);
     *first_seen = complete.iter().map(|copy| (copy.clone(), since(copy))).collect();
 

@@ -238,6 +238,17 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn check_volume_space(
+        &self,
+        volume: &VolumeRecord,
+        required: VolumeUsage,
+    ) -> Result<(), HostError> {
+        match volume.node == self.node {
+            true => self.here.check_volume_space(volume, required).await,
+            false => self.remote(volume.node).check_volume_space(volume, required).await,
+        }
+    }
+
     async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
         match volume.node == self.node {
             true => self.here.discard_staged_volume(volume).await,

@@ -326,6 +326,14 @@ impl Host for LocalHost {
         crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }
 
+    async fn check_volume_space(
+        &self,
+        _volume: &VolumeRecord,
+        required: VolumeUsage,
+    ) -> Result<(), HostError> {
+        crate::storage::transfer::check_space(self.containers.volumes(), required.bytes, required.files)
+    }
+
     async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
         crate::storage::transfer::discard_staged(self.containers.volumes().clone(), volume).await
     }

@@ -63,14 +63,26 @@ pub(crate) async fn stage_volume(
     tar: Chunks,
 ) -> Result<(), HostError> {
     let key = record.key.clone();
+    let _receiving = volumes.begin_receiving();
     let _slot = TRANSFERS.acquire((&key.app.tenant).into()).await;
     let stage = move || {
-        volumes.stage(&record, |dir| nodectl_images::tree::unpack(pipe::Reader::new(tar), dir))?;
+        let reserve = volumes.transfer_reserve()?;
+        volumes.stage(&record, |dir| {
+            nodectl_images::tree::unpack_within(pipe::Reader::new(tar), dir, &reserve)
+        })?;
         volumes.expect_data(&record)
     };
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
     staged.map_err(|error| {
         HostError::Unable(format!("could not copy volume {key}, so it is unchanged: {error}"))
+    })
+}
+
+pub(crate) fn check_space(volumes: &Volumes, bytes: u64, files: u64) -> Result<(), HostError> {
+    let checked = volumes.transfer_reserve().and_then(|reserve| reserve.check(bytes, files));
+    checked.map_err(|error| match error.kind() {
+        io::ErrorKind::StorageFull => HostError::Exhausted(error.to_string()),
+        _ => HostError::Failed(format!("could not measure the free disk space: {error}")),
     })
 }
 

@@ -3,7 +3,7 @@
 use super::{Error, list, ms, required, timestamp};
 use crate::v1;
 use crate::v1::volume_change::Kind as Wire;
-use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
+use nodectl_model::app::trash::{DeletedVolume, Selection, StagedCopy, VolumeChange};
 
 impl From<&DeletedVolume> for v1::DeletedVolume {
     fn from(deleted: &DeletedVolume) -> Self {
@@ -42,6 +42,19 @@ impl TryFrom<v1::VolumeSelection> for Selection {
     }
 }
 
+impl From<&StagedCopy> for v1::BindVolume {
+    fn from(copy: &StagedCopy) -> Self {
+        Self { record: Some((&copy.record).into()), app_modified: copy.app_modified }
+    }
+}
+
+impl TryFrom<v1::BindVolume> for StagedCopy {
+    type Error = Error;
+    fn try_from(bind: v1::BindVolume) -> Result<Self, Error> {
+        Ok(Self { record: required(bind.record, "record")?, app_modified: bind.app_modified })
+    }
+}
+
 impl From<&VolumeChange> for v1::VolumeChange {
     fn from(change: &VolumeChange) -> Self {
         let kind = match change {
@@ -51,6 +64,9 @@ impl From<&VolumeChange> for v1::VolumeChange {
             VolumeChange::Undelete { selection, replace: false } => Wire::Undelete(selection.into()),
             VolumeChange::Undelete { selection, replace: true } => Wire::UndeleteReplacing(selection.into()),
             VolumeChange::Reset(selection) => Wire::Reset(selection.into()),
+            VolumeChange::Move(copies) => {
+                Wire::MoveVolumes(v1::MoveVolumes { copies: copies.iter().map(Into::into).collect() })
+            }
             VolumeChange::Restore(records) => {
                 Wire::Restore(v1::RestoreVolumes { records: records.iter().map(Into::into).collect() })
             }
@@ -74,6 +90,7 @@ impl TryFrom<v1::VolumeChange> for VolumeChange {
                 Self::Undelete { selection: selection.try_into()?, replace: true }
             }
             Wire::Reset(selection) => Self::Reset(selection.try_into()?),
+            Wire::MoveVolumes(moved) => Self::Move(list(moved.copies, "move_volumes.copies")?),
             Wire::Restore(restore) => Self::Restore(list(restore.records, "restore.records")?),
             Wire::Overwrite(bind) => Self::Overwrite {
                 record: required(bind.record, "overwrite.record")?,

@@ -108,12 +108,14 @@ impl Usage {
 pub struct Volumes {
     root: PathBuf,
     ledger_lock: Arc<Mutex<()>>,
+    /// Has one weak reference for each copy that is arriving.
+    receivers: Arc<()>,
     pub node: NodeId,
 }
 
 impl Volumes {
     pub fn new(data_dir: &Path, node: NodeId) -> Self {
-        Self { root: data_dir.join("volumes"), ledger_lock: Arc::default(), node }
+        Self { root: data_dir.join("volumes"), ledger_lock: Arc::default(), receivers: Arc::default(), node }
     }
 
     #[doc(hidden)]

@@ -9,11 +9,13 @@
 //! so that another attempt can continue it.
 
 use super::{CONTENT, DiskSpace, Volumes, folders, remove_all};
+use nodectl_base::tree::Reserve;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 const STAGED: &str = ".staged";
@@ -47,6 +49,27 @@ impl Volumes {
         self.staging_area(&record.key).join(record.created_at.unix_ms.to_string())
     }
 
+    /// The space that an import or a move must leave free. It must not cause disk pressure, but may take half of
+    /// the free space of a disk that is already close to it.
+    #[doc(hidden)]
+    pub fn transfer_reserve(&self) -> io::Result<Reserve> {
+        let directory = if self.root.exists() { self.root.as_path() } else { self.data_dir() };
+        let space = DiskSpace::of(directory)?;
+        Ok(Reserve::of(File::open(directory)?)?.at_least(space.low_bytes.min(space.free_bytes / 2)))
+    }
+
+    /// Makes [`Volumes::is_receiving`] true until the result is dropped.
+    #[doc(hidden)]
+    pub fn begin_receiving(&self) -> impl Send + use<> {
+        Arc::downgrade(&self.receivers)
+    }
+
+    /// Whether a copy is arriving. Complete copies may be waiting to be committed together with it.
+    #[doc(hidden)]
+    pub fn is_receiving(&self) -> bool {
+        Arc::weak_count(&self.receivers) > 0
+    }
+
     /// Has `fill` write the content for `record` into an empty directory, and makes it durable.
     #[doc(hidden)]
     pub fn stage(&self, record: &VolumeRecord, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
@@ -69,6 +92,7 @@ impl Volumes {
         source: &str,
         fill: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
+        let _receiving = self.begin_receiving();
         let name: String = source.chars().filter(char::is_ascii_alphanumeric).take(64).collect();
         let partial = self.staging_area(&record.key).join(format!("from-{name}.{RESUMABLE}"));
         // The writer of a cancelled attempt may take some seconds to exit.

@@ -9,7 +9,7 @@ use crate::{Api, Fault, StoreError, tenant};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::trash::{StagedCopy, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_2;
@@ -24,15 +24,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// `nodectl stop` returns before the instance has ended; this covers ordinary grace periods.
 const STOP_WAIT: Duration = Duration::from_secs(60);
-
-/// The origin of a volume's new content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Content {
-    /// An archive, so the replaced data has no other copy.
-    Imported,
-    /// The volume itself.
-    Moved,
-}
 
 #[tonic::async_trait]
 impl v1::volume_data_server::VolumeData for Api {
@@ -99,10 +90,20 @@ impl v1::volume_data_server::VolumeData for Api {
         let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
         let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
         let tar = to_chunks(messages, |message| message.data);
-        let location =
-            self.replace_volume(&state, &record, node, Content::Imported, async { Ok(tar) }).await?;
+        let copy = self.plan_copy(&state, &record, node).await?;
+        self.host.stage_volume(&copy.record, tar).await.map_err(Fault::from)?;
+
+        let StagedCopy { record: staged, app_modified } = copy.clone();
+        let change = if record.node != node.id && state.can_trash(&record) {
+            Maintenance::ChangeVolumes(VolumeChange::Overwrite { record: staged, app_modified })
+        } else {
+            Maintenance::BindVolume { record: staged, app_modified }
+        };
+        self.commit_staged(&[copy], change).await?;
+
         let notes = super::volume_move::warnings(&state, &record, node);
-        Ok(Response::new(v1::VolumeLocation { notes, ..location }))
+        let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &record.key));
+        Ok(Response::new(v1::VolumeLocation { notes, warnings, ..location(&record, node) }))
     }
 
     async fn r#move(
@@ -118,15 +119,13 @@ impl v1::volume_data_server::VolumeData for Api {
 }
 
 impl Api {
-    /// Makes `tar` the volume's content on `node`. `tar` is awaited only once the volume is unused.
-    pub(super) async fn replace_volume(
+    /// Waits until the volume is unused, and describes its new content on `node`.
+    pub(super) async fn plan_copy(
         &self,
         state: &ClusterState,
         old: &VolumeRecord,
         node: &Node,
-        content: Content,
-        tar: impl Future<Output = Result<Chunks, Fault>>,
-    ) -> Result<v1::VolumeLocation, Fault> {
+    ) -> Result<StagedCopy, Fault> {
         state.require_level(LEVEL_2, "copying a volume")?;
         if node.status != NodeStatus::Up || node.witness {
             let problem = if node.witness { "is a witness and runs nothing" } else { "is down" };
@@ -139,31 +138,30 @@ impl Api {
         // The creation time distinguishes the new content from the old.
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
         let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
-        self.host.stage_volume(&record, tar.await?).await?;
-
-        let change = if content == Content::Imported && old.node != node.id && state.can_trash(old) {
-            Maintenance::ChangeVolumes(VolumeChange::Overwrite { record: record.clone(), app_modified })
-        } else {
-            Maintenance::BindVolume { record: record.clone(), app_modified }
-        };
-        self.commit_staged(record, change).await?;
-
-        let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &old.key));
-        Ok(v1::VolumeLocation { warnings, ..location(old, node) })
+        Ok(StagedCopy { record, app_modified })
     }
 
-    /// Commits a staged copy, or deletes it if the cluster rejects it. After any other error the command may
-    /// still take effect, so the copy is left to its node's sweep.
-    async fn commit_staged(&self, record: VolumeRecord, change: Maintenance) -> Result<(), Fault> {
+    /// Commits staged copies, or deletes them if the cluster rejects them. After any other error the command may
+    /// still take effect, so the copies are left to their node's sweep.
+    pub(super) async fn commit_staged(
+        &self,
+        copies: &[StagedCopy],
+        change: Maintenance,
+    ) -> Result<(), Fault> {
         let proposed = self.store.propose(&self.by(), Action::Maintain(change)).await;
-
-        if matches!(proposed, Err(StoreError::Rejected(_)))
-            && let Err(error) = self.host.discard_staged_volume(&record).await
-        {
-            tracing::warn!(volume = %record.key, %error, "could not delete a rejected copy of a volume");
+        if matches!(proposed, Err(StoreError::Rejected(_))) {
+            self.discard_copies(copies).await;
         }
         proposed?;
         Ok(())
+    }
+
+    pub(super) async fn discard_copies(&self, copies: &[StagedCopy]) {
+        for StagedCopy { record, .. } in copies {
+            if let Err(error) = self.host.discard_staged_volume(record).await {
+                tracing::warn!(volume = %record.key, %error, "could not delete an unused copy of a volume");
+            }
+        }
     }
 
     /// Waits for an instance that uses the volume, if it has been told to stop.

@@ -1,16 +1,21 @@
 //! Moves the volumes of one instance to another node, if the instance could start there.
 
 use super::copy_warnings;
-use super::volume_data::{Content, check_readable, location};
+use super::volume_data::{check_readable, location};
+use crate::host::{HostError, VolumeUsage};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
+use nodectl_model::app::trash::{StagedCopy, VolumeChange};
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::resources::Bytes;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::{companions, obstacle};
 
 impl Api {
-    /// Moves `record` and its companions one after another. Repeating an interrupted move completes it.
+    /// Moves `record` and its companions.
     pub(super) async fn move_volumes(
         &self,
         state: &ClusterState,
@@ -19,37 +24,118 @@ impl Api {
         force: bool,
     ) -> Result<v1::VolumeLocation, Fault> {
         let volumes = plan_move(state, record, node, force)?;
+        if volumes.is_empty() {
+            return Ok(location(record, node));
+        }
 
-        let mut notes = Vec::new();
-        let mut copy_problems = Vec::new();
-        for (done, volume) in volumes.iter().enumerate() {
-            let tar = async { Ok(self.host.export_volume(volume).await?) };
-            match self.replace_volume(state, volume, node, Content::Moved, tar).await {
-                Ok(moved) => {
-                    copy_problems.extend(moved.warnings);
-                    copy_problems.extend(copy_warnings::old_node(state, volume.node, &volume.key));
-                    if volume.key != record.key {
-                        notes.push(format!(
-                            "volume {} moved too, since the same instance mounts it",
-                            volume.key
-                        ));
-                    }
-                }
-                Err(fault) if done == 0 => return Err(fault),
-                Err(fault) => {
+        let mut copies = Vec::new();
+        for volume in &volumes {
+            copies.push(self.plan_copy(state, volume, node).await?);
+        }
+        self.check_space(&volumes, &copies[0], node).await?;
+
+        if state.feature_level >= LEVEL_5 {
+            self.move_together(&volumes, &copies).await?;
+        } else {
+            self.move_one_by_one(&volumes, &copies, node).await?;
+        }
+        tracing::info!(volume = %record.key, node = %node.name, count = volumes.len(), "moved volumes");
+
+        let mut reply = location(record, node);
+        for VolumeRecord { key, node: source, .. } in &volumes {
+            reply.warnings.extend(copy_warnings::old_node(state, node.id, key));
+            reply.warnings.extend(copy_warnings::old_node(state, *source, key));
+            if *key != record.key {
+                reply.notes.push(format!("volume {key} moved too, since the same instance mounts it"));
+            }
+        }
+        reply.notes.extend(warnings(&self.store.view().state, record, node));
+        Ok(reply)
+    }
+
+    /// Refuses a move that is known not to fit. A failed measurement is no reason to refuse, because the
+    /// destination also checks its space during the copy.
+    async fn check_space(
+        &self,
+        volumes: &[VolumeRecord],
+        copy: &StagedCopy,
+        node: &Node,
+    ) -> Result<(), Fault> {
+        let mut total = VolumeUsage::default();
+        for volume in volumes {
+            if let Ok(Some(usage)) = self.host.volume_usage(volume).await {
+                total.bytes += usage.bytes;
+                total.files += usage.files;
+            }
+        }
+
+        match self.host.check_volume_space(&copy.record, total).await {
+            Err(HostError::Exhausted(reason)) => Err(Fault::Conflict(format!(
+                "cannot move {} to {}: {reason}; nothing was moved",
+                Bytes(total.bytes),
+                node.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Copies all volumes before one command moves them, so that a failure leaves them where they were.
+    async fn move_together(&self, volumes: &[VolumeRecord], copies: &[StagedCopy]) -> Result<(), Fault> {
+        if let Err(fault) = self.copy_all(volumes, copies).await {
+            self.discard_copies(copies).await;
+            return Err(fault);
+        }
+        self.commit_staged(copies, Maintenance::ChangeVolumes(VolumeChange::Move(copies.to_vec()))).await
+    }
+
+    async fn copy_all(&self, volumes: &[VolumeRecord], copies: &[StagedCopy]) -> Result<(), Fault> {
+        for (volume, copy) in volumes.iter().zip(copies) {
+            self.copy_volume(volume, copy).await?;
+        }
+
+        // The move deletes the originals, and the destination deletes copies that seem abandoned.
+        for StagedCopy { record, .. } in &copies[..copies.len() - 1] {
+            if let Err(HostError::NotFound(_)) = self.host.volume_usage(record).await {
+                return Err(Fault::Conflict(format!(
+                    "the copy of volume {} has expired; nothing was moved: try again",
+                    record.key
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// For clusters below feature level 5, which have no command for several volumes.
+    async fn move_one_by_one(
+        &self,
+        volumes: &[VolumeRecord],
+        copies: &[StagedCopy],
+        node: &Node,
+    ) -> Result<(), Fault> {
+        for (done, (volume, copy)) in volumes.iter().zip(copies).enumerate() {
+            let moved = async {
+                self.copy_volume(volume, copy).await?;
+                let change =
+                    Maintenance::BindVolume { record: copy.record.clone(), app_modified: copy.app_modified };
+                self.commit_staged(std::slice::from_ref(copy), change).await
+            };
+            match moved.await {
+                Err(fault) if done > 0 => {
                     return Err(Fault::Conflict(format!(
                         "volume {} is on {}, but {} is not: {fault}; repeat the command, since their \
                          instance needs them on one node",
                         volumes[0].key, node.name, volume.key
                     )));
                 }
+                result => result?,
             }
         }
+        Ok(())
+    }
 
-        if !volumes.is_empty() {
-            notes.extend(warnings(&self.store.view().state, record, node));
-        }
-        Ok(v1::VolumeLocation { notes, warnings: copy_problems, ..location(record, node) })
+    async fn copy_volume(&self, volume: &VolumeRecord, copy: &StagedCopy) -> Result<(), Fault> {
+        let tar = self.host.export_volume(volume).await?;
+        Ok(self.host.stage_volume(&copy.record, tar).await?)
     }
 }
 

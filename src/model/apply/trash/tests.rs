@@ -1,7 +1,7 @@
 //! Deleting, undeleting, purging and resetting volumes.
 
 use super::*;
-use crate::app::trash::RETENTION;
+use crate::app::trash::{RETENTION, StagedCopy};
 use crate::app::volume::VolumeKey;
 use crate::cluster::Maintenance;
 use crate::command::{Action, Command, NodeFacts};
@@ -223,4 +223,22 @@ fn volume_that_is_replaced_while_its_node_is_down_never_expires() {
             assert_eq!(assignments(&cluster.state, NODE).protected_volumes().count(), kept);
         }
     }
+}
+
+#[test]
+fn move_with_one_outdated_copy_moves_no_volume() {
+    let mut cluster = Cluster::with_two_nodes(LEVEL_5);
+    let mut record = VolumeRecord { modified: 0, ..cluster.create() };
+    record.key.name = "media".into();
+    cluster.apply(Action::Maintain(Maintenance::BindVolume { record, app_modified: 0 })).unwrap();
+    let copy = |record| StagedCopy { record: VolumeRecord { node: NodeId(2), ..record }, app_modified: 0 };
+    let copies: Vec<_> = cluster.live().into_iter().map(copy).collect();
+
+    let mut outdated = copies.clone();
+    outdated[1].record.modified -= 1;
+    assert!(cluster.change(VolumeChange::Move(outdated)).unwrap_err().contains("shop/media.1"));
+    assert_eq!(cluster.live().len(), 2);
+
+    cluster.change(VolumeChange::Move(copies)).unwrap();
+    assert_eq!(cluster.state.volumes_on(NodeId(2)).count(), 2);
 }
