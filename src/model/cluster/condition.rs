@@ -21,6 +21,10 @@ use std::fmt;
 /// contain changing measurements, because every change is a log entry.
 pub type Findings = BTreeMap<Kind, String>;
 
+/// Precedes the names of volumes at the end of a finding of disk pressure. They may be of any tenant.
+#[doc(hidden)]
+pub const LARGEST_VOLUMES: &str = "; its largest volumes: ";
+
 /// The source of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Observer {

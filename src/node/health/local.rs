@@ -9,9 +9,7 @@ use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
-use nodectl_model::resources::Bytes;
 use nodectl_runtime::Runtime;
-use nodectl_runtime::volumes::DiskSpace;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -28,6 +26,7 @@ pub(crate) struct Monitor {
     network: HostNetwork,
     ingress: tokio::sync::watch::Receiver<nodectl_api::IngressStatus>,
     endpoints: Endpoints,
+    pressure: super::pressure::DiskPressure,
     wraps_keys: bool,
 }
 
@@ -54,6 +53,7 @@ impl Monitor {
             network,
             ingress: host.ingress.clone(),
             endpoints: Endpoints::default(),
+            pressure: super::pressure::DiskPressure::new(host.containers.volumes().clone()),
             wraps_keys: crate::keys::is_wrapped(&host.data_dir),
         }
     }
@@ -129,16 +129,12 @@ impl Monitor {
     /// Updates the finding, and returns whether the disk is under pressure.
     fn check_disk(&mut self) -> bool {
         let was_low = self.findings.contains_key(&Kind::DiskPressure);
-        let Some(space) = DiskSpace::of(&self.data_dir).ok().filter(|space| space.is_low(was_low)) else {
+        let Some(text) = self.pressure.check(was_low) else {
             self.findings.remove(&Kind::DiskPressure);
             return false;
         };
 
-        if !was_low {
-            let text = format!(
-                "is low on disk space: its data directory has less than {} free",
-                Bytes(space.low_bytes)
-            );
+        if self.findings.get(&Kind::DiskPressure) != Some(&text) {
             tracing::warn!("this node {text}");
             self.findings.insert(Kind::DiskPressure, text);
         }

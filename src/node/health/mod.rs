@@ -6,6 +6,7 @@ mod journal;
 mod link_managers;
 mod local;
 mod neighbours;
+mod pressure;
 pub(crate) mod staging;
 
 use crate::member::Cluster;

@@ -12,12 +12,15 @@
 //! Handles the on-disk layout and the creation and removal of volumes; every step is crash-safe.
 //! `agent::volumes` decides which volumes to create or remove. All operations block.
 
+mod inodes;
 mod ledger;
 mod scratch;
 mod space;
 mod staging;
 mod trash;
 
+#[doc(hidden)]
+pub use inodes::is_low_on_inodes;
 #[doc(hidden)]
 pub use {ledger::Presence, space::DiskSpace, staging::Scratch, trash::TrashEntry};
 
@@ -121,6 +124,12 @@ impl Volumes {
     #[doc(hidden)]
     pub fn data_dir(&self) -> &Path {
         self.root.parent().expect("it was joined to the data directory")
+    }
+
+    /// The directory of all volumes, which may be a disk of its own. It exists once a volume does.
+    #[doc(hidden)]
+    pub fn directory(&self) -> &Path {
+        &self.root
     }
 
     pub fn folder(&self, key: &VolumeKey) -> PathBuf {

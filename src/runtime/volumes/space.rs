@@ -36,5 +36,6 @@ impl Volumes {
     #[doc(hidden)]
     pub fn is_low_on_space(&self, was_low: bool) -> bool {
         DiskSpace::of(&self.root).is_ok_and(|space| space.is_low(was_low))
+            || super::is_low_on_inodes(&self.root, was_low)
     }
 }

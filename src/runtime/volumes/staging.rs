@@ -235,8 +235,9 @@ fn has_no_writer(copy: &Path) -> bool {
     File::open(copy).is_ok_and(|copy| copy.try_lock().is_ok())
 }
 
+/// With the margin at which pressure ends, because a copy stops just before it would begin.
 fn is_short_of_space(path: &Path) -> bool {
-    DiskSpace::of(path).is_ok_and(|space| space.is_low(false))
+    DiskSpace::of(path).is_ok_and(|space| space.is_low(true)) || super::is_low_on_inodes(path, true)
 }
 
 /// By the time of the last change, since a restore sets the time of modification.

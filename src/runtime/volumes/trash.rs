@@ -30,6 +30,12 @@ pub struct TrashEntry {
     pub(super) dir: PathBuf,
 }
 
+impl TrashEntry {
+    pub fn usage(&self) -> super::Usage {
+        super::Usage::of(&self.dir)
+    }
+}
+
 impl Volumes {
     /// Atomically moves a volume to the trash; with `is_held` it is retained for a while. The volume must not
     /// be mounted.

@@ -5,7 +5,7 @@ use crate::peer::identity::member;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer};
+use nodectl_model::cluster::condition::{Condition, Findings, Kind, LARGEST_VOLUMES, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::Unreadable;
@@ -127,6 +127,14 @@ pub(crate) fn concerns(state: &ClusterState, condition: &Condition, subject: &Su
         Subject::App(app) => of_app(app),
         Subject::Process(process) | Subject::Instance { process, .. } => of_app(&process.app),
     }
+}
+
+/// The condition as the caller may see it. Only administrators learn of other apps' volumes.
+pub(crate) fn describe(mut condition: Condition) -> String {
+    if let Some(end) = condition.message.find(LARGEST_VOLUMES).filter(|_| !crate::auth::is_administrator()) {
+        condition.message.truncate(end);
+    }
+    condition.to_string()
 }
 
 pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {

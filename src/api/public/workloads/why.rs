@@ -34,7 +34,7 @@ impl Api {
         conditions.retain(|condition| {
             crate::public::cluster::conditions::concerns(&view.state, condition, &subject)
         });
-        lines.extend(conditions.iter().map(ToString::to_string));
+        lines.extend(conditions.into_iter().map(crate::public::cluster::conditions::describe));
 
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
     }
