@@ -65,6 +65,7 @@ fn progress(
         over,
         index: 42,
         command_output: Vec::new(),
+        file_conflicts: Vec::new(),
     })
 }
 

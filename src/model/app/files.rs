@@ -17,6 +17,9 @@ pub const ENTRIES_MAX: usize = 100_000;
 /// where the container's own /dev hides it.
 pub const DIRECTORY: &str = "dev/files";
 
+/// Begins the note in a container's log on a synced file that both sides have changed. Servers search for it.
+pub const CONFLICT_NOTE: &str = "sync conflict: ";
+
 /// The name that keeps an app's newest upload until a release has it. Its last part makes it the app's.
 pub fn image_name(app: &str) -> String {
     format!("nodectl-files/{app}:latest")

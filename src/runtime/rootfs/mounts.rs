@@ -197,7 +197,13 @@ impl Opened<'_> {
         if !is_empty(&volume)? {
             return Ok(());
         }
-        let Some(content) = self.first_content(root)? else { return Ok(()) };
+        let Some(content) = self.first_content(root)? else {
+            // A container that runs as root, such as a proxy, may have started before the one that writes here.
+            if !self.mount.read_only && user.uid != 0 && rustix::fs::fstat(&volume)?.st_uid == 0 {
+                rustix::fs::fchown(&volume, Some(Uid::from_raw(user.uid)), Some(Gid::from_raw(user.gid)))?;
+            }
+            return Ok(());
+        };
 
         // An empty directory of the image must not take the volume from the user that it was given to.
         if !is_empty(&content)? || rustix::fs::fstat(&volume)?.st_uid == 0 {
@@ -244,11 +250,11 @@ impl Opened<'_> {
 
             let process = name.rsplit_once('.').map_or(name, |(process, _slot)| process);
             let writer = (!self.mount.read_only).then_some((user.uid, user.gid));
-            let notes = sync::apply(upload, &open_for_copy(dir, CONTENT)?, process, writer)?;
+            let conflicts = sync::apply(upload, &open_for_copy(dir, CONTENT)?, process, writer)?;
             if is_shared {
                 rustix::fs::flock(dir, FlockOperation::Unlock)?;
             }
-            Ok(notes)
+            Ok(conflicts.iter().map(|path| sync::conflict_note(&self.mount.path, path)).collect())
         };
         sync().map_err(io_error(format!("update the files at {}", self.mount.path)))
     }
@@ -256,7 +262,8 @@ impl Opened<'_> {
     /// The part of a volume's directory that is mounted.
     fn mounted_part(&self, dir: &OwnedFd) -> io::Result<OwnedFd> {
         let content = Path::new(CONTENT);
-        let part = if self.synced_with.is_some() { content.join(sync::FILES) } else { content.to_owned() };
+        let is_in_files = self.synced_with.is_some() || sync::is_converted(&sys::fd_path(dir).join(content))?;
+        let part = if is_in_files { content.join(sync::FILES) } else { content.to_owned() };
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
         Ok(rustix::fs::openat2(dir, part, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
     }

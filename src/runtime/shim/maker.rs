@@ -69,7 +69,14 @@ pub(super) fn make(
     }
     drop(root);
     // Nothing reads the pipe yet, so the text must fit into it.
-    for note in notes.iter().take(NOTES_MAX) {
+    if notes.len() > NOTES_MAX {
+        let omitted = notes.split_off(NOTES_MAX).len();
+        notes.push(format!(
+            "{}{omitted} more files are in conflict",
+            nodectl_model::app::files::CONFLICT_NOTE
+        ));
+    }
+    for note in &notes {
         let _ = rustix::io::write(&stderr, format!("nodectl: {note:.400}\n").as_bytes());
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod copy_warnings;
 pub(crate) mod database_variables;
 pub(crate) mod deploy;
 mod deploy_source;
+mod file_conflicts;
 mod identical;
 pub(crate) mod instances;
 pub mod logs;

@@ -161,6 +161,7 @@ impl Progress {
                 this.api.host.wait_for_routes(progress.index).await;
                 if let Some(deployment) = view.state.deployments.get(&(this.key.clone(), this.id)) {
                     progress.command_output = this.api.command_output(&view.state, deployment).await;
+                    progress.file_conflicts = this.api.file_conflicts(&view.state, deployment).await;
                 }
             }
             let next = (!progress.over).then_some(this);
@@ -182,6 +183,7 @@ impl Progress {
             over,
             index: state.index,
             command_output: Vec::new(),
+            file_conflicts: Vec::new(),
         })
     }
 }

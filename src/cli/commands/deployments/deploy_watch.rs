@@ -164,6 +164,10 @@ impl<'a> Watch<'a> {
 
             self.screen.show(&progress);
             if progress.over {
+                for conflict in &progress.file_conflicts {
+                    self.screen.clear();
+                    say(Tone::Warn, &format!("warning: conflict in {}: {conflict}", self.rollout.app));
+                }
                 return Ok(Some(progress));
             }
             if self.out.is_json() {

@@ -3,30 +3,37 @@
 //! ```text
 //! files          the file or directory that is mounted
 //! state.json     the upload that was applied last
-//! replaced/N/…   the containers' versions of the files that an upload has replaced
 //! ```
-//! Only the differences between two uploads are applied. All three are in the volume's content, so a backup or a
-//! move keeps them together. The state is written last, and an interrupted run is repeated.
+//! Both are in the volume's content, so a backup or a move keeps them together. Only the differences between two
+//! uploads are applied: `merge` decides for each path. `import` gives other content this layout.
 //!
 //! Other containers may be writing to the volume, so no path in it is resolved through a link.
 
+mod import;
+mod merge;
+
+pub(super) use import::is_converted;
+
 use crate::host::sys::fd_path;
 use crate::rootfs::remove::remove_all;
+use merge::{Action, History, Versions};
+use nodectl_base::tree::Walk;
+use nodectl_model::app::files::CONFLICT_NOTE;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub(super) const FILES: &str = "files";
 const STATE: &str = "state.json";
-const REPLACED: &str = "replaced";
 /// An entry that is being written.
 const STAGED: &str = "staged";
 const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
@@ -45,13 +52,42 @@ enum Entry {
     Other,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
     /// The upload that each process last started with. Processes that share the volume are deployed one after
     /// another, and the restart of one must not undo the deploy of another.
     uploads: BTreeMap<String, PathBuf>,
-    /// Paths are in hexadecimal, since they need not be UTF-8.
-    entries: BTreeMap<String, Entry>,
+    #[serde(with = "hex_paths")]
+    entries: Entries,
+    /// The paths that both a container and a release have changed.
+    #[serde(default, with = "hex_paths")]
+    histories: BTreeMap<PathBuf, History>,
+    /// The changes that a run is about to make; `None` is a removal. After an interruption, they tell its
+    /// writes from those of a container.
+    #[serde(default, with = "hex_paths")]
+    pending: BTreeMap<PathBuf, Option<Entry>>,
+}
+
+/// Stores the keys of a map in hexadecimal, since paths need not be UTF-8.
+mod hex_paths {
+    use super::*;
+
+    pub fn serialize<S: serde::Serializer, T: Serialize>(
+        map: &BTreeMap<PathBuf, T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.collect_map(map.iter().map(|(path, value)| (hex::encode(path.as_os_str().as_bytes()), value)))
+    }
+
+    pub fn deserialize<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+        from: D,
+    ) -> Result<BTreeMap<PathBuf, T>, D::Error> {
+        let decode = |(path, value): (String, T)| -> Result<(PathBuf, T), D::Error> {
+            let bytes = hex::decode(path).map_err(serde::de::Error::custom)?;
+            Ok((OsString::from_vec(bytes).into(), value))
+        };
+        BTreeMap::<String, T>::deserialize(from)?.into_iter().map(decode).collect()
+    }
 }
 
 /// A file or directory of a release.
@@ -72,46 +108,51 @@ impl Upload {
     }
 }
 
-/// Applies `upload` to `volume`, and returns a note on each conflict. `writer` has the ids of the process's user,
-/// if it may write.
+/// Applies `upload` to `volume`, and returns the paths in conflict, relative to the mount. `writer` has the ids
+/// of the process's user, if it may write.
 pub(super) fn apply(
     upload: &Upload,
     volume: &OwnedFd,
     process: &str,
     writer: Option<(u32, u32)>,
-) -> io::Result<Vec<String>> {
-    let mut run = Run { volume, upload: &upload.place.path, replaced: None, notes: Vec::new() };
-    let mut state = run.read_state()?;
-    let is_empty = inspect(&fd_path(volume).join(FILES))?.is_none();
-    let decode = |(path, entry): (&String, &Entry)| {
-        Some((PathBuf::from(OsString::from_vec(hex::decode(path).ok()?)), entry.clone()))
-    };
-    let mut entries: Entries = state.entries.iter().filter(|_| !is_empty).filter_map(decode).collect();
+) -> io::Result<Vec<PathBuf>> {
+    let run = Run { volume, upload: &upload.place.path };
+    import::convert(&run)?;
 
-    if is_empty || state.uploads.get(process) != Some(&upload.host_path) {
+    let is_empty = !exists(&fd_path(volume).join(FILES))?;
+    let mut state = if is_empty { State::default() } else { run.read_state()? };
+    run.recover(&mut state)?;
+
+    let is_due = state.uploads.get(process) != Some(&upload.host_path) || !state.pending.is_empty();
+    if is_due || state.histories.values().any(History::is_conflict) {
         let new = list(run.upload)?;
-        run.merge(&entries, &new)?;
-        entries = new;
-
-        let encode =
-            |(path, entry): (&PathBuf, &Entry)| (hex::encode(path.as_os_str().as_bytes()), entry.clone());
-        state.entries = entries.iter().map(encode).collect();
-        state.uploads.insert(process.to_owned(), upload.host_path.clone());
-        run.write_state(&state)?;
+        // A restart notices conflicts that were resolved.
+        if is_due || new == state.entries {
+            run.merge(&mut state, new, is_empty)?;
+            state.uploads.insert(process.to_owned(), upload.host_path.clone());
+        }
+        // A restart must not need disk space.
+        if is_due || state != run.read_state()? {
+            run.write_state(&state)?;
+        }
     }
 
     if let Some(user) = writer.filter(|(uid, _)| *uid != 0) {
-        run.hand_over(&entries, user)?;
+        run.hand_over(&state.entries, user)?;
     }
-    Ok(run.notes)
+    let conflicts = state.histories.iter().filter(|(_, history)| history.is_conflict());
+    Ok(conflicts.map(|(path, _)| path.components().skip(1).collect()).collect())
+}
+
+/// The line in the container's log for a conflict in the mount at `mount_path`.
+pub(super) fn conflict_note(mount_path: &str, relative: &Path) -> String {
+    let path: PathBuf = Path::new(mount_path).join(relative).components().collect();
+    format!("{CONFLICT_NOTE}{path:?} was changed by both the app and the release; the app's version is kept")
 }
 
 struct Run<'a> {
     volume: &'a OwnedFd,
     upload: &'a Path,
-    /// This run's directory in [`REPLACED`], once it has one.
-    replaced: Option<PathBuf>,
-    notes: Vec<String>,
 }
 
 /// A name in an open directory.
@@ -121,78 +162,139 @@ struct Place {
 }
 
 impl Run<'_> {
-    fn merge(&mut self, old: &Entries, new: &Entries) -> io::Result<()> {
-        for (path, entry) in old.iter().rev().filter(|(path, _)| !new.contains_key(*path)) {
-            self.remove(path, entry)?;
-        }
-
-        for (path, entry) in new.iter().filter(|(path, entry)| old.get(*path) != Some(entry)) {
-            if !old.is_empty() && is_sqlite_journal(path) {
-                continue;
+    /// Enters the changes that an interrupted run has made.
+    fn recover(&self, state: &mut State) -> io::Result<()> {
+        for (path, intended) in &state.pending {
+            let current = self.current(path)?;
+            // A power cut can leave a new file without its content.
+            let is_unwritten = !state.entries.contains_key(path)
+                && matches!(&current, Some(Entry::File(hash, _)) if *hash == blake3::hash(b"").to_string());
+            if is_unwritten || merge::is_same(current.as_ref(), intended.as_ref()) {
+                state.histories.remove(path);
+                state.entries.remove(path);
+                state.entries.extend(current.map(|entry| (path.clone(), entry)));
             }
-            self.update(path, old.get(path), entry)?;
         }
         Ok(())
     }
 
-    /// Removes an entry that the upload no longer has, unless a container has changed it.
-    fn remove(&self, path: &Path, old: &Entry) -> io::Result<()> {
-        let Some(place) = self.find(path)? else { return Ok(()) };
-        if inspect(&place.path)?.as_ref() != Some(old)
-            || is_sqlite_journal(path)
-            || has_sqlite_journal(&place)
-        {
-            return Ok(());
+    fn merge(&self, state: &mut State, new: Entries, is_empty: bool) -> io::Result<()> {
+        let mut paths: BTreeSet<PathBuf> = state.entries.keys().chain(new.keys()).cloned().collect();
+        paths.retain(|path| {
+            state.entries.get(path) != new.get(path)
+                || state.histories.get(path).is_some_and(History::is_conflict)
+        });
+        paths.retain(|path| is_empty || state.pending.contains_key(path) || !is_sqlite_journal(path));
+
+        state.pending.clear();
+        for path in &paths {
+            if self.decide(state, path, new.get(path))?.0 == Action::Apply {
+                state.pending.insert(path.clone(), new.get(path).cloned());
+            }
+        }
+        if !state.pending.is_empty() {
+            self.write_state(state)?;
         }
 
-        match if *old == Entry::Directory {
-            fs::remove_dir(&place.path)
-        } else {
-            fs::remove_file(&place.path)
-        } {
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
-            result => result,
+        // Removals come first, and children before their directory.
+        let removed = paths.iter().rev().filter(|path| !new.contains_key(*path));
+        for path in removed.chain(paths.iter().filter(|path| new.contains_key(*path))) {
+            self.merge_path(state, path, new.get(path))?;
+        }
+
+        state.entries = new;
+        state.pending.clear();
+        Ok(())
+    }
+
+    /// Decides again, because another container may have written to the path meanwhile.
+    fn merge_path(&self, state: &mut State, path: &Path, new: Option<&Entry>) -> io::Result<()> {
+        let (action, mut history) = self.decide(state, path, new)?;
+        let old = state.entries.get(path);
+        match (action, new) {
+            (Action::Keep, _) => {}
+            (Action::SetMode(mode), _) => self.set_mode(path, mode)?,
+            (Action::Remove, _) | (Action::Apply, None) => self.remove(path)?,
+            (Action::Apply, Some(new)) => {
+                if !self.write(path, new)? {
+                    history = state.histories.get(path).cloned().unwrap_or_default();
+                    history.add_conflict(old, Some(new));
+                }
+            }
+        }
+
+        state.histories.remove(path);
+        if !history.is_empty() {
+            state.histories.insert(path.to_owned(), history);
+        }
+        Ok(())
+    }
+
+    fn decide(&self, state: &State, path: &Path, new: Option<&Entry>) -> io::Result<(Action, History)> {
+        let current = self.current(path)?;
+        // An imported file that equals the first upload belongs to that upload.
+        if state.uploads.is_empty() && merge::is_same(current.as_ref(), new) {
+            return Ok((Action::Keep, History::default()));
+        }
+
+        let mut history = state.histories.get(path).cloned().unwrap_or_default();
+        let action =
+            history.decide(Versions { old: state.entries.get(path), new, current: current.as_ref() });
+        Ok((action, history))
+    }
+
+    /// The entry in the volume. A database with a journal equals no upload.
+    fn current(&self, path: &Path) -> io::Result<Option<Entry>> {
+        let Some(place) = self.find(path)? else { return Ok(None) };
+        match inspect(&place.path)? {
+            Some(Entry::File(..)) if has_sqlite_journal(&place) && is_sqlite(&place.path)? => {
+                Ok(Some(Entry::Other))
+            }
+            entry => Ok(entry),
         }
     }
 
-    fn update(&mut self, path: &Path, old: Option<&Entry>, new: &Entry) -> io::Result<()> {
-        let place = self.make_parents(path)?;
-        let current = inspect(&place.path)?;
-        if current.as_ref() == Some(new) {
-            return Ok(());
-        }
+    fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
+        let Some(place) = self.find(path)? else { return Ok(()) };
+        open_file(&place.path)?.set_permissions(fs::Permissions::from_mode(mode))
+    }
 
-        let is_file = matches!(current, Some(Entry::File(..)));
-        let is_changed =
-            current.as_ref().is_some_and(|current| !old.is_some_and(|old| old.has_content_of(current)));
-        if is_file && (is_changed || has_sqlite_journal(&place)) && is_sqlite(&place.path)? {
-            self.notes.push(format!(
-                "{} is a database in use, so the release's version is ignored",
-                path.display()
-            ));
-            return Ok(());
+    /// Leaves a directory that has a container's files.
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        let Some(place) = self.find(path)? else { return Ok(()) };
+        let removed = match fs::remove_file(&place.path) {
+            Err(error) if error.kind() == ErrorKind::IsADirectory => fs::remove_dir(&place.path),
+            removed => removed,
+        };
+        match removed {
+            Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound) => {
+                Ok(())
+            }
+            removed => removed,
         }
+    }
 
-        let owner = fs::symlink_metadata(&place.path).or_else(|_| fs::metadata(fd_path(&place.parent)))?;
-        let staged = self.stage(path, new, (owner.uid(), owner.gid()))?;
+    /// Writes the upload's entry. Returns false if a container's files are in its way.
+    fn write(&self, path: &Path, new: &Entry) -> io::Result<bool> {
+        let Some(place) = self.make_parents(path)? else { return Ok(false) };
+        // A new entry gets the owner of its directory.
+        let before = fs::symlink_metadata(&place.path).or_else(|_| fs::metadata(fd_path(&place.parent)))?;
+        if before.is_dir() || *new == Entry::Directory {
+            self.remove(path)?;
+            if exists(&place.path)? {
+                return Ok(false);
+            }
+        }
+        let staged = self.stage(path, new, (before.uid(), before.gid()))?;
 
         // A single file is itself mounted, perhaps by a running container, so it keeps its inode.
-        if path == Path::new(FILES) && is_file && matches!(new, Entry::File(..)) {
-            if is_changed {
-                let copy = self.replaced_path(path)?;
-                fs::copy(&place.path, &copy)?;
-                File::open(copy)?.sync_all()?;
-            }
+        if path == Path::new(FILES) && before.is_file() && matches!(new, Entry::File(..)) {
             fs::copy(&staged, &place.path)?;
-            return fs::remove_file(staged);
+            fs::remove_file(staged)?;
+        } else {
+            fs::rename(staged, &place.path)?;
         }
-
-        if is_changed || current == Some(Entry::Directory) {
-            fs::rename(&place.path, self.replaced_path(path)?)?;
-        } else if current.is_some() && *new == Entry::Directory {
-            fs::remove_file(&place.path)?;
-        }
-        fs::rename(staged, &place.path)
+        Ok(true)
     }
 
     /// Copies one entry of the upload to [`STAGED`].
@@ -213,28 +315,6 @@ impl Run<'_> {
         Ok(staged)
     }
 
-    /// A new path for the containers' version of `path`.
-    fn replaced_path(&mut self, path: &Path) -> io::Result<PathBuf> {
-        let volume = fd_path(self.volume);
-        if self.replaced.is_none() {
-            if inspect(&volume.join(REPLACED))?.is_some_and(|entry| entry != Entry::Directory) {
-                return Err(io::Error::other(format!("{REPLACED} in the volume is not a directory")));
-            }
-            let mut numbered = (1_u32..).map(|number| Path::new(REPLACED).join(number.to_string()));
-            self.replaced = numbered.find(|path| volume.join(path).symlink_metadata().is_err());
-        }
-
-        let kept = self.replaced.clone().unwrap_or_default().join(path);
-        let (path, shown) = (path.display(), kept.display());
-        self.notes.push(format!(
-            "the release replaces {path}, which a container had changed; the volume keeps it as {shown}"
-        ));
-
-        let kept = volume.join(kept);
-        fs::create_dir_all(kept.parent().unwrap_or(&volume))?;
-        Ok(kept)
-    }
-
     /// `None` if a parent is not a directory.
     fn find(&self, path: &Path) -> io::Result<Option<Place>> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
@@ -247,15 +327,17 @@ impl Run<'_> {
         }
     }
 
-    /// As [`Self::find`], but restores the directories that a container has removed or replaced.
-    fn make_parents(&mut self, path: &Path) -> io::Result<Place> {
+    /// As [`Self::find`], but restores the directories that a container has removed.
+    fn make_parents(&self, path: &Path) -> io::Result<Option<Place>> {
         if let Some(place) = self.find(path)? {
-            return Ok(place);
+            return Ok(Some(place));
         }
-        if let Some(parent) = path.parent() {
-            self.update(parent, None, &Entry::Directory)?;
+        if let Some(parent) = path.parent()
+            && self.current(parent)?.is_none()
+        {
+            self.write(parent, &Entry::Directory)?;
         }
-        self.find(path)?.ok_or_else(|| io::Error::other(format!("{} keeps changing", path.display())))
+        self.find(path)
     }
 
     /// Gives the uploaded files to the first user other than root that writes there.
@@ -282,8 +364,10 @@ impl Run<'_> {
 
         // An imported volume may have anything here. The largest upload needs a fraction of this.
         let text = io::BufReader::new(open_file(&path)?.take(256 << 20));
-        serde_json::from_reader(text)
-            .map_err(|error| io::Error::other(format!("{STATE} in the volume: {error}")))
+        serde_json::from_reader(text).map_err(|error| {
+            let kind = error.io_error_kind().unwrap_or(ErrorKind::InvalidData);
+            io::Error::new(kind, format!("{STATE} in the volume: {error}"))
+        })
     }
 
     fn write_state(&self, state: &State) -> io::Result<()> {
@@ -297,31 +381,30 @@ impl Run<'_> {
     }
 }
 
-impl Entry {
-    /// Entrypoints often change the permissions of files, which is no conflict.
-    fn has_content_of(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::File(own, _), Self::File(other, _)) => own == other,
-            _ => self == other,
-        }
-    }
-}
-
 fn list(upload: &Path) -> io::Result<Entries> {
-    let (mut entries, mut pending) = (Entries::new(), vec![(upload.to_owned(), PathBuf::from(FILES))]);
-    while let Some((source, path)) = pending.pop() {
-        let entry = inspect(&source)?.ok_or(ErrorKind::NotFound)?;
-        if entry == Entry::Directory {
-            for child in fs::read_dir(&source)? {
-                let name = child?.file_name();
-                pending.push((source.join(&name), path.join(name)));
-            }
-        }
+    let top = inspect(upload)?.ok_or(ErrorKind::NotFound)?;
+    let is_directory = top == Entry::Directory;
+    let mut entries = Entries::from([(PathBuf::from(FILES), top)]);
+    if !is_directory {
+        return Ok(entries);
+    }
+
+    for found in Walk::new(&Arc::new(File::open(upload)?)) {
+        let path = found?.entry.path;
+        let entry = inspect(&upload.join(&path))?.ok_or(ErrorKind::NotFound)?;
         if entry != Entry::Other {
-            entries.insert(path, entry);
+            entries.entry(Path::new(FILES).join(path)).or_insert(entry);
         }
     }
     Ok(entries)
+}
+
+/// Follows no link.
+fn exists(path: &Path) -> io::Result<bool> {
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        metadata => metadata.map(|_| true),
+    }
 }
 
 fn inspect(path: &Path) -> io::Result<Option<Entry>> {

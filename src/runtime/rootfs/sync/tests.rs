@@ -16,7 +16,7 @@ impl Volume {
     }
 
     /// Starts `process` with the upload of that name. A file without a name is the upload itself.
-    fn start(&self, process: &str, upload: &str, files: &[(&str, &str)]) -> Vec<String> {
+    fn start(&self, process: &str, upload: &str, files: &[(&str, &str)]) -> Vec<PathBuf> {
         let upload = self.0.path().join(upload);
         for (name, text) in files {
             write(&upload.join(name).components().collect::<PathBuf>(), text);
@@ -36,21 +36,22 @@ fn write(path: &Path, text: &str) {
 }
 
 #[test]
-fn only_the_changes_of_an_upload_are_applied_and_no_write_is_lost() {
-    // The first upload, the container's version, the second upload, the result, and the replaced version.
+fn an_upload_replaces_no_write_and_its_revert_leaves_the_files_as_they_were() {
+    // The first upload, the container's version, the second upload, the result, and the number of conflicts.
     const NONE: &str = "absent";
-    let (local, live) = ("SQLite format 3\0local", "SQLite format 3\0live");
-    for (first, written, second, result, replaced) in [
-        ("one", "one", "two", "two", NONE),
-        ("one", "app", "one", "app", NONE),
-        ("one", "app", "two", "two", "app"),
-        ("one", NONE, "one", NONE, NONE),
-        ("one", NONE, "two", "two", NONE),
-        ("one", "one", NONE, NONE, NONE),
-        ("one", "app", NONE, "app", NONE),
-        (NONE, "app", NONE, "app", NONE),
-        (NONE, "app", "two", "two", "app"),
-        ("SQLite format 3\0", live, local, live, NONE),
+    for (first, written, second, result, conflicts) in [
+        ("one", "one", "two", "two", 0),
+        ("one", "app", "one", "app", 0),
+        ("one", "app", "two", "app", 1),
+        ("one", "app", "app", "app", 0),
+        ("one", NONE, "one", NONE, 0),
+        ("one", NONE, "two", "two", 0),
+        ("one", NONE, NONE, NONE, 0),
+        ("one", "one", NONE, NONE, 0),
+        ("one", "app", NONE, "app", 0),
+        (NONE, "app", NONE, "app", 0),
+        (NONE, "app", "two", "app", 1),
+        (NONE, "app", "app", "app", 0),
     ] {
         let volume = Volume::new();
         let files = |text| {
@@ -62,25 +63,135 @@ fn only_the_changes_of_an_upload_are_applied_and_no_write_is_lost() {
             text => write(&volume.path("files/dir/file"), text),
         }
 
-        volume.start("web", "2", &files(second));
+        let case = format!("{first}, {written}, {second}");
+        for _ in 0..2 {
+            assert_eq!(volume.start("web", "2", &files(second)).len(), conflicts, "{case}");
+            assert_eq!(volume.read("files/dir/file"), result, "{case}");
 
-        let found = (volume.read("files/dir/file"), volume.read("replaced/1/files/dir/file"));
-        assert_eq!(found, (result.into(), replaced.into()), "{first}, {written}, {second}");
+            assert!(volume.start("web", "1", &[]).is_empty(), "{case}");
+            assert_eq!(volume.read("files/dir/file"), written, "{case}, reverted");
+        }
     }
+}
+
+#[test]
+fn a_change_of_mode_keeps_the_written_content() {
+    let volume = Volume::new();
+    volume.start("web", "1", &[("a", "one")]);
+    write(&volume.path("files/a"), "app");
+    let source = volume.0.path().join("2/a");
+    write(&source, "one");
+    fs::set_permissions(source, fs::Permissions::from_mode(0o755)).unwrap();
+
+    assert!(volume.start("web", "2", &[]).is_empty());
+
+    assert_eq!(volume.read("files/a"), "app");
+    assert_eq!(fs::metadata(volume.path("files/a")).unwrap().mode() & 0o777, 0o755);
+}
+
+#[test]
+fn a_conflict_lasts_until_the_file_is_deleted_or_both_sides_agree() {
+    let volume = Volume::new();
+    volume.start("web", "1", &[("a", "one"), ("b", "one")]);
+    write(&volume.path("files/a"), "app");
+    write(&volume.path("files/b"), "app");
+    assert_eq!(volume.start("web", "2", &[("a", "two"), ("b", "two")]), ["a", "b"].map(PathBuf::from));
+
+    fs::remove_file(volume.path("files/a")).unwrap();
+    assert_eq!(volume.start("web", "2", &[]), [PathBuf::from("b")]);
+    assert_eq!(volume.read("files/a"), "two");
+
+    assert!(volume.start("web", "3", &[("b", "app")]).is_empty());
+    assert!(volume.start("web", "4", &[("b", "four")]).is_empty());
+    assert_eq!(volume.read("files/b"), "four");
+}
+
+#[test]
+fn a_directory_with_written_files_is_not_replaced_by_a_file() {
+    let volume = Volume::new();
+    volume.start("web", "1", &[("dir/a", "one")]);
+    write(&volume.path("files/dir/b"), "app");
+
+    assert_eq!(volume.start("web", "2", &[("dir", "two")]), [PathBuf::from("dir")]);
+    assert!(volume.start("web", "1", &[]).is_empty());
+    assert_eq!(["files/dir/a", "files/dir/b"].map(|name| volume.read(name)), ["one", "app"]);
+}
+
+#[test]
+fn a_database_with_a_journal_counts_as_changed() {
+    let volume = Volume::new();
+    volume.start("web", "1", &[("a.db", "SQLite format 3\0one")]);
+    write(&volume.path("files/a.db-wal"), "app");
+
+    volume.start("web", "2", &[("a.db", "SQLite format 3\0two"), ("a.db-wal", "two")]);
+
+    assert_eq!(
+        ["files/a.db", "files/a.db-wal"].map(|name| volume.read(name)),
+        ["SQLite format 3\0one", "app"]
+    );
+}
+
+#[test]
+fn the_revert_of_an_interrupted_upload_undoes_its_writes() {
+    let volume = Volume::new();
+    volume.start("web", "1", &[("a", "one")]);
+
+    // The run ends after its writes, and before it stores the result.
+    let upload = volume.0.path().join("2");
+    write(&upload.join("b"), "two");
+    let directory = OwnedFd::from(File::open(volume.path("")).unwrap());
+    let run = Run { volume: &directory, upload: &upload };
+    run.merge(&mut run.read_state().unwrap(), list(&upload).unwrap(), false).unwrap();
+    assert_eq!(["files/a", "files/b"].map(|name| volume.read(name)), ["absent", "two"]);
+
+    assert!(volume.start("web", "1", &[]).is_empty());
+    assert_eq!(["files/a", "files/b"].map(|name| volume.read(name)), ["one", "absent"]);
+}
+
+#[test]
+fn imported_files_are_mounted_even_if_they_have_the_names_of_the_layout() {
+    let volume = Volume::new();
+    let imported = ["users", "state.json", "files/a"];
+    imported.iter().for_each(|name| write(&volume.path(name), "imported"));
+
+    for _ in 0..2 {
+        volume.start("web", "1", &[("users", "one"), ("code", "one")]);
+        assert_eq!(imported.map(|name| volume.read(&format!("files/{name}"))), ["imported"; 3]);
+        assert_eq!(volume.read("files/code"), "one");
+    }
+}
+
+#[test]
+fn an_imported_single_file_is_mounted() {
+    let volume = Volume::new();
+    write(&volume.path("users.json"), "imported");
+    volume.start("web", "1", &[("", "one")]);
+    assert_eq!(volume.read("files"), "imported");
+}
+
+#[test]
+fn the_state_of_version_0_4_is_read() {
+    let volume = Volume::new();
+    write(&volume.path("files"), "one");
+    let hash = blake3::hash(b"one");
+    let state =
+        format!(r#"{{"uploads":{{"web":"/1"}},"entries":{{"66696c6573":{{"File":["{hash}",420]}}}}}}"#);
+    write(&volume.path("state.json"), &state);
+
+    assert!(volume.start("web", "2", &[("", "two")]).is_empty());
+    assert_eq!(volume.read("files"), "two");
 }
 
 #[test]
 fn a_single_file_keeps_its_inode() {
     let volume = Volume::new();
     volume.start("web", "1", &[("", "one")]);
-    write(&volume.path("files"), "app");
     let inode = fs::metadata(volume.path("files")).unwrap().ino();
 
-    let notes = volume.start("web", "2", &[("", "two")]);
+    volume.start("web", "2", &[("", "two")]);
 
-    assert_eq!((volume.read("files"), volume.read("replaced/1/files")), ("two".into(), "app".into()));
+    assert_eq!(volume.read("files"), "two");
     assert_eq!(fs::metadata(volume.path("files")).unwrap().ino(), inode);
-    assert!(notes[0].ends_with("replaced/1/files"), "{notes:?}");
 }
 
 #[test]
@@ -105,8 +216,8 @@ fn a_link_in_place_of_a_directory_is_not_followed() {
     fs::rename(volume.path("files/dir"), &outside).unwrap();
     symlink(&outside, volume.path("files/dir")).unwrap();
 
-    volume.start("web", "2", &[("dir/a", "two")]);
+    let conflicts = volume.start("web", "2", &[("dir/a", "two")]);
 
-    assert_eq!(volume.read("files/dir/a"), "two");
+    assert_eq!(conflicts, [PathBuf::from("dir/a")]);
     assert_eq!(["a", "b"].map(|name| fs::read_to_string(outside.join(name)).unwrap()), ["one", "one"]);
 }
