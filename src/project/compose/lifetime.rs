@@ -91,7 +91,7 @@ impl Service<'_> {
         }
 
         // Compose never runs the old and the new container together. That is worth it only for requests.
-        if !self.app.is_one_shot && (self.writes_host_path || self.process.get("port").is_none()) {
+        if !self.app.is_one_shot && (self.needs_one_writer || self.process.get("port").is_none()) {
             self.manifest["deploy"]["strategy"] = "recreate".into();
         }
         Ok(())

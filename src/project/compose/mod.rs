@@ -2,8 +2,8 @@
 //!
 //! `source.rs` chooses the files and `load.rs` reads them into one document. `service.rs` translates
 //! a service, with `network.rs`, `storage.rs`, `secrets.rs`, `health.rs`, `lifetime.rs` and `limits.rs`;
-//! `keys.rs` has the keys without an equivalent. `volumes.rs` and `order.rs` make the decisions that span services.
-//! `confine.rs` limits the files of a commit or a `template` to their own directory.
+//! `keys.rs` has the keys without an equivalent. `volumes.rs`, `nested.rs` and `order.rs` make the decisions that
+//! span services. `confine.rs` limits the files of a commit or a `template` to their own directory.
 
 mod app;
 mod base_images;
@@ -22,6 +22,7 @@ mod limits;
 mod load;
 mod merge;
 mod names;
+mod nested;
 mod network;
 mod order;
 mod secrets;
@@ -145,10 +146,11 @@ impl Source {
 
     fn project(&self, target: Target<'_>) -> Result<Project, String> {
         let names = names::apps(self, target)?;
-        let volumes = volumes::Volumes::decide(self, target, &names)?;
-        let context = Context { source: self, target, apps: &names, volumes: &volumes };
+        let source = nested::share_subdirectories(self, target, &names)?;
+        let volumes = volumes::Volumes::decide(&source, target, &names)?;
+        let context = Context { source: &source, target, apps: &names, volumes: &volumes };
 
-        let mut keys = self.keys.clone();
+        let mut keys = source.keys.clone();
         let top_level = entries(&self.document).filter(|(key, _)| *key != "services");
         keys.extend(top_level.map(|(key, _)| KeyReport::new(key, keys::top_level(key))));
 

@@ -24,7 +24,7 @@ pub(super) struct Service<'a> {
     pub app: App,
     pub manifest: Value,
     pub process: Value,
-    pub writes_host_path: bool,
+    pub needs_one_writer: bool,
     is_built: bool,
     keys: Vec<KeyReport>,
 }
@@ -54,7 +54,7 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
 
     let (manifest, process, keys) = (json!({ "app": app.name }), json!({}), Vec::new());
     let mut service =
-        Service { name, context, source, app, manifest, process, writes_host_path: false, is_built, keys };
+        Service { name, context, source, app, manifest, process, needs_one_writer: false, is_built, keys };
     service.walk("", source)?;
     service.finish().map_err(|problem| format!("services.{name}.{problem}"))?;
     service.validate();
@@ -123,7 +123,9 @@ impl Service<'_> {
                 "configs" => self.config(entry)?,
                 _ => self.build_secret(entry)?,
             };
-            self.report(&format!("{key}[{index}]"), outcome);
+            // The file has no entry for an implied mount.
+            let key = if entry["is_implied"] == true { key.to_owned() } else { format!("{key}[{index}]") };
+            self.report(&key, outcome);
         }
 
         Ok(())

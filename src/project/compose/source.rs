@@ -36,7 +36,7 @@ pub struct Options {
 }
 
 /// A project's files, merged into one document that has only the enabled services.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Source {
     /// A DNS label.
     pub name: String,

@@ -110,6 +110,9 @@ impl Service<'_> {
         }
         self.push("volumes", volume);
 
+        // Sharing a subdirectory must not let two releases of a service write at once.
+        self.needs_one_writer |= entry["is_nested"] == true && !is_true(&entry["read_only"]);
+
         Ok(())
     }
 
@@ -146,16 +149,7 @@ impl Service<'_> {
             }
         }
 
-        Ok(self.overlap(dir).unwrap_or(Changed(detail)))
-    }
-
-    /// Under Compose, a container that mounts a directory also sees what another writes below it.
-    fn overlap(&self, dir: &Path) -> Option<Outcome> {
-        let project = &self.context.source.dir;
-        let outer =
-            self.context.volumes.data_directories().find(|outer| *outer != dir && dir.starts_with(outer))?;
-        let [dir, outer] = [dir, outer].map(|path| path.strip_prefix(project).unwrap_or(path).display());
-        Some(Unsupported(format!("{dir} is kept apart from the volume of {outer}, and not shared with it")))
+        Ok(Changed(detail))
     }
 
     fn project_files(&mut self, entry: &Value, store: &Store) -> Result<Outcome, String> {
@@ -205,19 +199,17 @@ impl Service<'_> {
         self.push("files", file);
 
         let shared = if store.users.len() > 1 { "not shared, and " } else { "" };
-        Ok(match self.overlap(source).filter(|_| store.content != Some(Content::File)) {
-            Some(outcome) => outcome,
-            None if is_read_only => Kept,
-            None if store.is_synced => Changed(format!(
+        Ok(if is_read_only {
+            Kept
+        } else if store.is_synced {
+            Changed(format!(
                 "{written} is uploaded to the volume {}, which keeps what the container writes; add :ro if it only reads",
                 store.volume.as_deref().unwrap_or_default()
-            )),
-            None if has_database => {
-                Unsupported(format!("{written} has a database file, whose changes are lost at a restart"))
-            }
-            None => Changed(format!(
-                "a copy of {written}: what the container writes is {shared}lost at a restart"
-            )),
+            ))
+        } else if has_database {
+            Unsupported(format!("{written} has a database file, whose changes are lost at a restart"))
+        } else {
+            Changed(format!("a copy of {written}: what the container writes is {shared}lost at a restart"))
         })
     }
 
@@ -276,7 +268,7 @@ impl Service<'_> {
             }
             _ => {
                 self.push("volumes", json!({ "host": source, "path": target, "read_only": is_read_only }));
-                self.writes_host_path |= !is_read_only;
+                self.needs_one_writer |= !is_read_only;
                 Changed(format!("{source} must exist on the node, and be in its allowed-host-paths file"))
             }
         })
@@ -285,7 +277,9 @@ impl Service<'_> {
 
 /// The paths in a bind mount of `service` at which it mounts something else.
 fn hidden_paths<'a>(service: &'a Value, bind: &Value) -> Vec<&'a Path> {
-    let others = items(&service["volumes"]).iter().filter(|mount| mount["type"] != "bind");
+    let others = items(&service["volumes"])
+        .iter()
+        .filter(|mount| mount["type"] != "bind" || mount["is_implied"] == true);
     let below =
         |mount: &'a Value| Path::new(mount["target"].as_str()?).strip_prefix(bind["target"].as_str()?).ok();
     others.filter_map(below).collect()

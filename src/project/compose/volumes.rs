@@ -59,9 +59,9 @@ pub fn resolve_sources(source: &mut Source, loader: &mut Loader) -> Result<(), S
     Ok(())
 }
 
-fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -> Result<(), String> {
+pub fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -> Result<(), String> {
     // These are derived below, and the file must not supply them.
-    for key in ["id", "is_on_node"] {
+    for key in ["id", "is_on_node", "is_implied", "is_nested"] {
         take(mount, key);
     }
 
@@ -141,6 +141,9 @@ impl Volumes {
                 }
             }
         }
+
+        // The first mount can give the volume its name.
+        mounts.values_mut().for_each(|mounts| mounts.sort_by_key(|(_, mount)| mount["is_implied"] == true));
 
         let decider = Decider { source, target, apps };
         mounts.retain(|path, mounts| !decider.is_host_path(path, mounts));
@@ -328,8 +331,10 @@ impl Decider<'_> {
         let is_built = |(_, service): (&str, &Value)| {
             service["build"]["context"].as_str().map(Path::new) == Some(origin)
         };
-        let mut written =
-            mounts.iter().map(|(_, mount)| *mount).filter(|mount| !is_true(&mount["read_only"])).peekable();
+        // A directory that the file mounts only for reading must keep following the checkout.
+        let counted =
+            mounts.iter().map(|(_, mount)| *mount).filter(|mount| exists || mount["is_implied"] != true);
+        let mut written = counted.filter(|mount| !is_true(&mount["read_only"])).peekable();
 
         match content {
             Content::File | Content::Special => false,
@@ -361,7 +366,7 @@ impl Decider<'_> {
 
 impl Deployed {
     /// Whether one of the project's apps has the volume, even one that was removed.
-    fn has_volume(&self, volume: &str) -> bool {
+    pub(super) fn has_volume(&self, volume: &str) -> bool {
         self.volumes.iter().any(|(_, name)| name == volume)
     }
 }

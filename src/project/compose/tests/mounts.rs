@@ -181,3 +181,69 @@ configs: {c: {content: 'name=$COMPOSE_PROJECT_NAME'}}";
     let file = json!({ "content": "name=shop", "path": "/etc/c", "mode": "0440", "read_only": true });
     assert_eq!(project.table("a")["files"][0], file);
 }
+
+fn django(proxy_mounts: &str) -> Fixture {
+    let text = format!(
+        "services: {{web: {{image: a, volumes: ['.:/app']}}, proxy: {{image: a, volumes: [{proxy_mounts}]}}}}"
+    );
+    Fixture::new(&[("compose.yaml", &text), ("manage.py", ""), ("static/logo.png", "x")])
+}
+
+/// The cluster after a deploy of the fixture.
+fn deployed(fixture: &Fixture) -> Deployed {
+    let project = fixture.deploy();
+    let mut deployed = Deployed::default();
+    for app in &project.apps {
+        for mount in project.process(&app.service).mounts {
+            let name = mount.volume_name().unwrap();
+            deployed.volumes.insert(pair(&app.name, name));
+            deployed.mounts.insert((app.name.clone(), name.to_owned(), mount.path.clone()));
+            deployed.shared.extend(mount.is_shared().then(|| name.to_owned()));
+        }
+    }
+    deployed
+}
+
+#[test]
+fn a_subdirectory_is_shared_with_the_mount_of_its_parent_in_every_later_deploy() {
+    for mount in ["./static:/static", "./static:/static:ro"] {
+        let fixture = django(mount);
+        let project = fixture.deploy();
+        let web = project.table("web");
+        let proxy = project.table("proxy");
+
+        let expected = json!({ "name": proxy["volumes"][0]["name"], "path": "/app/static", "shared": true });
+        assert_eq!(web["volumes"][1], expected);
+        assert_eq!(proxy["files"][0]["sync"] == true, mount.ends_with(":ro"), "it follows the checkout");
+        assert!(project.losses().is_empty());
+
+        let running = deployed(&fixture);
+        let removed = Deployed { volumes: running.volumes.clone(), ..Deployed::default() };
+        assert_eq!(fixture.deploy_over(&running).table("web"), web);
+        assert_eq!(fixture.deploy_over(&removed).table("web"), web);
+        assert_eq!(django("").deploy_over(&running).table("web"), web);
+    }
+}
+
+#[test]
+fn a_subdirectory_of_an_existing_volume_is_not_hidden() {
+    let project = django("./static:/static").deploy_over(&deployed(&django("")));
+    assert_eq!(project.process("web").mounts.len(), 1);
+    assert_eq!(project.losses(), ["web.volumes"]);
+}
+
+#[test]
+fn nested_data_directories_are_one_tree_unless_another_mount_hides_them() {
+    let text = "services:
+      all: {image: a, volumes: ['./data:/data', /data/cache]}
+      media: {image: a, volumes: ['./data/media:/media:ro']}
+      films: {image: a, volumes: ['./data/media/films:/films', './data/cache:/cache']}";
+    let project = Fixture::of(text).deploy();
+
+    let paths: Vec<String> = project.process("all").mounts.into_iter().map(|mount| mount.path).collect();
+    assert_eq!(paths, ["/data", "/data/cache", "/data/media", "/data/media/films"]);
+    assert_eq!(
+        project.table("media")["volumes"][1],
+        json!({ "name": "sub-dir-data-media-films", "path": "/media/films", "read_only": true, "shared": true })
+    );
+}
