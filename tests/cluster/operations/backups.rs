@@ -73,6 +73,13 @@ fn lost_volume_is_restored_elsewhere_and_its_node_returns_without_it() {
         wait_for_text("false", || (old.exists() || worker.runs_containers()).to_string());
         assert_eq!(worker.page("db", "/rows"), "saved\n");
         server.wait_for("volume ls --deleted", "db/data.1");
+
+        assert_eq!(server.json("volume ls --deleted")["volumes"][0]["protected"], true);
+        assert_eq!(worker.shell("cat d2/volumes/.trash/*-protected/data/rows"), "unsaved\n");
+        server.ok("stop db");
+        server.ok("volume undelete db/data --replace");
+        server.ok("start db");
+        wait_for_page(&server, "unsaved");
     });
 }
 

@@ -22,3 +22,4 @@ mod small_server;
 mod status;
 mod stored;
 mod upkeep;
+mod volume_data;

@@ -1,0 +1,139 @@
+//! Volumes on small disks, and the files of a project's mounts.
+
+use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
+
+/// Host 2 as a worker whose volumes have a disk of 60 MiB and 2,000 inodes.
+fn small_worker<'a>(lab: &'a Lab, server: &Host) -> Host<'a> {
+    let worker = lab.join(2, server, "--worker");
+    worker.shell("mkdir -p d2/volumes; mount -n -t tmpfs -o size=60m,nr_inodes=2000 none d2/volumes");
+    worker
+}
+
+#[test]
+fn failed_move_or_import_leaves_the_volumes_and_the_destination_as_they_were() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.deploy("db", "volumes = ['data:/data', 'media:/media']");
+        let worker = small_worker(lab, &server);
+        server.ok("stop db");
+        server.ok("volume export db/data.1 data.tar");
+        let media = "d1/volumes/default/db/media.1/data";
+
+        server.shell(&format!("head -c 58M /dev/zero >{media}/film; tar -C {media} -cf film.tar ."));
+        assert_contains(&server.fails("volume move db/data.1 m2"), "to m2: not enough disk space");
+        assert_contains(
+            &server.fails("volume import db/media.1 film.tar --force --node m2"),
+            "not enough disk space",
+        );
+
+        server.shell(&format!("cd {media}; rm film; touch $(seq 1950)"));
+        assert_contains(&server.fails("volume move db/data.1 m2"), "to m2: not enough inodes");
+
+        // This failure comes after the first volume was copied.
+        server.shell(&format!("rm {media}/*; mv {media} away"));
+        assert_contains(&server.fails("volume move db/data.1 m2"), "db/media.1 is missing");
+        assert_eq!(server.ok("volume ls").matches("m1").count(), 2);
+        assert_eq!(worker.shell("find d2/volumes -mindepth 3"), "");
+
+        server.shell(&format!("mv away {media}"));
+        server.ok("volume move db/data.1 m2");
+        assert_eq!(server.ok("volume ls").matches("m2").count(), 2);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn disk_pressure_names_the_volume_that_takes_the_space_or_the_inodes() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.deploy("db", "volumes = ['data:/data', 'media:/media']");
+        let worker = small_worker(lab, &server);
+        server.ok("stop db");
+        server.ok("volume move db/data.1 m2");
+        wait_for_text("media.1/data", || worker.shell("ls -d d2/volumes/default/db/*/data || true"));
+
+        worker.shell("cd d2/volumes/default/db/data.1/data; touch $(seq 1950)");
+        server.wait_for("cluster status", "too many files; its largest volumes: db/data.1");
+        worker.shell("rm d2/volumes/default/db/data.1/data/*");
+        server.wait_for("events", "disk-pressure is resolved on node m2");
+
+        worker.shell("fallocate -l 55M d2/volumes/default/db/media.1/data/film");
+        server.wait_for("cluster status", "free; its largest volumes: db/media.1");
+    });
+}
+
+#[test]
+fn synced_mount_keeps_written_and_imported_files_and_shares_its_subdirectory() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.shell(
+            "mkdir -p shop/src/static; cd shop; echo one >src/main.py; echo none >src/users.json
+             echo 'services:
+               web: { image: shop:1, expose: [8080], volumes: [./src:/app] }
+               proxy: { image: shop:1, expose: [8080], volumes: [./src/static:/static:ro] }' >compose.yaml",
+        );
+        let deploy = || server.ok("deploy -f shop/compose.yaml 2>&1");
+        let files = "exec -a shop-web -- cat /app/main.py /app/users.json";
+
+        deploy();
+        server.ok("exec -a shop-web -- sh -c 'echo ann >/app/users.json; echo css >/app/static/a.css'");
+        assert_eq!(server.ok("exec -a shop-proxy -- cat /static/a.css"), "css\n");
+
+        server.shell("echo two >shop/src/main.py; echo demo >shop/src/users.json");
+        assert_contains(&deploy(), "warning: conflict in shop-web: \"/app/users.json\"");
+        assert_eq!(server.ok(files), "two\nann\n");
+
+        let volume = server.ok("volume ls | grep -o 'shop-web/files-[^ ]*'");
+        server.shell("echo bob >users.json; tar -cf users.tar users.json");
+        server.ok("stop shop-web");
+        server.ok(&format!("volume import {} users.tar --force", volume.trim()));
+        server.ok("start shop-web");
+        server.wait_for(files, "two\nbob\n");
+    });
+}
+
+#[test]
+fn every_copy_of_a_volume_keeps_links_holes_and_metadata() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.shell(
+            "mkdir -p shop/data; cd shop/data
+             echo 'services: { db: { image: shop:1, expose: [8080], volumes: [./data:/data] } }' >../compose.yaml
+             echo rows >a.db; ln a.db b.db; ln -s a.db link; mkfifo pipe; truncate -s 50M sparse
+             chown 7:8 a.db; chmod 640 a.db; touch -d @1000 a.db",
+        );
+        rustix::fs::setxattr(
+            lab.path("shop/data/a.db"),
+            "user.tag",
+            b"blue",
+            rustix::fs::XattrFlags::empty(),
+        )
+        .unwrap();
+
+        let check = |host: &Host| {
+            let data = host.data().join("volumes/default/shop-db/dir-data.1/data");
+            let script = "stat -c '%h %u:%g %a %Y' b.db; stat -c '%s %b' sparse; stat -c %F pipe; cat link";
+            wait_for_text("2 7:8 640 1000\n52428800 0\nfifo\nrows\n", || {
+                host.shell(&format!("(cd {}; {script}) 2>&1 || true", data.display()))
+            });
+            let mut value = [0; 4];
+            rustix::fs::getxattr(data.join("b.db"), "user.tag", &mut value[..]).unwrap();
+            assert_eq!(&value, b"blue");
+        };
+
+        server.ok("deploy -f shop/compose.yaml");
+        check(&server);
+
+        let worker = lab.join(2, &server, "--worker");
+        server.ok("stop shop-db");
+        server.ok("volume move shop-db/dir-data.1 m2");
+        check(&worker);
+
+        server.ok("backups set --store store");
+        server.ok("backups run shop-db");
+        worker.shell("rm d2/volumes/default/shop-db/dir-data.1/data/b.db");
+        let id = server.json("backups ls shop-db")["backups"][0]["id"].clone();
+        server.ok(&format!("backups restore shop-db/dir-data --id {id}"));
+        check(&worker);
+    });
+}
