@@ -498,6 +498,7 @@ impl Containers for Host {
         }
 
         self.await_lent_volumes(assignment).await?;
+        super::volumes::overrun::check_within_size(&self.volumes, assignment).await?;
         let (launch, mounting) = self.launch(assignment, attempt).await?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {

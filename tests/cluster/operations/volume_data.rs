@@ -16,7 +16,6 @@ fn failed_move_or_import_leaves_the_volumes_and_the_destination_as_they_were() {
         server.deploy("db", "volumes = ['data:/data', 'media:/media']");
         let worker = small_worker(lab, &server);
         server.ok("stop db");
-        server.ok("volume export db/data.1 data.tar");
         let media = "d1/volumes/default/db/media.1/data";
 
         server.shell(&format!("head -c 58M /dev/zero >{media}/film; tar -C {media} -cf film.tar ."));
@@ -116,7 +115,7 @@ fn every_copy_of_a_volume_keeps_links_holes_and_metadata() {
             wait_for_text("2 7:8 640 1000\n52428800 0\nfifo\nrows\n", || {
                 host.shell(&format!("(cd {}; {script}) 2>&1 || true", data.display()))
             });
-            let mut value = [0; 4];
+            let mut value = [0_u8; 4];
             rustix::fs::getxattr(data.join("b.db"), "user.tag", &mut value[..]).unwrap();
             assert_eq!(&value, b"blue");
         };
@@ -135,5 +134,28 @@ fn every_copy_of_a_volume_keeps_links_holes_and_metadata() {
         let id = server.json("backups ls shop-db")["backups"][0]["id"].clone();
         server.ok(&format!("backups restore shop-db/dir-data --id {id}"));
         check(&worker);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn instance_that_fills_the_disk_beyond_its_size_stops_until_there_is_space() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let worker = small_worker(lab, &server);
+        server.ok("node cordon m1");
+        for app in ["db", "logs"] {
+            // Older kernels cannot map the ids of a tmpfs.
+            server
+                .deploy(app, "userns = 'host'\nvolumes = [{ name = 'data', path = '/data', size = '10MB' }]");
+        }
+
+        let log = "d2/volumes/default/logs/data.1/data/log";
+        worker.shell(&format!("fallocate -l 62500000 {log}"));
+        server.wait_for("why logs", "above its size of 10 MB");
+        server.ok("exec db/web.1 -- sh -c 'echo row >/data/rows'");
+
+        worker.shell(&format!("rm {log}"));
+        server.wait_for("exec logs/web.1 -- echo started again", "started again");
     });
 }
