@@ -1,8 +1,10 @@
-//! The CLI's connection to the API, which names the chosen tenant in every request.
+//! The CLI's connection to the API, which names the chosen tenant in every request, and gives each write an id.
 
 use crate::failure::Failure;
 use http::{HeaderValue, Request};
-use nodectl_proto::raw::{RawClient, TENANT_KEY};
+use nodectl_base::clock;
+use nodectl_proto::policy;
+use nodectl_proto::raw::{REQUEST_ID_KEY, RawClient, TENANT_KEY};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::{Code, transport};
@@ -65,7 +67,33 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let request = self.with_tenant(request);
+        let request = with_request_id(self.with_tenant(request));
         Service::call(&mut self.transport, request)
+    }
+}
+
+/// Makes a write safe to repeat, as a load balancer between the client and the servers may do.
+fn with_request_id(mut request: Request<Body>) -> Request<Body> {
+    let method = policy::find_path(request.uri().path());
+    if method.is_some_and(|method| method.is_unary && method.takes_request_id()) {
+        request.headers_mut().entry(REQUEST_ID_KEY).or_insert_with(|| clock::random_u64().into());
+    }
+    request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request_id(path: &str) -> Option<HeaderValue> {
+        let request = with_request_id(Request::post(path).body(Body::empty()).unwrap());
+        request.headers().get("nodectl-request-id").cloned()
+    }
+
+    #[test]
+    fn each_write_has_its_own_request_id_and_a_read_has_none() {
+        let rollback = "/nodectl.v1.Apps/Rollback";
+        assert_ne!(request_id(rollback).unwrap(), request_id(rollback).unwrap());
+        assert_eq!(request_id("/nodectl.v1.Apps/List"), None);
     }
 }
