@@ -45,7 +45,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 /// The seed count in CI: about 80 CPU-seconds, unoptimised.
-const DEFAULT_SEEDS: u64 = 200;
+const CI_SEEDS: u64 = 200;
+/// The seed count of a plain `cargo test`.
+const QUICK_SEEDS: u64 = 8;
 
 fn kept_seeds() -> Vec<u64> {
     let lines = include_str!("seeds.txt").lines();
@@ -94,7 +96,8 @@ fn every_seed_keeps_the_invariants_and_converges() {
         return;
     }
 
-    let count = number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let default_count = if std::env::var_os("NODECTL_TESTS").is_some() { CI_SEEDS } else { QUICK_SEEDS };
+    let count = number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(default_count);
     let first = number_from_environment("NODECTL_SIM_FIRST").unwrap_or(1);
     let begun = Instant::now();
     let mut coverage = Coverage::default();
@@ -120,8 +123,8 @@ fn every_seed_keeps_the_invariants_and_converges() {
         println!("{times:>8} {what}");
     }
 
-    // Fewer seeds may miss something; the default ones must not.
-    if first == 1 && count >= DEFAULT_SEEDS {
+    // Fewer seeds may miss something; those of CI must not.
+    if first == 1 && count >= CI_SEEDS {
         let missing: Vec<_> =
             coverage::MUST_HAPPEN.iter().filter(|what| !coverage.counts.contains_key(*what)).collect();
         assert!(missing.is_empty(), "never happened: {missing:#?}");
