@@ -1,5 +1,6 @@
 //! The examples that users copy: the README's manifests, the guides and `examples/shop`.
 
+mod grpc;
 mod page;
 mod production;
 mod readme;
