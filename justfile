@@ -22,6 +22,7 @@ test-full:
     PROPTEST_RNG_SEED={{seed}} NODECTL_TESTS=strict RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 NODECTL_BACKUP_ROUNDS=50 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 NODECTL_FAILOVERS=200 \
         {{cargo_test}} --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
+    tests/manual/replay.py target/debug/nodectl
     tests/operator/main.py --minutes 60
     tests/ssh/run target/debug/nodectl
     cargo build --locked --release

@@ -1,0 +1,146 @@
+#!/usr/bin/env bash
+# The functions that the guides call in their replay comments. replay.py sources this file in new
+# network, mount and process namespaces, with a scratch directory as the home directory.
+
+FIXTURES=$(dirname "${BASH_SOURCE[0]}")
+
+# The machine is 10.0.0.1, has no route out, and is its own name server and certificate authority.
+prepare_machine() {
+    [ $$ = 1 ] || { echo "run this through replay.py"; return 1; }
+    export NODECTL_NO_DOCKER_HUB=1 SSL_CERT_FILE=~/ca.pem USER=ann TZ=UTC
+    mkdir ~/lib ~/srv
+    echo nameserver 127.0.0.1 >~/resolv.conf
+    mount --bind ~/lib /var/lib && mount --bind ~/srv /srv && mount -t tmpfs tmpfs /run &&
+        mount --bind ~/resolv.conf /etc/resolv.conf || return
+
+    hostname node-1
+    ip link set lo up
+    ip link add eth0 up type veth peer name lan
+    ip link set lan up
+    ip address add 10.0.0.1/24 dev eth0
+    ip route add default dev eth0
+
+    start_name_server && start_certificate_authority && write_image && mkdir /srv/shop && cd /srv/shop || return
+}
+
+start_name_server() {
+    keymgr -t nodectl hmac-sha256 >~/tsig.key
+    printf '%s\n' '@ SOA ns1 admin 1 60 60 600 1' '@ NS ns1' 'ns1 A 127.0.0.1' '* A 10.0.0.1' >~/example.com.zone
+    cat ~/tsig.key - >~/knot.conf <<END
+server:
+  listen: 127.0.0.1@53
+  rundir: $HOME
+database:
+  storage: $HOME
+acl:
+  - id: update
+    key: nodectl
+    action: update
+zone:
+  - domain: example.com
+    storage: $HOME
+    acl: update
+END
+    knotd -c ~/knot.conf &>~/knot.log &
+}
+
+start_certificate_authority() {
+    new_certificate -subj '/CN=Example CA' -keyout ~/ca.key -out ~/ca.pem
+    certify '*.example.com' ~/server.pem ~/server.key
+    cat >~/pebble.json <<END
+{"pebble": {"listenAddress": "10.0.0.1:14000", "certificate": "$HOME/server.pem", "privateKey": "$HOME/server.key",
+  "certificateValidityPeriod": 7776000}}
+END
+    PEBBLE_VA_ALWAYS_VALID=1 PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 \
+        pebble -config ~/pebble.json &>~/pebble.log &
+}
+
+new_certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 "$@"; }
+
+# certify HOST CERTIFICATE KEY
+certify() {
+    new_certificate -CA ~/ca.pem -CAkey ~/ca.key -subj "/CN=$1" -addext "subjectAltName=DNS:$1" \
+        -addext basicConstraints=CA:FALSE -out "$2" -keyout "$3"
+}
+
+# BusyBox with the files of image/ stands in for every image of the guides.
+write_image() {
+    cp -r "$FIXTURES/image" ~/rootfs
+    cp "$(command -v busybox)" ~/rootfs/bin/
+    chroot ~/rootfs /bin/busybox --install -s /bin
+    tar -C ~/rootfs -cf ~/layer.tar .
+    umoci init --layout ~/layout && umoci new --image ~/layout:base &&
+        umoci raw add-layer --image ~/layout:base ~/layer.tar
+}
+
+# images NAME:TAG...
+images() {
+    local name
+    for name; do
+        umoci config --image ~/layout:base --tag next --config.cmd bin/server --config.env "IMAGE=$name" &&
+            skopeo --insecure-policy copy "oci:$HOME/layout:next" "oci-archive:$HOME/image.tar:$name" &&
+            nodectl image load ~/image.tar || return
+    done
+}
+
+# one_node [OPTION OF init...]
+one_node() {
+    nodectl init --advertise 10.0.0.1 --zone a --no-tokens "$@" &>~/node.log &
+    await '^ready' cat ~/node.log &&
+        nodectl ingress set --acme-directory https://ca.example.com:14000/dir && images shop:1.4
+}
+
+three_nodes() {
+    export NODECTL_ADDR=unix:///var/lib/nodectl-nodes/api.sock
+    nodectl dev --nodes 3 &>~/node.log &
+    await 'any 1 node ✔' nodectl cluster show && images shop:1.4
+}
+
+# Writes the manifest of `shop`, with the given lines.
+manifest() { printf '%s\n' 'app = "shop"' 'image = "shop:1.4"' "$@" >nodectl.toml; }
+
+shop() { manifest "$@" && nodectl deploy --yes; }
+
+# Prints the page's latest example.
+example() { cat ~/block; }
+
+# await PATTERN COMMAND...
+await() {
+    local deadline=$((SECONDS + 120))
+    until grep -Eq "$1" <<<"$("${@:2}" 2>&1)"; do
+        [ $SECONDS -lt $deadline ] || { "${@:2}"; return 1; }
+        sleep 0.5
+    done
+}
+
+# Accepts every request at port 9000, as a webhook or log collector does.
+start_receiver() {
+    python3 -c '
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+class Accept(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(200)
+        self.end_headers()
+
+    do_GET = do_POST
+
+ThreadingHTTPServer(("10.0.0.1", 9000), Accept).serve_forever()' &>~/receiver.log &
+    await 200 curl -si http://10.0.0.1:9000/
+}
+
+commit() {
+    git init -q -b main && git add -A && git -c user.name=Ann -c user.email=ann@example.com commit -m "$1"
+}
+
+# tenant_with_app TENANT APP
+tenant_with_app() {
+    nodectl tenant add "$1" && NODECTL_TENANT=$1 images "$2:1" && nodectl --tenant "$1" deploy --image "$2:1"
+}
+
+new_ssh_key() {
+    export GIT_SSH_COMMAND="ssh -q -F none -i $HOME/.ssh/id_ed25519 -o UserKnownHostsFile=$HOME/.ssh/known_hosts"
+    GIT_SSH_COMMAND+=" -o StrictHostKeyChecking=accept-new"
+    mkdir ~/.ssh && ssh-keygen -q -t ed25519 -N '' -C ann@laptop -f ~/.ssh/id_ed25519
+}
