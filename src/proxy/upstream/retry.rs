@@ -8,8 +8,9 @@ use crate::http::pages::Problem;
 use nodectl_model::backoff::Backoff;
 use std::time::Duration;
 
-/// Maximum attempts that may fail after the request was sent, in case all backends are broken.
-const MAX_BROKEN: u8 = 5;
+/// Maximum attempts that may fail after the request was sent. The nodes of a zone fail together, so the first retry
+/// may go to a node that is lost but not yet suspected.
+const MAX_BROKEN: u8 = 3;
 /// How many of those the app itself may break, because the request may be the cause of its crash.
 const MAX_BROKEN_BY_APP: u8 = 2;
 /// Maximum attempts in total, most of them refused before anything was sent. Allows for a release with many
@@ -228,6 +229,22 @@ mod tests {
         let mut retries = Retries::new(Drawn::default(), false);
         let decisions = [(); 3].map(|()| fail(&mut retries, Failure::NodeSuspected, Resend::Always));
         assert_eq!(decisions, [Retry, RetryWithinBudget, GiveUp]);
+    }
+
+    #[test]
+    fn lost_nodes_allow_one_more_retry_than_crashes() {
+        for (by, expected) in [(By::App, 1), (By::Node, 2)] {
+            let mut retries = Retries::new(Drawn::default(), false);
+            let decisions = std::iter::repeat_with(|| {
+                retries.handle_failure(FailedAttempt {
+                    failure: Failure::Broken(by),
+                    backend: BACKEND,
+                    resend: Resend::Always,
+                    max_retries: None,
+                })
+            });
+            assert_eq!(decisions.take_while(|decision| *decision != GiveUp).count(), expected, "{by:?}");
+        }
     }
 
     #[test]
