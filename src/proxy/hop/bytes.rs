@@ -134,6 +134,7 @@ async fn request_multiplexed(
         }
     };
 
+    peer.has_tunnelled.set(true);
     let (feed, raw) = Raw::new();
     let request = request.map(|()| Outgoing::Raw(raw));
     let mut sender = stream.sender();

@@ -155,6 +155,12 @@ impl Hops {
         self.connections.borrow().values().for_each(|connection| connection.signals.finish());
     }
 
+    /// The last step of a drain, after all clients have left.
+    pub async fn flush_tunnels(&self) {
+        let peers: Vec<_> = self.peers.borrow().values().cloned().collect();
+        futures_util::future::join_all(peers.iter().map(|peer| peer.flush_tunnels())).await;
+    }
+
     /// Whether further TCP streams must share HTTP/2 connections, so that descriptors and slots remain for requests.
     pub(super) fn is_crowded(&self, limits: &Limits) -> bool {
         self.connections.borrow().len() > (MAX_CONNECTIONS / 2).min(limits.max_connections / 4)

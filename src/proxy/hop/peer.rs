@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 /// (streams, connections): another connection is opened when the least loaded one has this many streams, up
@@ -61,6 +61,10 @@ pub struct Peer {
     connections: RefCell<Vec<Rc<Connection>>>,
     /// Held while connecting, so that other requests wait for the result.
     connecting: tokio::sync::Mutex<()>,
+    /// Has a receiver for each open HTTP/2 socket.
+    sockets: watch::Sender<()>,
+    /// Unlike a request, a tunnel can end with data that no response confirms.
+    pub(super) has_tunnelled: Cell<bool>,
 }
 
 #[derive(Debug)]
@@ -111,6 +115,8 @@ impl Peer {
             dedicated: Pool::default(),
             connections: RefCell::default(),
             connecting: tokio::sync::Mutex::default(),
+            sockets: watch::Sender::new(()),
+            has_tunnelled: Cell::new(false),
         }
     }
 
@@ -133,6 +139,19 @@ impl Peer {
             connection.sever();
         }
         self.suspicion.notify_waiters();
+    }
+
+    /// Closes the connections, and waits until the peer has received the ends of their tunnels.
+    pub(super) async fn flush_tunnels(&self) {
+        if !self.has_tunnelled.get() {
+            return;
+        }
+
+        self.connections.borrow_mut().clear();
+        tokio::select! {
+            () = self.sockets.closed() => {}
+            () = self.until_suspected() => {}
+        }
     }
 
     /// Waits until the peer has left the cluster.
@@ -267,7 +286,7 @@ impl Peer {
         let addresses = self.addresses.borrow().clone();
         let mut error = Unreachable::NoAddress;
         for (at, address) in addresses.iter().enumerate() {
-            match connect(self.node, *address, tls, timeout).await {
+            match connect(self.node, *address, tls, timeout, self.sockets.subscribe()).await {
                 Ok(connection) => {
                     // Try this address first next time.
                     let mut addresses = self.addresses.borrow_mut();
@@ -303,6 +322,7 @@ async fn connect(
     address: SocketAddr,
     tls: &Arc<Tls>,
     timeout: Duration,
+    open: watch::Receiver<()>,
 ) -> io::Result<Connection> {
     let late = |_| io::Error::from(io::ErrorKind::TimedOut);
     let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.map_err(late)??;
@@ -311,7 +331,7 @@ async fn connect(
     let socket = stream.as_fd().try_clone_to_owned()?;
     let (stream, met) =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(node, stream)).await.map_err(late)??;
-    let (stream, first_bytes) = Heard::new(stream);
+    let (stream, first_bytes) = Heard::new(stream, open);
     let (sender, connection) =
         client_builder().handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::task::spawn_local(async move {

@@ -55,6 +55,7 @@ pub async fn attempt(
 
     let (feed, body) = match upstream_request.upgrade {
         true => {
+            peer.has_tunnelled.set(true);
             let (feed, raw) = Raw::new();
             (Some(feed), Outgoing::Raw(raw))
         }

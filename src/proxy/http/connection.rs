@@ -33,7 +33,7 @@ pub const MAX_HEADER_FIELDS: usize = 1000;
 pub const USUAL_HEADER_FIELDS: usize = 100;
 const MAX_STREAMS: u32 = 128;
 /// The longest wait for the other end to close. The same as `lingering_time` in nginx.
-const LINGER: Duration = Duration::from_secs(30);
+pub const LINGER: Duration = Duration::from_secs(30);
 
 /// Serves a client until the connection ends, or is asked for a graceful shutdown. `inside` is set for a
 /// container that connected to an app's internal address.

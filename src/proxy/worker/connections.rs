@@ -158,7 +158,7 @@ impl Worker {
             let ended = self.ended.notified();
             self.hops.finish();
             if self.connections.borrow().is_empty() && self.hops.is_empty() {
-                return;
+                return self.hops.flush_tunnels().await;
             }
             ended.await;
         }
