@@ -3,6 +3,7 @@
 //! A server with one worker answers a check only after the requests ahead of it. So a timeout with requests in
 //! flight starts a *long check*, which may wait as long as a request. If that times out too, every request ahead
 //! of it has used up its time, and the instance is stuck however many new requests arrive.
+//! The timeout does not limit the body of a response, so the long check is repeated while a body makes progress.
 
 use super::{Answer, Gate};
 use futures_util::FutureExt;
@@ -16,6 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The proxy's timeout for a route that sets none.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// An endless stream must not block the only worker, or hide a deadlock, for ever.
+const LONG_CHECKS_MAX: u32 = 10;
 
 /// The HTTP requests of one attempt.
 pub(crate) struct Traffic {
@@ -23,6 +26,8 @@ pub(crate) struct Traffic {
     /// The longest of the process's routes.
     request_timeout: Duration,
     has_requests: Box<dyn Fn() -> BoxFuture<'static, Option<bool>> + Send + Sync>,
+    /// Within the last `request_timeout`.
+    has_streamed: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
 }
 
 impl Traffic {
@@ -45,11 +50,16 @@ impl Traffic {
             timeouts.into_iter().map(|ms| ms.map_or(DEFAULT_REQUEST_TIMEOUT, Duration::from_millis)).max()?;
 
         let instance = assignment.instance.id;
+        let stream_gate = Arc::clone(&gate);
+        let has_streamed = Box::new(move || {
+            let gate = Arc::clone(&stream_gate);
+            async move { gate.has_streamed(instance, attempt, request_timeout).await }.boxed()
+        });
         let has_requests = Box::new(move || {
             let gate = Arc::clone(&gate);
             async move { gate.has_requests(instance, attempt).await }.boxed()
         });
-        Some(Self { instance, request_timeout, has_requests })
+        Some(Self { instance, request_timeout, has_requests, has_streamed })
     }
 }
 
@@ -76,6 +86,7 @@ enum State {
     Idle,
     Waiting {
         long_check: AbortOnDropHandle<Answer>,
+        long_checks: u32,
         timeouts: usize,
     },
     Stuck,
@@ -109,19 +120,27 @@ impl<'a> Timeouts<'a> {
 
                 tracing::debug!(instance, "a health check timed out behind requests; waiting for them");
                 let long_check = AbortOnDropHandle::new(background::spawn(check(traffic.request_timeout)));
-                self.state = State::Waiting { long_check, timeouts: 1 };
+                self.state = State::Waiting { long_check, long_checks: 1, timeouts: 1 };
                 Verdict::Undecided
             }
-            State::Waiting { long_check, timeouts } => {
+            State::Waiting { long_check, long_checks, timeouts } => {
                 *timeouts += 1;
                 let timeouts = *timeouts;
-                match long_check.now_or_never() {
+                match (&mut *long_check).now_or_never() {
                     None => Verdict::Undecided,
                     Some(Ok(late)) if !late.is_timeout() => {
                         self.state = State::Responsive;
                         Verdict::Late(late)
                     }
                     Some(_) => {
+                        if *long_checks < LONG_CHECKS_MAX && (traffic.has_streamed)().await {
+                            tracing::debug!(instance, "a response is still streaming; waiting for it");
+                            *long_checks += 1;
+                            *long_check =
+                                AbortOnDropHandle::new(background::spawn(check(traffic.request_timeout)));
+                            return Verdict::Undecided;
+                        }
+
                         tracing::info!(
                             instance,
                             "an instance answered no health check within its request timeout"

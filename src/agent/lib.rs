@@ -116,6 +116,16 @@ pub trait Gate: Send + Sync + 'static {
     ) -> impl Future<Output = Option<bool>> + Send {
         std::future::ready(Some(false))
     }
+    /// Whether the attempt has sent part of a long response within `period`.
+    #[doc(hidden)]
+    fn has_streamed(
+        &self,
+        _instance: InstanceId,
+        _attempt: u32,
+        _period: Duration,
+    ) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
 }
 
 /// The destination of status reports.

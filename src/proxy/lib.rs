@@ -28,6 +28,7 @@ mod edge;
 mod hop;
 pub mod http;
 mod inside;
+mod long_responses;
 mod process;
 mod project;
 mod routing;

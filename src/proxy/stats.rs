@@ -129,6 +129,7 @@ impl Stats {
             unrouted: self.unrouted,
             denied: self.denied,
             suspected: self.suspected.iter().map(|node| convert::id_to_wire(node.0)).collect(),
+            long_responses: Vec::new(),
         }
     }
 

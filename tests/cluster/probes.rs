@@ -62,6 +62,23 @@ fn liveness_check_waits_for_a_slow_request() {
 }
 
 #[test]
+fn download_that_outlasts_the_request_timeout_is_not_a_deadlock() {
+    on_own_network(|| {
+        let node = Node::start();
+        let worker = ONE_WORKER.replace(
+            "sleep $QUERY_STRING",
+            "for n in 1 2 3 4 5 6 7 8; do echo Content-Type: text/plain; echo; sleep 1; done",
+        );
+        let settings = format!("health = {QUICK_CHECK}\n[[route]]\nhost = 'shop.localhost'\ntimeout = '4s'");
+        deploy(&node, &format!("{worker}\n{OK}"), &settings).unwrap();
+
+        assert_eq!(visit("?download"), 200);
+        assert_eq!(visit(""), 200);
+        assert_eq!(attempt(&node), 1);
+    });
+}
+
+#[test]
 fn deadlock_is_restarted_under_steady_traffic() {
     on_own_network(|| {
         let node = Node::start();

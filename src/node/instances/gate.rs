@@ -20,4 +20,9 @@ impl Gate for ProxyGate {
         let stats = self.0.stats().await.ok()?;
         Some(stats.instances.get(&(instance, attempt))?.in_flight > 0)
     }
+
+    async fn has_streamed(&self, instance: InstanceId, attempt: u32, period: Duration) -> bool {
+        // Without a proxy, no response is in flight.
+        self.0.has_streamed(instance, attempt, period).await.unwrap_or(false)
+    }
 }

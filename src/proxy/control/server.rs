@@ -254,7 +254,11 @@ impl Control {
                 self.close_gate(gate, out.clone());
                 None
             }
-            wire::Body::AskStats(number) => Some(wire::Body::Stats(self.stats().await.to_wire(number.value))),
+            wire::Body::AskStats(number) => {
+                let mut stats = self.stats().await.to_wire(number.value);
+                stats.long_responses = crate::long_responses::report();
+                Some(wire::Body::Stats(stats))
+            }
             wire::Body::AccessQuery(query) => Some(wire::Body::AccessPage(self.access_log(&query).await)),
             wire::Body::TakeBacklogs(number) => {
                 Some(wire::Body::Backlogs(self.take_backlogs(number.value).await))

@@ -5,6 +5,7 @@ use super::guard::Watched;
 use super::headers;
 use super::received::{Received, poll_http2};
 use crate::hop::{Raw, Stream};
+use crate::long_responses::Progress;
 use crate::routing::access_log::{Outcome, Pending};
 use crate::routing::compress::Gzip;
 use crate::stats::{ServiceCounters, count};
@@ -404,13 +405,14 @@ impl Source {
 pub struct Download {
     /// `None` after the end of the body.
     source: Option<(Source, Lease)>,
+    progress: Progress,
     counters: Rc<ServiceCounters>,
     active: Active,
 }
 
 impl Download {
     pub fn new(source: Source, lease: Lease, counters: Rc<ServiceCounters>, active: Active) -> Self {
-        Self { source: Some((source, lease)), counters, active }
+        Self { source: Some((source, lease)), progress: Progress::begin(), counters, active }
     }
 
     pub fn record_error(&mut self, error: &dyn std::error::Error) {
@@ -419,9 +421,12 @@ impl Download {
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
-        let Some((source, _)) = &mut self.source else { return Poll::Ready(None) };
+        let Some((source, lease)) = &mut self.source else { return Poll::Ready(None) };
         let frame = match ready!(source.poll_frame(cx)) {
-            Some(Ok(frame)) => frame,
+            Some(Ok(frame)) => {
+                self.progress.handle_data(lease.backend());
+                frame
+            }
             Some(Err(error)) => {
                 self.record_error(&error);
                 return Poll::Ready(Some(Err(error)));

@@ -10,7 +10,7 @@ mod task;
 use super::callers::CallerHandle;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, ProxyProcess};
-use super::{convert, handover};
+use super::{convert, handover, wire};
 use crate::edge::handle::EdgeHandle;
 use crate::edge::listeners::ListenerSet;
 use crate::stats::Stats;
@@ -53,7 +53,7 @@ pub struct GateClosed {
 
 enum SupervisorRequest {
     Gate { instance: InstanceId, attempt: u32, drain: Duration, reply: oneshot::Sender<GateClosed> },
-    Stats { reply: oneshot::Sender<Stats> },
+    Stats { reply: oneshot::Sender<wire::Stats> },
     AccessLog { query: AccessQuery, reply: oneshot::Sender<AccessPage> },
     TakeBacklogs { reply: oneshot::Sender<Vec<ServiceBacklog>> },
     EndKeepAlive { duration: Duration },
@@ -207,6 +207,27 @@ impl Supervisor {
     /// # Errors
     /// No proxy responded.
     pub async fn stats(&self) -> Result<Stats, Error> {
+        self.wire_stats().await.map(Stats::from_wire)
+    }
+
+    /// Whether a local instance has sent part of a long response within `period`.
+    ///
+    /// # Errors
+    /// As [`Self::stats`].
+    #[doc(hidden)]
+    pub async fn has_streamed(
+        &self,
+        instance: InstanceId,
+        attempt: u32,
+        period: Duration,
+    ) -> Result<bool, Error> {
+        let responses = self.wire_stats().await?.long_responses;
+        Ok(responses.iter().any(|it| {
+            it.instance == instance.0 && it.attempt == attempt && Duration::from_millis(it.idle_ms) < period
+        }))
+    }
+
+    async fn wire_stats(&self) -> Result<wire::Stats, Error> {
         let (reply, response) = oneshot::channel();
         send_request(&self.requests, SupervisorRequest::Stats { reply }, response, ANSWER_TIMEOUT).await
     }

@@ -8,7 +8,6 @@ use super::super::{convert, handover, wire};
 use super::{Event, GateClosed, SupervisorRequest, blocking};
 use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
-use crate::stats::Stats;
 use crate::{AccessPage, AccessQuery, Config, ServiceBacklog};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ViewVersion};
@@ -54,7 +53,7 @@ pub(super) struct Task {
     /// Closed gates, oldest first.
     pub(super) gates: VecDeque<wire::CloseGate>,
     pub(super) waiting_gates: BTreeMap<u64, (wire::CloseGate, oneshot::Sender<GateClosed>)>,
-    pub(super) waiting_stats: BTreeMap<u64, oneshot::Sender<Stats>>,
+    pub(super) waiting_stats: BTreeMap<u64, oneshot::Sender<wire::Stats>>,
     pub(super) waiting_logs: BTreeMap<u64, oneshot::Sender<AccessPage>>,
     pub(super) waiting_backlogs: BTreeMap<u64, oneshot::Sender<Vec<ServiceBacklog>>>,
     /// The time of the last log line about each instance and attempt.
@@ -297,7 +296,7 @@ impl Task {
             }
             Some(wire::Body::Stats(stats)) => {
                 if let Some(reply) = self.waiting_stats.remove(&stats.request) {
-                    let _ = reply.send(Stats::from_wire(stats));
+                    let _ = reply.send(stats);
                 }
             }
             Some(wire::Body::AccessPage(page)) => {

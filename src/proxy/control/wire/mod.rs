@@ -255,6 +255,19 @@ pub struct Stats {
     pub suspected: Vec<Vec<u8>>,
     #[prost(uint64, tag = "7")]
     pub denied: u64,
+    #[prost(message, repeated, tag = "640")]
+    pub long_responses: Vec<LongResponse>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct LongResponse {
+    #[prost(uint64, tag = "1")]
+    pub instance: u64,
+    #[prost(uint32, tag = "2")]
+    pub attempt: u32,
+    /// The time since the instance last sent part of one.
+    #[prost(uint64, tag = "3")]
+    pub idle_ms: u64,
 }
 
 /// `proxy::Limits`.
