@@ -4,6 +4,7 @@
 
 use super::listing::Listing;
 use super::{languages, package};
+use regex::Regex;
 use serde_json::Value;
 
 type Pairs = &'static [(&'static str, &'static str)];
@@ -20,6 +21,14 @@ pub struct Framework {
     pub runtime: Runtime,
     /// It is recognized by one of these dependencies.
     packages: &'static [&'static str],
+    /// A further condition.
+    applies: fn(&Listing<'_>) -> bool,
+    /// The generated `start` script, which the default replaces.
+    pub replaces: Option<&'static str>,
+    /// Becomes the `build` script of a project that has none.
+    pub build_script: Option<&'static str>,
+    /// The directory that is served as a static site.
+    pub site: Option<&'static str>,
     /// The first file that exists after the build selects its command.
     pub starts: Pairs,
     /// Added to the source if they are missing.
@@ -37,6 +46,10 @@ const NODE: Framework = Framework {
     name: "",
     runtime: Runtime::Node,
     packages: &[],
+    applies: |_| true,
+    replaces: None,
+    build_script: None,
+    site: None,
     starts: &[NITRO],
     files: &[],
     build_env: &[],
@@ -69,6 +82,33 @@ pub const FRAMEWORKS: &[Framework] = &[
     },
     Framework { name: "CodeIgniter", packages: &["codeigniter4/framework"], ..PHP },
     Framework { name: "Slim", packages: &["slim/slim"], ..PHP },
+    Framework {
+        name: "Next.js in an Nx workspace",
+        packages: &["@nx/next"],
+        applies: has_one_next_app,
+        build_script: Some("nx run-many --target=build"),
+        starts: &[("nx.json", "npx next start $(dirname apps/*/.next) --hostname 0.0.0.0")],
+        build_env: &[("NX_DAEMON", "false")],
+        ..NODE
+    },
+    Framework {
+        name: "Next.js",
+        packages: &["next"],
+        applies: is_next_export,
+        replaces: Some("next start"),
+        site: Some("out"),
+        starts: &[],
+        ..NODE
+    },
+    Framework {
+        name: "Next.js",
+        packages: &["next"],
+        applies: |source| source.package("").has_server(),
+        replaces: Some("next start"),
+        // Otherwise it redirects to `localhost`, which the proxy cannot tell from an intended redirect.
+        starts: &[("node_modules/.bin/next", "npm start -- --hostname 0.0.0.0")],
+        ..NODE
+    },
     Framework { name: "Nuxt", packages: &["nuxt"], ..NODE },
     Framework {
         name: "SvelteKit",
@@ -95,7 +135,7 @@ pub const FRAMEWORKS: &[Framework] = &[
     },
 ];
 
-/// `None` also for a Node.js project whose `start` script runs a server.
+/// `None` also for a Node.js project whose `start` script runs a server in its own way.
 pub fn detect(source: &Listing<'_>) -> Option<&'static Framework> {
     // The package manager reports a file that is not JSON.
     let read = |file| {
@@ -103,15 +143,33 @@ pub fn detect(source: &Listing<'_>) -> Option<&'static Framework> {
     };
     let composer = read("composer.json");
     // Beside another language, Node.js only builds assets.
-    let has_own_server = source.package("").has_server() || languages::detect(source).len() > 1;
-    let npm = if has_own_server { Value::Null } else { read(package::FILE) };
+    let npm = if languages::detect(source).len() > 1 { Value::Null } else { read(package::FILE) };
+    let has_server = source.package("").has_server();
 
     FRAMEWORKS.iter().find(|framework| {
-        framework.packages.iter().any(|name| match framework.runtime {
+        let has_own_server =
+            has_server && framework.replaces.is_none_or(|script| npm["scripts"]["start"] != script);
+        let is_used = framework.packages.iter().any(|name| match framework.runtime {
             Runtime::Php => composer["require"].get(name).is_some() && source.has(framework.starts[0].0),
-            Runtime::Node => npm["dependencies"].get(name).or(npm["devDependencies"].get(name)).is_some(),
-        })
+            Runtime::Node => {
+                !has_own_server
+                    && npm["dependencies"].get(name).or(npm["devDependencies"].get(name)).is_some()
+            }
+        });
+        is_used && (framework.applies)(source)
     })
+}
+
+/// `next start` refuses to run such a project.
+fn is_next_export(source: &Listing<'_>) -> bool {
+    let setting =
+        Regex::new(r#"(?m)^(?:[\w .:]+=\s*\{)?\s*output:\s*["']export["']"#).expect("a constant pattern");
+    source.paths().any(|path| path.starts_with("next.config.") && setting.is_match(&source.read(path)))
+}
+
+fn has_one_next_app(source: &Listing<'_>) -> bool {
+    let files = source.paths().filter_map(|path| path.strip_prefix("apps/")?.split_once('/'));
+    files.filter(|(_, file)| file.starts_with("next.config.")).count() == 1
 }
 
 #[cfg(test)]
@@ -130,5 +188,33 @@ mod tests {
             let files = [(file, text), ("public/index.php", "")];
             assert_eq!(detect(&Listing::of_texts(&files)).map(|it| it.name), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn next_is_a_site_only_if_it_always_exports() {
+        for (start, config, expected) in [
+            ("next start", "const config = {\n  output: 'export',\n}", Some(Some("out"))),
+            ("next start", "module.exports = { output: \"export\" }", Some(Some("out"))),
+            ("next start", "  // output: 'export',", Some(None)),
+            ("next start", "  output: isPages ? 'export' : undefined,", Some(None)),
+            ("next start -p 80", "", None),
+        ] {
+            let package =
+                serde_json::json!({ "dependencies": { "next": "16" }, "scripts": { "start": start } })
+                    .to_string();
+            let files = [("package.json", package.as_str()), ("next.config.ts", config)];
+            assert_eq!(detect(&Listing::of_texts(&files)).map(|it| it.site), expected, "{start} {config}");
+        }
+    }
+
+    #[test]
+    fn nx_workspace_has_a_default_only_with_one_app() {
+        let files = [
+            ("package.json", r#"{"devDependencies": {"@nx/next": "23"}}"#),
+            ("apps/shop/next.config.js", ""),
+            ("apps/blog/next.config.js", ""),
+        ];
+        assert!(detect(&Listing::of_texts(&files[..2])).is_some());
+        assert!(detect(&Listing::of_texts(&files)).is_none());
     }
 }

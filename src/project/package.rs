@@ -7,13 +7,14 @@ use std::path::Path;
 pub const FILE: &str = "package.json";
 
 /// Commands that serve a project during development. They listen on a port of their own choice.
-const DEVELOPMENT_SERVERS: [&str; 22] = [
+const DEVELOPMENT_SERVERS: [&str; 23] = [
     "astro dev",
     "astro preview",
     "craco start",
     "docusaurus start",
     "eleventy",
     "ember serve",
+    "expo start",
     "gatsby develop",
     "live-server",
     "ng serve",
@@ -137,6 +138,7 @@ mod tests {
     fn a_development_server_is_not_a_server() {
         for (start, has_server, starts_own_code) in [
             ("", false, false),
+            ("expo start", false, false),
             ("vite --open", false, false),
             ("cross-env A=b react-scripts start", false, false),
             ("npm run dev", false, false),

@@ -1,4 +1,4 @@
-//! Finds the command that starts a Django, Flask or FastAPI app that has no Procfile.
+//! Finds the command that starts a Django, Flask, FastAPI or FastHTML app that has no Procfile.
 
 use super::listing::Listing;
 use regex::Regex;
@@ -39,6 +39,9 @@ pub fn start(source: &Listing<'_>) -> Result<Option<Start>, String> {
     for framework in ["Flask", "FastAPI"].into_iter().filter(|name| packages.contains(&name.to_lowercase())) {
         targets.extend(constructed_targets(source, framework));
     }
+    if packages.contains("python-fasthtml") {
+        targets.extend(constructed_targets(source, "FastHTML"));
+    }
 
     match &targets[..] {
         [] => Ok(None),
@@ -54,7 +57,8 @@ pub fn start(source: &Listing<'_>) -> Result<Option<Start>, String> {
 fn command(target: &Target, packages: &BTreeSet<String>, source: &Listing<'_>) -> Result<Start, String> {
     let Target { framework, directory, module, object } = target;
     let has = |name: &str| packages.contains(name);
-    let has_uvicorn = has("uvicorn") || has("fastapi[standard") || has("fastapi[all");
+    let has_uvicorn =
+        has("uvicorn") || has("fastapi[standard") || has("fastapi[all") || has("python-fasthtml");
     let uvicorn = |app: &str| format!("uvicorn {app} --host 0.0.0.0 --port $PORT");
     let gunicorn = |app: &str| format!("gunicorn {app} --bind 0.0.0.0:$PORT");
     let has_module = |name: &str| source.has(&format!("{directory}{}/{name}.py", module.replace('.', "/")));
@@ -124,7 +128,13 @@ fn django_targets(source: &Listing<'_>) -> Vec<Target> {
 
 /// The objects that `framework(…)` creates at the top of a module, or else the app factories.
 fn constructed_targets(source: &Listing<'_>, framework: &'static str) -> Vec<Target> {
-    let constructed = pattern(&format!(r"(?m)^\x{{feff}}?(\w+)\s*(?::[^=\n]+)?=\s*(?:\w+\.)?{framework}\("));
+    // `app, rt = fast_app()` returns the app first.
+    let call = if framework == "FastHTML" {
+        r"(?:FastHTML|fast_app)\(".to_owned()
+    } else {
+        format!(r"{framework}\(")
+    };
+    let constructed = pattern(&format!(r"(?m)^\x{{feff}}?(\w+)\s*(?:[:,][^=\n]+)?=\s*(?:\w+\.)?{call}"));
     let from_factory =
         pattern(r"(?m)^(app|application)\s*(?::[^=\n]+)?=\s*(?:\w+\.)?(?:create|make|get)_app\w*\(");
     let factory = pattern(r"(?m)^def (create_app|make_app)\((?:\s*\w+[^=,)]*=[^,)]*,?)*\s*\)");
@@ -144,7 +154,8 @@ fn constructed_targets(source: &Listing<'_>, framework: &'static str) -> Vec<Tar
         found.map(|(path, it)| target(source, framework, path, format!("{}{suffix}", &it[1]))).collect()
     };
 
-    let is_used = modules.iter().any(|(_, text)| text.contains(&format!("{framework}(")));
+    let call = pattern(&call);
+    let is_used = modules.iter().any(|(_, text)| call.is_match(text));
     let mut kinds = [find(&constructed, ""), find(&from_factory, ""), find(&factory, "()")].into_iter();
     kinds.find(|targets| is_used && !targets.is_empty()).unwrap_or_default()
 }
@@ -178,7 +189,11 @@ mod tests {
     #[test]
     fn the_command_follows_from_the_framework_and_the_installed_server() {
         let poetry = "[tool.poetry.dependencies]\nfastapi = {extras = [\"standard\"], version = \"^0.115\"}";
-        let cases: [(&[(&str, &str)], &str); 9] = [
+        let cases: [(&[(&str, &str)], &str); 10] = [
+            (
+                &[("requirements.txt", "python-fasthtml"), ("main.py", "app, rt = fast_app()")],
+                "uvicorn main:app --host 0.0.0.0 --port $PORT",
+            ),
             (
                 &[
                     ("requirements.txt", "Django==5.1\r\ngunicorn"),

@@ -5,6 +5,8 @@ use crate::dockerfile::{Image, Options, Workspace};
 use crate::executor::Result;
 use crate::layer::{Attributes, Writer};
 use nodectl_project::frameworks::{Framework, Runtime};
+use nodectl_project::package::{self, Package};
+use serde_json::{Value, json};
 use std::path::Path;
 
 /// The default of the PHP buildpack, which publishes the project's root.
@@ -26,6 +28,11 @@ pub(super) fn prepare(
         ));
         return Ok(false);
     }
+    let runs_start_script =
+        plan.current_web.as_ref().is_some_and(|web| package::is_start_command(&web.join(" ")));
+    if plan.is_serving && runs_start_script && framework.replaces.is_some() {
+        return Ok(false);
+    }
     // Cloud Native Buildpacks have other web servers for PHP.
     if plan.is_site
         || plan.site_directory.is_some()
@@ -34,7 +41,17 @@ pub(super) fn prepare(
         return Ok(false);
     }
 
+    if let Some(directory) = framework.site.filter(|_| !plan.has_commands) {
+        plan.site_directory = Some(directory.to_owned());
+    }
+
     let mut writer = Writer::new(workspace.context.to_owned(), &[], options.disk_bytes)?;
+    if let Some(script) = framework.build_script
+        && let Some(text) = with_build_script(&writer.tree.read_text(package::FILE)?, script)
+    {
+        workspace.executor.log(&format!("-----> Default build script for {name}: {script}"));
+        writer.file(Path::new(package::FILE), text.as_bytes(), &Attributes::file(0o644))?;
+    }
     for &(path, text) in framework.files {
         if writer.tree.get(path)?.is_none() {
             workspace.executor.log(&format!("-----> Adding {path} for {name}"));
@@ -53,6 +70,17 @@ pub(super) fn prepare(
         }
     }
     Ok(true)
+}
+
+/// `None` if the `package.json` has such a script, or is invalid, which the package manager reports.
+fn with_build_script(text: &str, script: &str) -> Option<String> {
+    if Package::parse(text, false).has_build() {
+        return None;
+    }
+    let mut document: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()?;
+    let scripts = document.as_object_mut()?.entry("scripts").or_insert_with(|| json!({}));
+    scripts.as_object_mut()?.insert("build".to_owned(), script.into());
+    Some(document.to_string())
 }
 
 /// Returns the command of `web` if the build left a server in `directory`, and gives the image its variables.

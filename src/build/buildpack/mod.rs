@@ -86,6 +86,8 @@ pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Op
 
     let names_web = listed.contains_key("web") || plan.has_web_command;
     let detected = frameworks::detect(&list(&source)?).filter(|_| !names_web);
+    // A static site could not run the Procfile's processes.
+    let detected = detected.filter(|found| found.site.is_none() || listed.is_empty());
     if let Some(found) = detected
         && framework::prepare(workspace, found, &mut plan, options)?
     {
