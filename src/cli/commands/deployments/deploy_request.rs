@@ -3,7 +3,7 @@
 use super::deploy::SourceArguments;
 use super::deploy_source::{Source, check_out, find, select_environment};
 use super::site::{Choice, Folder};
-use super::static_choice::{builds_site, is_static_site, serves_directory};
+use super::static_choice::{builds_site, is_static_site, serves_directory, staticfile_root};
 use crate::client::Client;
 use crate::client::upload::{TransferBar, spawn_upload};
 use crate::commands::images::build::{self, Project};
@@ -99,6 +99,7 @@ async fn prepare(
                 Some(name) => name.clone(),
                 None => app_of(&dir, notes)?,
             };
+            let dir = staticfile_root(&dir)?.unwrap_or(dir);
             let image = if serves_directory(&dir, &app, args.is_static, client, notes).await? {
                 build_site(client, out, &dir, options.site_files(), &app, notes).await?
             } else {

@@ -1,7 +1,7 @@
 //! Finds the source that the arguments of a deploy name: a manifest, a site, code or an image.
 
 use super::deploy::SourceArguments;
-use super::static_choice::builds_site;
+use super::static_choice::{builds_site, staticfile_root};
 use crate::commands::images::build::{self, Checkout};
 use crate::failure::Failure;
 use crate::target::MANIFEST;
@@ -94,7 +94,11 @@ pub(super) fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::R
     let by_default = args.dir.is_none();
     let instead =
         "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
-    match check_dir(&dir, instead)? {
+    let kind = check_dir(&dir, instead);
+    if kind.is_err() && staticfile_root(&dir)?.is_some() {
+        return Ok(Source::Site { dir });
+    }
+    match kind? {
         DirectoryKind::Manifest if by_default => {
             let file = dir.join(MANIFEST);
             notes.push(format!("manifest {}", file.display()));

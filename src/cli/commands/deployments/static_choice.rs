@@ -6,14 +6,27 @@ use crate::output::states;
 use nodectl_project::languages::{self, Page};
 use nodectl_project::listing::Listing;
 use nodectl_project::package::Package;
-use nodectl_project::source::find_dockerfile;
+use nodectl_project::source::{confine, find_dockerfile, read_text};
 use nodectl_proto::v1;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tonic::Code;
 
 /// Whether the directory has a build script whose output may be all there is to serve.
 pub(super) fn builds_site(dir: &Path) -> bool {
     Package::read(dir).builds_site() && find_dockerfile(dir).is_none() && !dir.join("Procfile").is_file()
+}
+
+/// The site that a `Staticfile` names, as on Cloud Foundry and Railway, if the directory has no page of its own.
+pub(super) fn staticfile_root(dir: &Path) -> anyhow::Result<Option<PathBuf>> {
+    if !dir.join("Staticfile").is_file() || dir.join("index.html").is_file() {
+        return Ok(None);
+    }
+    let text = read_text(&confine(dir, "Staticfile")?)?;
+    let Some(value) = text.lines().find_map(|line| line.strip_prefix("root:")?.split(" #").next()) else {
+        return Ok(None);
+    };
+    let root = confine(dir, value.trim().trim_matches(['"', '\'']))?;
+    Ok(root.join("index.html").is_file().then_some(root))
 }
 
 /// Whether a directory with an `index.html` is served as it is; otherwise it is built.
@@ -78,5 +91,23 @@ pub(super) async fn is_static_site(app: &str, client: &Client) -> anyhow::Result
             .entrypoint
             .get(1)
             .is_some_and(|it| it == "static-server")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn staticfile_names_a_site_inside_the_project() {
+        let project = tempfile::tempdir().unwrap();
+        let dir = project.path();
+        std::fs::create_dir(dir.join("www")).unwrap();
+        std::fs::write(dir.join("www/index.html"), "").unwrap();
+
+        std::fs::write(dir.join("Staticfile"), "root: 'www' # built\r\n").unwrap();
+        assert_eq!(staticfile_root(dir).unwrap(), Some(dir.join("www")));
+        std::fs::write(dir.join("Staticfile"), "root: ..").unwrap();
+        assert!(staticfile_root(dir).unwrap_err().to_string().contains("leads outside"));
     }
 }
