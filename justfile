@@ -27,6 +27,7 @@ test-full:
     tests/ssh/run target/debug/nodectl
     cargo build --locked --release
     tests/systemd/run target/release/nodectl
+    tests/frameworks/main.py target/release/nodectl
     tools/build-arm64
     tests/arm64/run target/aarch64-unknown-linux-gnu/debug/nodectl
     .ci/check-macos

@@ -1,0 +1,6 @@
+class NotesController < ApplicationController
+  def create
+    Note.create!(text: params[:text])
+    redirect_to notes_url
+  end
+end
