@@ -53,7 +53,8 @@ fn the_production_guide_works_as_written() {
             .replace("s3://acme-backups/prod --region eu-central-1", home.join("store").to_str().unwrap())
             .replace("db add postgres", &format!("db add --image {} postgres", postgres_image::TAG))
             .replace("nodectl db restore", &format!("{AWAIT_UPLOAD}nodectl db restore"));
-        assert_eq!(super::page::follow(&page, &node), 4);
+        assert_eq!(super::page::follow(&page, &node), 3);
+        assert!(node.ok(&["db", "show", "main"]).contains("; restorable from "));
 
         let without_key =
             "```sh\ncurl -sS -d pot https://shop.example.com/orders\n```\n```text\nwrong API key\n```";
