@@ -8,6 +8,7 @@ use tonic::Status;
 fn release(number: u64, state: &str) -> ReleaseView {
     ReleaseView {
         revision: String::new(),
+        commit_subject: String::new(),
         stacks: String::new(),
         warnings: Vec::new(),
         number,

@@ -22,7 +22,10 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             td { (release.created_by) }
             td class="wrap" { (release.changes.join(", ")) }
             td class="wrap" { code { (release.image_name) } @if !release.stacks.is_empty() { " on " (release.stacks) } }
-            td { code title=(release.revision) { (format!("{:.12}", release.revision)) } }
+            td class="wrap" {
+                code title=(release.revision) { (format!("{:.12}", release.revision)) }
+                " " (release.commit_subject)
+            }
             td class="wrap dim" {
                 (widgets::prose(&release.message))
                 @for warning in &release.warnings { div { "warning: " (widgets::prose(warning)) } }

@@ -62,6 +62,7 @@ fn run() -> Result<bool, Error> {
 
     let mut deploy = Command::new("/proc/self/exe");
     deploy.args(["deploy", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
+    deploy.arg(format!("--commit-subject={:.200}", subject_of(&commit)?));
     match selection {
         Selection::Project(file) if !confine(&root, file)?.is_file() => {
             return Err(Error::Refused(format!("the commit has no file {file:?} to deploy")));
@@ -118,6 +119,11 @@ fn commit_of(object: &str) -> Result<String, Error> {
         return Err(Error::Refused(format!("{object} is neither a commit nor a tag of one")));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+fn subject_of(commit: &str) -> io::Result<String> {
+    let output = Command::new("git").args(["log", "-1", "--format=%s", commit, "--"]).output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().replace(char::is_control, " "))
 }
 
 /// Checks the size of the commit, and returns the paths of its submodules.

@@ -58,6 +58,8 @@ pub struct Source {
     pub build: String,
     /// The defects of the checkout, such as an empty submodule.
     pub warnings: Vec<String>,
+    /// The first line of the commit message; empty if unknown.
+    pub commit_subject: String,
 }
 
 /// The release that a deploy's spec is derived from.
@@ -126,6 +128,15 @@ impl Metadata {
     /// The warnings about the source, then those of the deploy.
     pub fn all_warnings(&self) -> Vec<String> {
         self.source.iter().flat_map(|source| &source.warnings).chain(&self.warnings).cloned().collect()
+    }
+
+    /// Empty if it is unknown, or if an edit has replaced the commit's image.
+    #[doc(hidden)]
+    pub fn commit_subject(&self) -> &str {
+        match &self.source {
+            Some(source) if !self.edits.iter().any(Edit::is_image) => &source.commit_subject,
+            _ => "",
+        }
     }
 
     /// For a release that is derived from this one, and has a deploy of its own.

@@ -71,15 +71,15 @@ impl From<v1::ReleaseMetadata> for Metadata {
 
 impl From<&Source> for v1::AppSource {
     fn from(source: &Source) -> Self {
-        let Source { image, url, reference, directory, build, warnings } = source.clone();
-        Self { image, url, reference, directory, build, warnings }
+        let Source { image, url, reference, directory, build, warnings, commit_subject } = source.clone();
+        Self { image, url, reference, directory, build, warnings, commit_subject }
     }
 }
 
 impl From<v1::AppSource> for Source {
     fn from(source: v1::AppSource) -> Self {
-        let v1::AppSource { image, url, reference, directory, build, warnings } = source;
-        Self { image, url, reference, directory, build, warnings }
+        let v1::AppSource { image, url, reference, directory, build, warnings, commit_subject } = source;
+        Self { image, url, reference, directory, build, warnings, commit_subject }
     }
 }
 

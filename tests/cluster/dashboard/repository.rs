@@ -18,7 +18,7 @@ pub const TOKEN: &str = "t0ken-for-the-forge";
 const SETUP: &str = r#"
 git init -q -b main shop && cd shop && mkdir api gated deaf
 printf 'FROM base:1\nCMD sleep 900\nSTOPSIGNAL SIGKILL\n' > deaf/Dockerfile
-printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\n' > api/Dockerfile
+printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\nSTOPSIGNAL SIGKILL\n' > api/Dockerfile
 printf 'FROM base:1\nRUN until busybox wget -qO- http://%s/open; do busybox sleep 1; done\n' "$ADDRESS" > gated/Dockerfile
 printf 'CMD httpd -f -p $PORT -h /www\nSTOPSIGNAL SIGKILL\n' >> gated/Dockerfile
 echo one > api/page && git add . && git -c user.name=Ada -c user.email=ada@git.test commit -qm one && git tag v1
@@ -102,9 +102,7 @@ fn cancelling_a_deploy_aborts_its_rollout() {
         let _forge = Forge::start(directory.path(), ADDRESS);
         load(&node, "base:1", json!({}));
 
-        let socket = node.data.join("api.sock");
-        let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
-        let curl = curl.header("Origin: https://localhost");
+        let curl = dashboard(&node);
         let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&directory=deaf&port=80&token={TOKEN}");
 
         std::thread::scope(|scope| {
@@ -120,4 +118,42 @@ fn cancelling_a_deploy_aborts_its_rollout() {
         assert!(!curl.get("/ui/apps/deaf").body.contains("Placement"));
         curl.post("/ui/do/repo-connect", &format!("{form}&app=other")).expect(400, "tick the box");
     });
+}
+
+#[test]
+fn later_deploy_supersedes_a_failed_commit_and_releases_show_their_messages() {
+    on_own_network(|| {
+        let node = Node::start();
+        let directory = tempfile::tempdir().unwrap();
+        let _forge = Forge::start(directory.path(), ADDRESS);
+        load(&node, "base:1", json!({}));
+        let curl = dashboard(&node);
+        let repository = directory.path().join("shop").display().to_string();
+        let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&token={TOKEN}&allow_http=on&app=api");
+
+        node.ok(&["deploy", &format!("{repository}/api"), "--port", "80"]);
+        curl.post("/ui/do/repo-connect", &format!("{form}&directory=absent")).expect(200, "Connected");
+        let badge = || {
+            let page = curl.get("/ui/apps/api?tab=builds").body;
+            let connection = page.split_once("connection-api").unwrap_or_default().1;
+            connection.split_once("<div").unwrap_or_default().0.to_owned()
+        };
+        wait_for_text("failed", badge);
+
+        let fields = format!("{form}&directory=api&ref=v1&replace=on");
+        curl.post("/ui/do/plan?from=repository", &fields).expect(200, "Deployed api");
+        assert!(!wait_for_text("superseded", badge).contains("failed"));
+
+        let listed: serde_json::Value =
+            serde_json::from_str(&node.ok(&["releases", "api", "-o", "json"])).unwrap();
+        assert_eq!(listed["releases"][0]["commit_subject"], "one");
+        assert_eq!(listed["releases"][1]["commit_subject"], "two");
+        curl.get("/ui/apps/api?tab=releases").expect(200, "</code> two");
+    });
+}
+
+fn dashboard(node: &Node) -> Curl {
+    let socket = node.data.join("api.sock");
+    let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
+    curl.header("Origin: https://localhost")
 }

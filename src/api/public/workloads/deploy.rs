@@ -182,7 +182,7 @@ impl Api {
             .resolve(&facts, current.map(|release| &*release.spec).or(template.as_ref()))?
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
-        let (from, source) = (deploy_source.from, deploy_source.to_record(&request));
+        let (from, source) = (deploy_source.from, deploy_source.to_record(&state, &request));
         let described = merge::Image { facts: &facts, labels: &image.labels };
         let mut kept =
             keep::in_deploy(&state, &app, &mut resolved.spec, described, from, request.discard_edits)?;

@@ -4,6 +4,7 @@ use super::target;
 use crate::Fault;
 use crate::public::edits::keep::{self, SpecFrom};
 use nodectl_model::app::{AppSpec, edit};
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::manifest::edit::build_table;
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Resolved};
@@ -96,7 +97,7 @@ impl DeploySource {
     }
 
     /// The source that the release remembers.
-    pub fn to_record(&self, request: &v1::DeployRequest) -> edit::Source {
+    pub fn to_record(&self, state: &ClusterState, request: &v1::DeployRequest) -> edit::Source {
         let build = match &self.by {
             By::Manifest(manifest) => build_table(manifest),
             By::Image { .. } => String::new(),
@@ -110,6 +111,9 @@ impl DeploySource {
         };
         if !request.is_built && !is_built {
             source.image.clone_from(&self.image);
+        }
+        if state.feature_level < LEVEL_5 {
+            source.commit_subject.clear();
         }
         source
     }

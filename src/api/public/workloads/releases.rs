@@ -287,6 +287,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
 
     v1::ReleaseView {
         revision: nodectl_model::manifest::built::revision(&release.spec).to_owned(),
+        commit_subject: release.spec.metadata.commit_subject().to_owned(),
         number: release.number.0,
         hash: release.hash.clone(),
         stacks: release.spec.provenance.as_ref().map(|it| it.summary()).unwrap_or_default(),

@@ -80,6 +80,10 @@ async fn prepare(
     let mut options = args.build.clone();
     options.env = message.env.clone();
 
+    let directory = match &source {
+        Source::Code { dir } | Source::Site { dir } | Source::Manifest { dir, .. } => Some(dir.clone()),
+        Source::Image { .. } => None,
+    };
     let is_directory = matches!(source, Source::Code { .. } | Source::Site { .. });
     message.source = Some(match source {
         Source::Image { image } => v1::deploy_request::Source::Image(ImageSource {
@@ -142,6 +146,11 @@ async fn prepare(
         }
     });
 
+    message.is_built = is_directory || message.image_override.is_some();
+    // A reused image may be that of an earlier commit.
+    let built_directory = directory.filter(|_| message.is_built && !options.reuse_unchanged);
+    let commit_subject = built_directory.and_then(|dir| build::commit_subject(&options, &dir));
+
     let fetched = args.fetched.clone();
     let of_upload = notes.iter().filter_map(|note| note.strip_prefix("warning: ")).map(str::to_owned);
     message.checkout = Some(v1::AppSource {
@@ -149,9 +158,9 @@ async fn prepare(
         reference: fetched.source_ref.unwrap_or_default(),
         directory: fetched.source_dir.unwrap_or_default(),
         warnings: fetched.source_warning.into_iter().chain(of_upload).collect(),
+        commit_subject: commit_subject.unwrap_or_default(),
         ..v1::AppSource::default()
     });
-    message.is_built = is_directory || message.image_override.is_some();
 
     Ok(message)
 }

@@ -94,6 +94,8 @@ struct Release {
     #[serde(skip_serializing_if = "String::is_empty")]
     revision: String,
     #[serde(skip_serializing_if = "String::is_empty")]
+    commit_subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
     stacks: String,
     created_at: String,
     created_by: String,
@@ -112,6 +114,7 @@ impl Release {
             hash: view.hash.clone(),
             image: view.image_name.clone(),
             revision: view.revision.clone(),
+            commit_subject: view.commit_subject.clone(),
             stacks: view.stacks.clone(),
             image_digest: view.image_digest.clone(),
             created_at: units::rfc3339(view.created_at_ms),
@@ -193,7 +196,8 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
 fn changes(view: &ReleaseView) -> String {
     let changes = Some(view.changes.join(", ")).filter(|text| !text.is_empty());
     let again = (!view.redeployed_by.is_empty()).then(|| format!("deployed again by {}", view.redeployed_by));
-    crate::output::plain(&changes.into_iter().chain(again).collect::<Vec<_>>().join("; "))
+    let commit = (!view.commit_subject.is_empty()).then(|| format!("commit \"{}\"", view.commit_subject));
+    crate::output::plain(&changes.into_iter().chain(again).chain(commit).collect::<Vec<_>>().join("; "))
 }
 
 fn state(view: &ReleaseView) -> Cell {

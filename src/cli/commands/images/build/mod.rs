@@ -5,7 +5,7 @@ mod repository;
 mod reuse;
 
 pub(crate) use project::{Project, is_buildable};
-pub(crate) use repository::{Checkout, working_revision};
+pub(crate) use repository::{Checkout, commit_subject, working_revision};
 
 use crate::client::Client;
 use crate::client::upload::spawn_upload;
@@ -92,6 +92,9 @@ pub struct BuildOptions {
     /// Record DIR as a clean checkout of this revision [default: ask Git]
     #[arg(long, value_name = "ID", help_heading = HEADING)]
     pub revision: Option<String>,
+    /// The first line of that revision's message
+    #[arg(long, hide = true)]
+    pub commit_subject: Option<String>,
     /// Skips the build if the cluster has the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,

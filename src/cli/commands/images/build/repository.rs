@@ -41,6 +41,9 @@ impl Checkout {
         } else {
             clone_git(&root, &url, reference)
         };
+        if !is_mercurial {
+            options.commit_subject = commit_subject(options, &root);
+        }
         options.revision.get_or_insert(revision.context("could not clone the repository")?);
 
         // Its content differs between clones, which would defeat the cache, and it may hold credentials.
@@ -93,6 +96,15 @@ pub(crate) fn working_revision(directory: &Path) -> Option<String> {
     )
     .ok()?;
     Some(if changes.is_empty() { commit } else { commit + "-dirty" })
+}
+
+/// The first line of the message of the commit in `directory`, if it has one.
+pub(crate) fn commit_subject(options: &BuildOptions, directory: &Path) -> Option<String> {
+    // Git must not run in a server's checkout, whose files could pose as a repository and configure Git.
+    if options.revision.is_some() {
+        return options.commit_subject.clone();
+    }
+    output("git", &directory.join("."), &["log", "-1", "--no-show-signature", "--format=%s"]).ok()
 }
 
 fn output(program: &str, directory: &Path, args: &[&str]) -> anyhow::Result<String> {
