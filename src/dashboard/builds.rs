@@ -109,6 +109,16 @@ impl Build {
         self.progress.borrow().end.is_none()
     }
 
+    /// Whether the output has the line with which `nodectl deploy` starts the rollout of that release.
+    pub fn has_announced(&self, app: &str, release: u64) -> bool {
+        let version = format!("v{release}");
+        self.progress.borrow().output.lines().any(|line| {
+            ["deploying", "running"]
+                .into_iter()
+                .any(|verb| line.split(' ').take(3).eq([verb, app, version.as_str()]))
+        })
+    }
+
     pub fn write(&self, text: &str) {
         let text = without_escapes(text);
         self.progress.send_modify(|it| {

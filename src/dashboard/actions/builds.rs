@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use nodectl_base::background;
+use nodectl_base::{background, clock};
 use nodectl_proto::{rpc, v1};
 use serde_json::json;
 use std::sync::Arc;
@@ -45,13 +45,20 @@ pub(super) fn detach(
 
 /// Closing a deploy's stream stops only its build. The cluster would finish a rollout that has started.
 async fn abort_rollouts(context: &Context, build: &Build) -> Result<(), Status> {
+    let unreported_since_ms = clock::now().unix_ms.saturating_sub(COMMIT_WAIT.as_millis() as u64);
     tokio::time::sleep(COMMIT_WAIT).await;
+    cancel_project_rollout(context, build).await?;
     let apps = context.client.write(rpc::apps::LIST, v1::ListAppsRequest::default()).await?.apps;
 
     let mut deployed = Vec::new();
     for status in &apps {
         let app = states::app_name(status);
-        match deployment_of(build, status).map(v1::Deployment::status) {
+        // The build's output names its releases, except for one that was submitted at the last moment.
+        let is_own = |it: &&v1::Deployment| {
+            build.has_announced(app, it.release)
+                || (is_by_viewer(context, it) && it.started_at_ms >= unreported_since_ms)
+        };
+        match deployment_of(build, status).filter(is_own).map(v1::Deployment::status) {
             Some(v1::DeploymentStatus::Running) => {
                 let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
                 context.client.write(rpc::apps::CANCEL_DEPLOYMENT, request).await?;
@@ -69,6 +76,30 @@ async fn abort_rollouts(context: &Context, build: &Build) -> Result<(), Status> 
     Err(Status::failed_precondition(format!(
         "too late to cancel the rollout of {apps}: roll back on the Deploys tab"
     )))
+}
+
+/// A tenant's member is recorded as `NAME#ID`.
+fn is_by_viewer(context: &Context, deployment: &v1::Deployment) -> bool {
+    deployment.by.split('#').next() == context.identity().name.split('#').next()
+}
+
+/// The cluster would otherwise go on with the project's other services.
+async fn cancel_project_rollout(context: &Context, build: &Build) -> Result<(), Status> {
+    let listed = match context.client.write(rpc::operations::LIST, v1::ListOperationsRequest::default()).await
+    {
+        Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(()),
+        listed => listed?,
+    };
+    for operation in listed.operations {
+        let is_own = operation.subject == build.app
+            && operation.started_at_ms >= build.started_at_ms
+            && operation.rollouts.iter().any(|it| build.has_announced(&it.app, it.release));
+        if is_own && operation.can_cancel {
+            let request = v1::CancelOperationRequest { id: operation.id, ..Default::default() };
+            context.client.write(rpc::operations::CANCEL, request).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The app's last deployment, if it is newer than the build and comes from a repository or the build's project.

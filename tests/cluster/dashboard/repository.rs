@@ -152,6 +152,37 @@ fn later_deploy_supersedes_a_failed_commit_and_releases_show_their_messages() {
     });
 }
 
+#[test]
+fn cancelling_a_build_spares_another_deploy_of_the_app() {
+    on_own_network(|| {
+        let node = Node::start();
+        let directory = tempfile::tempdir().unwrap();
+        let _forge = Forge::start(directory.path(), ADDRESS);
+        load(&node, "base:1", json!({"Cmd": ["sleep", "900"], "StopSignal": "SIGKILL"}));
+        let curl = dashboard(&node);
+        let repository = directory.path().join("shop").display().to_string();
+        let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&directory=gated&app=deaf&token={TOKEN}");
+        let refusals = |id: &str| curl.get(&format!("/ui/builds/{id}")).body.matches("wget: ").count();
+
+        std::thread::scope(|scope| {
+            let build = scope.spawn(|| curl.post("/ui/do/plan?from=repository&allow_http=on", &form));
+            let page = wait_for_text("/ui/builds/", || curl.get("/ui/apps").body);
+            let id = &page.split_once("/ui/builds/").unwrap().1[..12];
+            let source = format!("--source-url={repository}");
+            node.ok(&["deploy", "--image", "base:1", "-a", "deaf", "--port", "80", "--detach", &source]);
+
+            // The same user started both, so the other deploy must not be one of the last moment.
+            let enough = refusals(id) + 3;
+            wait_for("the build to go on", SOON, || {
+                (refusals(id) >= enough).then_some(()).ok_or(String::new())
+            });
+            curl.post("/ui/do/build-cancel", &format!("id={id}")).expect(200, "");
+            build.join().unwrap().expect(200, "was cancelled");
+        });
+        assert_contains(&node.ok(&["releases", "deaf"]), "deploying");
+    });
+}
+
 fn dashboard(node: &Node) -> Curl {
     let socket = node.data.join("api.sock");
     let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
