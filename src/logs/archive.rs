@@ -29,10 +29,14 @@ const ACCESS_CURSOR: &str = "proxy";
 /// A container still writes while it stops, after its instance has left the node's assignments.
 const DEPARTED_MS: u64 = 5 * 60_000;
 
+const REQUESTS_SINCE_FILE: &str = "requests-since";
+
 pub struct Archive {
     pub(crate) dir: PathBuf,
     spool_dir: PathBuf,
     pub(crate) opened_ms: u64,
+    /// When an upgrade made this node start to archive requests; 0 if it always has.
+    pub(crate) requests_since_ms: u64,
     pub(crate) is_refilling: AtomicBool,
     streams: Mutex<BTreeMap<Key, Shared>>,
     /// By id, each with the time at which it was first seen to be gone.
@@ -92,13 +96,27 @@ impl Key {
     }
 }
 
+/// Reads the time from `path`, or stores it at the first start of a version that archives requests.
+fn requests_since_ms(data_dir: &Path, path: &Path, now_ms: u64) -> u64 {
+    if let Some(stored) = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok()) {
+        return stored;
+    }
+
+    let has_run_before = ["logs", "log-archive"].iter().any(|name| data_dir.join(name).exists());
+    let since_ms = if has_run_before { now_ms } else { 0 };
+    // On a full disk the next start tries again, and searches then report a longer gap.
+    _ = replace(path, since_ms.to_string().as_bytes(), true);
+    since_ms
+}
+
 impl Archive {
-    /// Reads only the retention policy, and cannot fail: a node must also start on a full disk.
+    /// Opens no stream, and cannot fail: a node must also start on a full disk.
     pub fn new(data_dir: &Path, now_ms: u64) -> Self {
         let dir = data_dir.join("log-archive");
         let stored = std::fs::read(dir.join(POLICY_FILE)).ok();
         let policy = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         Self {
+            requests_since_ms: requests_since_ms(data_dir, &dir.join(REQUESTS_SINCE_FILE), now_ms),
             dir,
             spool_dir: data_dir.join("logs"),
             opened_ms: now_ms,

@@ -121,6 +121,12 @@ impl Archive {
         let mut files = Vec::new();
         let mut summary = Summary { has_requests: true, ..Summary::default() };
 
+        let until_nanos = self.requests_since_ms.saturating_mul(NANOS_PER_MS);
+        if query.since_nanos < until_nanos {
+            let reason = "the node did not keep requests before its upgrade to version 0.5".into();
+            summary.gaps.push(Gap { from_nanos: query.since_nanos, until_nanos, reason });
+        }
+
         // Just after start-up, the streams may not be open yet.
         if let Err(error) = self.load(now_ms) {
             summary.gaps.push(Gap { from_nanos: 0, until_nanos: u64::MAX, reason: error.to_string() });

@@ -80,3 +80,15 @@ fn flood_stays_within_its_share_and_keeps_the_start_of_the_outage() {
     let bytes: u64 = node.archive.streams().iter().map(|(_, stream)| stream.lock().unwrap().bytes()).sum();
     assert!((100_000..=250_000).contains(&bytes), "{bytes}");
 }
+
+#[test]
+fn time_before_an_upgrade_is_reported_as_missing() {
+    let mut node = Node::new();
+    std::fs::remove_file(node.dir.path().join("log-archive/requests-since")).unwrap();
+    drop(crate::Archive::new(node.dir.path(), NOW_MS - 60_000));
+    node.restart();
+
+    let reasons = |since_nanos| search(&node, Query { since_nanos, ..query("shop", 7, false) }).1;
+    assert_eq!(reasons(START - 1), ["the node did not keep requests before its upgrade to version 0.5"]);
+    assert!(reasons(START).is_empty());
+}
