@@ -95,9 +95,10 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
     let (mut was_failing, mut low_since) = (false, None);
     loop {
         let view = views.borrow_and_update().clone();
-        // Wait one interval, in which the node collects unneeded images: those can be fetched again.
+        // A short peak costs no volume, and the node's disk budget deletes everything else first.
         low_since = host.volumes().is_low_on_space(false).then(|| low_since.unwrap_or_else(Instant::now));
-        let needs_space = low_since.is_some_and(|since| since.elapsed() >= CHECK_INTERVAL);
+        let needs_space = low_since.is_some_and(|since| since.elapsed() >= CHECK_INTERVAL)
+            && host.volumes().may_empty_trash();
 
         let pass = {
             let (host, view) = (host.clone(), view.clone());

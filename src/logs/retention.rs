@@ -13,10 +13,6 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::io;
 
 const HOUR_MS: u64 = 3_600_000;
-/// The archive shrinks to leave this much of the disk to the Raft log and the apps.
-const FREE_BYTES_MIN: u64 = 512_000_000;
-/// It does not shrink below this: the last logs explain why the disk is full.
-const SHRUNK_BYTES_MIN: u64 = 32_000_000;
 /// Segments are deleted whole, so each holds at most this fraction of a limit.
 const SEGMENTS_MIN: u64 = 8;
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
@@ -56,16 +52,20 @@ impl Policy {
 /// The file system of the data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    pub free_bytes: u64,
+    /// The size that the node's disk budget allows the archive.
+    pub allowed_bytes: u64,
 }
 
 impl Archive {
+    /// The size of the open streams on disk.
+    pub fn size_bytes(&self) -> u64 {
+        self.streams().iter().map(|(_, stream)| lock(stream).bytes()).sum()
+    }
+
     /// Applies the policy. Continues after an error, and returns the last.
     pub fn enforce(&self, disk: Disk, now_ms: u64) -> Result<(), Error> {
         let (policy, streams) = (self.policy(), self.streams());
-        let used: u64 = streams.iter().map(|(_, stream)| lock(stream).bytes()).sum();
-        let available = used.saturating_add(disk.free_bytes).saturating_sub(FREE_BYTES_MIN);
-        let node_bytes = policy.node_bytes.min(available.max(SHRUNK_BYTES_MIN));
+        let node_bytes = policy.node_bytes.min(disk.allowed_bytes);
         let (requests, streams): (Vec<_>, Vec<_>) =
             streams.into_iter().partition(|(key, _)| matches!(key.kind, Kind::Requests(_)));
 

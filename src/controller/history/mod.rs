@@ -173,6 +173,15 @@ impl Store {
         Ok(excerpt)
     }
 
+    /// Frees the space of the points that are older than `span_ms`. Events stay.
+    pub fn keep_last(&self, span_ms: u64, now: Timestamp) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let _written = self.written.write().unwrap_or_else(PoisonError::into_inner);
+            series::keep_last(&entry?.path(), span_ms, now.unix_ms)?;
+        }
+        Ok(())
+    }
+
     /// Deletes the files of removed apps and nodes.
     pub fn remove_orphans(&self, state: &ClusterState) -> io::Result<()> {
         if state.nodes.is_empty() || !self.dir.exists() {

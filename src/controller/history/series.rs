@@ -97,6 +97,27 @@ pub(super) fn read(
     Ok(points.into_iter().collect())
 }
 
+/// Replaces the file, if there is one, with a copy that has holes in place of the older points.
+pub(super) fn keep_last(dir: &Path, span_ms: u64, now_ms: u64) -> io::Result<()> {
+    let path = dir.join(FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+
+    let copy_path = path.with_extension("new");
+    let copy = File::create(&copy_path)?;
+    for resolution in [Resolution::Fine, Resolution::Coarse] {
+        // A flush may have added a step since `now_ms`.
+        let until_ms = now_ms + resolution.step_ms();
+        for (at_ms, point) in read(dir, resolution, now_ms.saturating_sub(span_ms), until_ms)? {
+            let step = at_ms / resolution.step_ms();
+            copy.write_all_at(&encode(step, point), resolution.offset_of(step))?;
+        }
+    }
+    copy.sync_data()?;
+    std::fs::rename(copy_path, path)
+}
+
 /// Returns fewer at the end of the file.
 fn read_slots(mut file: &File, offset: u64, count: u64) -> io::Result<Vec<u8>> {
     let length = count * SLOT_BYTES as u64;

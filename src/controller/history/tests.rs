@@ -226,3 +226,22 @@ fn only_the_files_of_removed_apps_are_deleted() {
     server.store.remove_orphans(&state).unwrap();
     assert_eq!(server.read(Resolution::Fine).total().requests(), 0);
 }
+
+#[test]
+fn shrinking_frees_the_space_of_old_points_and_keeps_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let subject = dir.path().join("cluster");
+    std::fs::create_dir(&subject).unwrap();
+    std::fs::write(dir.path().join("position.json"), "").unwrap();
+    for hour in 1..=720 {
+        series::add(&subject, hour * HOUR_MS, &Point::default()).unwrap();
+    }
+    let blocks = || std::os::unix::fs::MetadataExt::blocks(&subject.join("series").metadata().unwrap());
+    let before = blocks();
+
+    let now = Timestamp::from_unix_ms(720 * HOUR_MS);
+    Store::new(dir.path().into()).keep_last(168 * HOUR_MS, now).unwrap();
+    let count = |resolution| series::read(&subject, resolution, 0, now.unix_ms).unwrap().len();
+    assert_eq!([Resolution::Fine, Resolution::Coarse].map(count), [26, 169]);
+    assert!(blocks() < before / 2, "{} of {before}", blocks());
+}

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// 2027-01-15T08:00:00Z.
 const NOW_MS: u64 = 1_800_000_000_000;
 const MINUTE_MS: u64 = 60_000;
-const EMPTY_DISK: Disk = Disk { free_bytes: 1 << 40 };
+const EMPTY_DISK: Disk = Disk { allowed_bytes: 1 << 40 };
 
 struct Node {
     dir: tempfile::TempDir,

@@ -55,7 +55,6 @@ fn step(archive: &Archive, data_dir: &Path, is_full: bool) -> (bool, Result<(), 
         });
     }
 
-    let space = rustix::fs::statvfs(data_dir);
-    let free_bytes = space.map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize));
-    (!apps.is_empty(), archive.enforce(Disk { free_bytes }, now_ms()).and(result))
+    let allowed_bytes = crate::storage::budget::log_bytes_max(data_dir, archive);
+    (!apps.is_empty(), archive.enforce(Disk { allowed_bytes }, now_ms()).and(result))
 }

@@ -11,6 +11,7 @@ use crate::run::{Context, SOCKET_NAME};
 use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
+use crate::storage::budget::{Budget, Stores};
 use crate::storage::images::Images;
 use anyhow::Context as _;
 use cluster_host::ClusterHost;
@@ -34,6 +35,10 @@ pub(crate) fn create_host(
     http_port: u16,
 ) -> LocalHost {
     let fresh = images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default();
+    let logs = Arc::new(nodectl_logs::Archive::new(&context.data_dir, nodectl_base::clock::now().unix_ms));
+    let usage = nodectl_controller::usage::History::stored_in(context.data_dir.join("history"));
+    let stores = Stores { volumes: containers.volumes().clone(), logs: logs.clone(), history: usage.store() };
+
     LocalHost {
         drills: crate::storage::drills::Drills::new(containers.clone()),
         containers,
@@ -44,12 +49,12 @@ pub(crate) fn create_host(
         proxy_progress,
         floating: crate::network::floating::Floating::new(context),
         started: std::time::SystemTime::now(),
-        budget: crate::storage::budget::Budget::new(context, &images.local, fresh.clone()),
+        budget: Budget::new(context, &images.local, fresh.clone(), stores),
         fresh,
         data_dir: context.data_dir.clone(),
         http_port,
-        logs: Arc::new(nodectl_logs::Archive::new(&context.data_dir, nodectl_base::clock::now().unix_ms)),
-        usage: nodectl_controller::usage::History::stored_in(context.data_dir.join("history")),
+        logs,
+        usage,
         ingress,
         git: nodectl_api::git::Receiver::new(context.data_dir.join("git")),
         program: context.program.path().to_path_buf(),

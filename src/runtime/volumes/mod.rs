@@ -113,12 +113,19 @@ pub struct Volumes {
     ledger_lock: Arc<Mutex<()>>,
     /// Has one weak reference for each copy that is arriving.
     receivers: Arc<()>,
+    may_empty_trash: Arc<std::sync::atomic::AtomicBool>,
     pub node: NodeId,
 }
 
 impl Volumes {
     pub fn new(data_dir: &Path, node: NodeId) -> Self {
-        Self { root: data_dir.join("volumes"), ledger_lock: Arc::default(), receivers: Arc::default(), node }
+        Self {
+            root: data_dir.join("volumes"),
+            ledger_lock: Arc::default(),
+            receivers: Arc::default(),
+            may_empty_trash: Arc::default(),
+            node,
+        }
     }
 
     #[doc(hidden)]

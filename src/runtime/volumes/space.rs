@@ -3,6 +3,7 @@
 use super::Volumes;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// Pressure begins below the smaller of these: a share suits small disks, an amount large ones.
 const LOW_PERCENT: u64 = 15;
@@ -32,6 +33,17 @@ impl DiskSpace {
 }
 
 impl Volumes {
+    /// Whether the pressure has outlasted the deletion of everything else that the node may delete.
+    #[doc(hidden)]
+    pub fn may_empty_trash(&self) -> bool {
+        self.may_empty_trash.load(Ordering::Relaxed)
+    }
+
+    #[doc(hidden)]
+    pub fn allow_emptying_trash(&self, is_allowed: bool) {
+        self.may_empty_trash.store(is_allowed, Ordering::Relaxed);
+    }
+
     /// Whether the file system that holds the volumes is under pressure.
     #[doc(hidden)]
     pub fn is_low_on_space(&self, was_low: bool) -> bool {

@@ -13,25 +13,40 @@ use images::Collector;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_build::cache::LazyCache;
+use nodectl_controller::history;
 use nodectl_images::{Reclaim, Store};
+use nodectl_logs::Archive;
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{BackupJob, backup_job::Operation, database_job::Work};
+use nodectl_runtime::volumes::Volumes;
 use policy::{Disk, Tier};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a pass that could not free enough, since each pass reads every image's manifest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// A tier is deleted in about this many steps, so that little more goes than is necessary.
 const STEPS: usize = 8;
+const SHRUNK_HISTORY_MS: u64 = 7 * 24 * history::HOUR_MS;
+/// Shrinking the history rewrites every series, and gains little until more of it has aged.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// The stores that share the disk with the images and the build cache.
+pub(crate) struct Stores {
+    pub volumes: Volumes,
+    pub logs: Arc<Archive>,
+    pub history: Option<Arc<history::Store>>,
+}
 
 pub struct Budget {
     pub cache: Arc<LazyCache>,
     data_dir: PathBuf,
     images: Collector,
+    stores: Stores,
+    history_shrunk_at: Mutex<Option<Instant>>,
     /// Held during a pass. Concurrent passes would each free the same amount.
     freeing: Mutex<()>,
     last_usage: Mutex<Option<usage::Measurement>>,
@@ -39,11 +54,13 @@ pub struct Budget {
 
 impl Budget {
     /// Creates the budget, and has `store` consult it before it writes.
-    pub(crate) fn new(context: &Context, store: &Store, fresh: RecentImages) -> Arc<Self> {
+    pub(crate) fn new(context: &Context, store: &Store, fresh: RecentImages, stores: Stores) -> Arc<Self> {
         let budget = Arc::new(Self {
             cache: Arc::new(LazyCache::in_data_dir(&context.data_dir)),
             data_dir: context.data_dir.clone(),
             images: Collector::new(context, store.clone(), fresh),
+            stores,
+            history_shrunk_at: Mutex::default(),
             freeing: Mutex::default(),
             last_usage: Mutex::default(),
         });
@@ -63,9 +80,19 @@ impl Budget {
     }
 
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        let volumes = &self.stores.volumes;
+        let mut retry_at = Instant::now();
         loop {
-            self.free_in_background(0).await;
-            clock::tick(if self.is_short(0) { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+            let is_low = volumes.is_low_on_space(false);
+            if Instant::now() >= retry_at || (is_low && !volumes.may_empty_trash()) {
+                self.free_in_background(0).await;
+                if self.is_short(0) {
+                    retry_at = Instant::now() + RETRY_INTERVAL;
+                }
+            }
+            // The agent deletes from the trash, since it knows which volumes only a person may delete.
+            volumes.allow_emptying_trash(is_low && volumes.is_low_on_space(false));
+            clock::tick(CHECK_INTERVAL).await;
         }
     }
 
@@ -91,6 +118,9 @@ impl Budget {
                 Tier::UnneededImages => ("unneeded images", self.images.delete_unneeded()),
                 Tier::PulledImages => ("old pulled images", self.images.delete_old(tier, &must_free)),
                 Tier::BuildCache => ("build cache", self.shrink_cache(&must_free)),
+                Tier::Staging => ("partial copies of volumes", self.sweep_staging()),
+                Tier::Logs => ("old logs", self.shrink_logs(write_bytes)),
+                Tier::History => ("old metrics", self.shrink_history()),
                 Tier::OldReleases => ("old releases' images", self.images.delete_old(tier, &must_free)),
             };
             match freed {
@@ -108,6 +138,38 @@ impl Budget {
         Ok(steps_left.map(|left| cache.evict(left * step_bytes)).sum())
     }
 
+    /// Reports no size, because the sweep logs each copy that it deletes.
+    fn sweep_staging(&self) -> anyhow::Result<u64> {
+        self.stores.volumes.sweep_staged(&[])?;
+        Ok(0)
+    }
+
+    fn shrink_logs(&self, write_bytes: u64) -> anyhow::Result<u64> {
+        let logs = &self.stores.logs;
+        let used_bytes = logs.size_bytes();
+        let allowed_bytes = self.disk()?.shrunk_log_bytes(used_bytes, write_bytes);
+        if allowed_bytes < used_bytes {
+            logs.enforce(nodectl_logs::Disk { allowed_bytes }, clock::now().unix_ms)?;
+        }
+        Ok(used_bytes.saturating_sub(logs.size_bytes()))
+    }
+
+    fn shrink_history(&self) -> anyhow::Result<u64> {
+        let Some(history) = &self.stores.history else { return Ok(0) };
+        let mut shrunk_at = self.history_shrunk_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if shrunk_at.is_some_and(|at| at.elapsed() < HISTORY_INTERVAL) {
+            return Ok(0);
+        }
+
+        let used_bytes = self.history_bytes()?;
+        if used_bytes <= self.disk()?.history_share_bytes() {
+            return Ok(0);
+        }
+        history.keep_last(SHRUNK_HISTORY_MS, clock::now())?;
+        *shrunk_at = Some(Instant::now());
+        Ok(used_bytes.saturating_sub(self.history_bytes()?))
+    }
+
     fn is_short(&self, write_bytes: u64) -> bool {
         self.must_free(Tier::UnneededImages, write_bytes)
     }
@@ -118,13 +180,7 @@ impl Budget {
     }
 
     fn disk(&self) -> io::Result<Disk> {
-        let stat = rustix::fs::statvfs(&self.data_dir)?;
-        Ok(Disk {
-            total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
-            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
-            total_inodes: stat.f_files,
-            free_inodes: stat.f_favail,
-        })
+        measure_disk(&self.data_dir)
     }
 }
 
@@ -154,4 +210,19 @@ pub(crate) fn is_restore(job: &BackupJob) -> bool {
         Some(Operation::Database(job)) => matches!(job.work, Some(Work::Restore(_) | Work::Fork(_))),
         _ => false,
     }
+}
+
+/// The size that the log archive may reach now. A disk that cannot be measured sets no limit.
+pub(crate) fn log_bytes_max(data_dir: &Path, logs: &Archive) -> u64 {
+    measure_disk(data_dir).map_or(u64::MAX, |disk| disk.log_bytes_max(logs.size_bytes()))
+}
+
+fn measure_disk(data_dir: &Path) -> io::Result<Disk> {
+    let stat = rustix::fs::statvfs(data_dir)?;
+    Ok(Disk {
+        total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+        free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+        total_inodes: stat.f_files,
+        free_inodes: stat.f_favail,
+    })
 }

@@ -8,6 +8,13 @@ const FREE_BYTES_MAX: u64 = 7_000_000_000;
 const FREE_INODES_MAX: u64 = 500_000;
 /// Beyond this, a write takes long enough for the periodic check to keep up with it.
 const UNKNOWN_WRITE_BYTES_MAX: u64 = 2_000_000_000;
+/// Logs and history cannot be made again, so they give up only what exceeds these shares of the disk.
+const LOGS_PERCENT: u64 = 5;
+const HISTORY_PERCENT: u64 = 1;
+/// Logs give up their share too, to leave this much to the Raft log and the apps.
+const LAST_FREE_BYTES: u64 = 512_000_000;
+/// The last logs explain why the disk is full.
+const LOG_BYTES_MIN: u64 = 32_000_000;
 
 /// The file system of the data directory.
 #[derive(Clone, Copy, Debug)]
@@ -27,14 +34,27 @@ pub(super) enum Tier {
     /// Old images that a rollback can pull again.
     PulledImages,
     BuildCache,
+    /// Partial copies of volumes that nothing is writing.
+    Staging,
+    /// The oldest lines of the log archive.
+    Logs,
+    /// Metrics that are older than a week.
+    History,
     /// Old images that may exist nowhere else.
     OldReleases,
 }
 
 impl Tier {
-    /// The smallest loss comes first.
-    pub const ORDER: [Tier; 4] =
-        [Tier::UnneededImages, Tier::PulledImages, Tier::BuildCache, Tier::OldReleases];
+    /// The smallest loss comes first. Removed volumes leave the trash only after all of these.
+    pub const ORDER: [Tier; 7] = [
+        Tier::UnneededImages,
+        Tier::PulledImages,
+        Tier::BuildCache,
+        Tier::Staging,
+        Tier::Logs,
+        Tier::History,
+        Tier::OldReleases,
+    ];
 }
 
 impl Disk {
@@ -44,11 +64,32 @@ impl Disk {
 
     /// Whether more of `tier` must go before a write of `write_bytes`.
     pub fn must_free(&self, tier: Tier, write_bytes: u64) -> bool {
-        // Rollback targets are not given up for a write that could never fit.
-        let is_futile = tier == Tier::OldReleases && write_bytes > self.total_bytes;
-        let wanted_bytes = self.target_free_bytes().saturating_add(if is_futile { 0 } else { write_bytes });
         let wanted_inodes = (self.total_inodes / 100 * FREE_PERCENT).min(FREE_INODES_MAX);
-        self.free_bytes < wanted_bytes || self.free_inodes < wanted_inodes
+        let frees_inodes = !matches!(tier, Tier::Logs | Tier::History);
+        self.missing_bytes(tier, write_bytes) > 0 || (frees_inodes && self.free_inodes < wanted_inodes)
+    }
+
+    /// The size to which a log archive of `used_bytes` shrinks in its turn.
+    pub fn shrunk_log_bytes(&self, used_bytes: u64, write_bytes: u64) -> u64 {
+        let share = (self.total_bytes / 100 * LOGS_PERCENT).max(LOG_BYTES_MIN);
+        used_bytes.saturating_sub(self.missing_bytes(Tier::Logs, write_bytes)).max(share)
+    }
+
+    /// The size that a log archive of `used_bytes` may never exceed. A flood would not wait for its turn.
+    pub fn log_bytes_max(&self, used_bytes: u64) -> u64 {
+        used_bytes.saturating_add(self.free_bytes).saturating_sub(LAST_FREE_BYTES).max(LOG_BYTES_MIN)
+    }
+
+    pub fn history_share_bytes(&self) -> u64 {
+        self.total_bytes / 100 * HISTORY_PERCENT
+    }
+
+    fn missing_bytes(&self, tier: Tier, write_bytes: u64) -> u64 {
+        // Data that cannot be made again is not given up for a write that could never fit.
+        let is_futile =
+            matches!(tier, Tier::Logs | Tier::History | Tier::OldReleases) && write_bytes > self.total_bytes;
+        let wanted_bytes = self.target_free_bytes().saturating_add(if is_futile { 0 } else { write_bytes });
+        wanted_bytes.saturating_sub(self.free_bytes)
     }
 
     /// The size to assume for a restore or an upload that does not announce one.
@@ -90,6 +131,17 @@ mod tests {
 
     #[test]
     fn write_that_cannot_fit_costs_no_rollback_target() {
-        assert_eq!(Tier::ORDER.map(|tier| disk(20, 10).must_free(tier, u64::MAX)), [true, true, true, false]);
+        assert_eq!(
+            Tier::ORDER.map(|tier| disk(20, 10).must_free(tier, u64::MAX)),
+            [true, true, true, true, false, false, false]
+        );
+    }
+
+    #[test]
+    fn logs_keep_their_share_until_the_disk_is_almost_full() {
+        assert_eq!(disk(20, 3).shrunk_log_bytes(3 * GB, 0), 2 * GB);
+        assert_eq!(disk(20, 1).shrunk_log_bytes(3 * GB, 0), GB);
+        assert_eq!(disk(20, 0).log_bytes_max(GB), 488_000_000);
+        assert_eq!(disk(20, 0).log_bytes_max(GB / 2), 32_000_000);
     }
 }

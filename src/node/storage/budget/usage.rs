@@ -9,13 +9,14 @@ use std::sync::PoisonError;
 use std::time::Instant;
 
 /// The directories of each use. A directory that is listed does not count towards its parent.
-const USES: [(&str, &[&str]); 6] = [
+const USES: [(&str, &[&str]); 7] = [
     ("build-cache", &["tasks/cache"]),
     ("volumes", &["volumes"]),
     ("trash", &["volumes/.trash"]),
     ("staging", &["volumes/.staged", "volumes/.scratch", "images/tmp", "uploads"]),
     ("containers", &["scratch"]),
     ("logs", &["logs", "log-archive", "tasks/logs"]),
+    ("history", &["history"]),
 ];
 /// A measurement is reused for this many times its duration, so that an open dashboard costs little.
 const REUSE_FACTOR: u32 = 20;
@@ -50,6 +51,10 @@ impl Budget {
             target_free_bytes: disk.target_free_bytes(),
             uses,
         })
+    }
+
+    pub(super) fn history_bytes(&self) -> std::io::Result<u64> {
+        Ok(allocated_bytes(self.data_dir.join("history"), fs::metadata(&self.data_dir)?.dev(), &[]))
     }
 
     fn measure(&self) -> anyhow::Result<Measurement> {
