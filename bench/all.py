@@ -58,6 +58,7 @@ MEASUREMENTS = {
     "state-size": "bench/state_size.py",
     "simulator": "cargo test --locked --release --test sim thousands_of_apps -- --ignored --nocapture",
     "stability": "bench/stability.py",
+    "history": "bench/history.py",
     "idle": "bench/idle.py",
     "soak": "bench/soak.py",
 }
