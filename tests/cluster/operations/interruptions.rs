@@ -108,14 +108,14 @@ pub const ENDLESS_COPY: &str = "CREATE TABLE slow (i int CHECK (current_user = '
 
 #[test]
 #[ignore = "long: just test-full"]
-fn every_operation_ends_done_or_undone_when_its_client_and_leader_are_killed_at_every_step() {
+fn soak_every_operation_ends_done_or_undone_when_its_client_and_leader_are_killed_at_every_step() {
     let Some(image) = postgres_image::archive() else { return };
     if !cfg!(debug_assertions) {
         return crate::skipped::skipped("only a debug build has failpoints");
     }
 
     with_lab(move |lab| {
-        let mut cluster = Cluster::start(lab, &image);
+        let mut cluster = Cluster::start(lab, Some(&image));
         for (index, case) in CASES.iter().enumerate() {
             if case.disturbance == Disturbance::KillLeaderInCopy {
                 cluster.first().ok(&format!("db connect main -c \"{ENDLESS_COPY}\""));
@@ -128,6 +128,48 @@ fn every_operation_ends_done_or_undone_when_its_client_and_leader_are_killed_at_
         assert_eq!(read(lab, "reboots"), "m3\n");
         cluster.first().shell("cmp new installed");
         assert_eq!(cluster.first().ok("node ls | grep voter | cut -c -2"), "m1\nm2\n");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn project_rollout_survives_the_loss_of_its_client_and_leader_at_every_step() {
+    if !cfg!(debug_assertions) {
+        return crate::skipped::skipped("only a debug build has failpoints");
+    }
+
+    with_lab(|lab| {
+        let mut cluster = Cluster::start(lab, None);
+        cluster.run(CASES.iter().find(|case| case.command.starts_with("deploy")).unwrap());
+        assert_eq!(cluster.first().wait_for("exec site-web -- cat /data/runs", "ran\n"), "ran\n");
+    });
+}
+
+#[test]
+fn operations_of_revoked_callers_are_undone() {
+    with_lab(|lab| {
+        let first = lab.init("");
+        first.deploy("shop", "");
+        // Neither operation can finish: no other node can take shop, and the migration never ends.
+        let _second = lab.join(2, &first, "--pool spare");
+        fs::create_dir(lab.path("site")).unwrap();
+        fs::write(lab.path("site/compose.yaml"), SITE.replace("echo ran", "sleep 900")).unwrap();
+
+        for (kind, command, progress) in [
+            ("operator", "node leave --node m1", "still on m1"),
+            ("operator --role deployer", "deploy -f site/compose.yaml", "running site-migrate"),
+        ] {
+            let token = first.token(kind);
+            first.ok(&format!("login 10.77.0.1 --token {token} --name ann"));
+            first.shell(&format!("rm -f out; \"$NODECTL\" --context default {command} >out 2>&1 &"));
+            wait_for_text(progress, || read(lab, "out"));
+
+            first.ok(&format!("token revoke {}", token.split('-').nth(2).unwrap()));
+            let id = first.json("operation ls")["operations"][0]["id"].clone();
+            assert_contains(&first.wait_for(&format!("operation show {id}"), "is undone"), "was revoked");
+            assert!(!first.ok("node ls").contains("draining"));
+        }
+        assert!(!first.ok("app ls").contains("site-web"));
     });
 }
 
@@ -166,26 +208,29 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    fn start(lab: &'a Lab, image: &Path) -> Self {
+    fn start(lab: &'a Lab, postgres: Option<&Path>) -> Self {
         let cluster = Self {
             lab,
             hosts: (1..=3).map(|number| lab.boot(number)).collect(),
             passed_failpoints: BTreeSet::new(),
         };
         let first = cluster.first();
-        // An upgrade hashes the binary several times, which is slow in a debug build.
-        first.shell("mkdir failpoints site; strip -o installed \"$NODECTL\"; cp installed new; echo >>new");
+        first.shell("mkdir failpoints site; ln -s \"$NODECTL\" installed");
         fs::write(lab.path("shop.toml"), SHOP).unwrap();
         fs::write(lab.path("site/compose.yaml"), SITE).unwrap();
 
         cluster.start_node(1, "init --recovery-key-file key");
         first.ok("image load image.tar");
-        first.ok(&format!("image load {}", image.display()));
-        first.ok("db add postgres main --image postgres:test --memory 200MB");
-        first.ok("db set main work_mem=9MB");
-        first.ok("db connect main -c 'CREATE TABLE t (i int PRIMARY KEY)'");
-        first.ok("db attach main -a shop");
-        first.ok("deploy -f shop.toml");
+        if let Some(image) = postgres {
+            // An upgrade hashes the binary several times, which is slow in a debug build.
+            first.shell("rm installed; strip -o installed \"$NODECTL\"; cp installed new; echo >>new");
+            first.ok(&format!("image load {}", image.display()));
+            first.ok("db add postgres main --image postgres:test --memory 200MB");
+            first.ok("db set main work_mem=9MB");
+            first.ok("db connect main -c 'CREATE TABLE t (i int PRIMARY KEY)'");
+            first.ok("db attach main -a shop");
+            first.ok("deploy -f shop.toml");
+        }
         cluster.start_node(2, &format!("join 10.77.0.1 --token {}", first.token("server")));
         cluster.start_node(3, &format!("join 10.77.0.1 --token {} --pool spare", first.token("server")));
         wait_for_text("3", || first.ok("node ls | grep -c voter"));
