@@ -60,7 +60,8 @@ pub fn voters_wanted(servers: usize) -> usize {
 
 /// The number of voters for servers in these zones. With zones a, a, a, b and c, five voters would lose their
 /// quorum with zone a, and three survive any zone.
-fn voters_wanted_in(zones: &[&Zone]) -> usize {
+#[doc(hidden)]
+pub fn voters_wanted_in(zones: &[&Zone]) -> usize {
     let has_three_zones = zones.iter().collect::<BTreeSet<_>>().len() >= 3;
     if has_three_zones && !five_survive_a_zone(zones.iter().copied()) {
         3

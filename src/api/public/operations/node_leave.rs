@@ -3,7 +3,7 @@
 use super::{unknown_step, waiting};
 use crate::public::cluster::nodes;
 use crate::{Api, Fault};
-use nodectl_controller::membership::voters_wanted;
+use nodectl_controller::membership::{voters_wanted, voters_wanted_in};
 use nodectl_controller::operations::{Attempt, Progress};
 use nodectl_controller::replicas;
 use nodectl_model::ClusterState;
@@ -177,8 +177,10 @@ fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Fault> 
 fn await_vote(api: &Api, state: &ClusterState, node: &Node) -> Result<Progress, Fault> {
     let Some(own) = node.raft_id else { return Ok(Progress::Done) };
     let voters = api.store.voters();
-    let up = staying_servers(state, node.id).iter().filter(|server| server.status == NodeStatus::Up).count();
-    if voters.contains(&own) || voters.len() < voters_wanted(up) {
+    let staying = staying_servers(state, node.id);
+    let up = staying.iter().filter(|server| server.status == NodeStatus::Up).count();
+    let zones: Vec<_> = staying.iter().map(|server| &server.zone).collect();
+    if voters.contains(&own) || voters.len() < voters_wanted(up).min(voters_wanted_in(&zones)) {
         return waiting(format!("the vote of {} is moving to the other servers", node.name));
     }
     Ok(Progress::Done)
