@@ -316,8 +316,8 @@ impl<'a> Planner<'_, 'a> {
     fn has_remnants(&self, goal: &Goal<'_>, process: &Process<'_>) -> bool {
         let other = |instance: &Instance| goal.place.is_some_and(|r| r.number != instance.release);
         // A down node cannot confirm a stop. The instance's slot stays vacant, so its volumes get no second writer.
-        let is_excused =
-            |instance: &Instance| process.excused > 0 && !process.exclusive && !is_up(self.state, instance);
+        let skips_down_nodes = (process.excused > 0 || process.is_final) && !process.exclusive;
+        let is_excused = |instance: &Instance| skips_down_nodes && !is_up(self.state, instance);
         process.recreate
             && (process.old.iter().any(|(i, why)| matches!(why, Why::Release) && other(i))
                 || process.stopping.iter().any(|i| other(i) && !is_excused(i)))
