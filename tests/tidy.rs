@@ -44,7 +44,7 @@ const BEHIND_THE_GATE: [(&str, &str); 11] = [
     ("forge/client", "its loop does not run, and its requests check the gate"),
     ("forge/git", "it only fetches and serves"),
     ("api/oidc", "it only signs users in"),
-    ("api/public/edits/dns", "it sends nothing"),
+    ("api/public/edits/dns", "it only reads the health of a proxy"),
     ("controller/acme", "its loop does not run"),
     ("controller/alert", "each delivery checks the gate"),
     ("controller/dns", "its loop does not run, and its requests check the gate"),
