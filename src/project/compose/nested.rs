@@ -5,6 +5,7 @@
 //! `/app/static`. The second thus gets none of the other files, and is not restarted when they change.
 
 use super::directory::{Content, is_file_name};
+use super::network::backend_port;
 use super::volumes::{Store, Volumes, identify};
 use super::yaml::{entries_mut, is_true, items, strings};
 use super::{Deployed, KeyReport, Outcome, Source, Target, names, relative};
@@ -158,8 +159,8 @@ impl Planner<'_> {
         let path = path.display();
         let apart = format!("{path} is kept apart from the other mounts of {directory}");
         let is_code = outer.store.is_synced || outer.store.volume.is_none();
-        let is_server_data = !is_true(&inner["read_only"])
-            && SERVER_DATA.iter().any(|start| path_of(inner, "target").starts_with(start));
+        let is_server_data =
+            self.binds.iter().any(|bind| bind.mount["id"] == inner["id"] && self.is_server_data(bind));
         let has_data = outer.store.volume.as_deref().is_some_and(|name| self.deployed.has_volume(name))
             || self.was_created_shared(outer.mount);
 
@@ -174,6 +175,15 @@ impl Planner<'_> {
         } else {
             None
         }
+    }
+
+    /// Some database images use a path that other apps use too, as Redis does with `/data`.
+    fn is_server_data(&self, bind: &Bind<'_>) -> bool {
+        let target = path_of(bind.mount, "target");
+        let is_server_path = SERVER_DATA.iter().any(|start| target.starts_with(start));
+        let is_database = backend_port(self.source.service(bind.service)).is_some();
+
+        !is_true(&bind.mount["read_only"]) && (is_server_path || (is_database && target.starts_with("/data")))
     }
 
     fn was_created_shared(&self, mount: &Value) -> bool {
