@@ -43,6 +43,7 @@ pub fn share_subdirectories(
 
     let mut result = source.clone();
     let mut shared = BTreeSet::new();
+    let mut kept_apart = BTreeSet::new();
     for outer in &planner.binds {
         let service = outer.service;
         for (subpath, inner) in planner.subdirectories(outer)? {
@@ -55,6 +56,9 @@ pub fn share_subdirectories(
                 continue;
             };
             if let Some(outcome) = planner.obstacle(outer, &inner, &path, mounts.len()) {
+                if matches!(outcome, Outcome::Unsupported(_)) {
+                    kept_apart.insert(path_of(&inner, "id").to_owned());
+                }
                 result.keys.push(KeyReport::new(format!("services.{service}.volumes"), outcome));
                 continue;
             }
@@ -73,7 +77,9 @@ pub fn share_subdirectories(
             let is_shared = shared.contains(path_of(mount, "id"));
             let name = volumes.get(mount).and_then(|store| store.volume.as_deref());
             let exists = name.into_iter().chain(names_of(mount)).any(|name| deployed.has_volume(name));
-            if planner.was_created_shared(mount) || is_shared && !exists {
+            // Under the new name, the next deploy would mount it over the files that it is kept apart from.
+            let is_shared_by_all = is_shared && !kept_apart.contains(path_of(mount, "id"));
+            if planner.was_created_shared(mount) || is_shared_by_all && !exists {
                 rename(mount);
             }
             if is_shared {

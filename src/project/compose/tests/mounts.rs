@@ -233,6 +233,20 @@ fn a_subdirectory_of_an_existing_volume_is_not_hidden() {
 }
 
 #[test]
+fn a_subdirectory_that_only_new_mounts_share_hides_no_files_in_the_next_deploy() {
+    let fixture = django("'./media:/media', './media/films:/films'");
+    let mut running = deployed(&django(""));
+
+    for _ in 0..2 {
+        let project = fixture.deploy_over(&running);
+        assert_eq!(project.process("web").mounts.len(), 1);
+        for mount in project.process("proxy").mounts {
+            running.volumes.insert(pair("shop-proxy", mount.volume_name().unwrap()));
+        }
+    }
+}
+
+#[test]
 fn nested_data_directories_are_one_tree_unless_another_mount_hides_them() {
     let text = "services:
       all: {image: a, volumes: ['./data:/data', /data/cache]}
