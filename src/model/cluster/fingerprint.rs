@@ -13,7 +13,7 @@ use std::fmt::Write;
 
 /// The settings in which the cluster records its own activity. Every other setting counts, so that a new
 /// feature is backed up without being listed.
-const ROUTINE_SETTINGS: [&str; 20] = [
+const ROUTINE_SETTINGS: [&str; 21] = [
     "acme/on-demand/",
     "acme/order/",
     "acme/renewal/",
@@ -33,6 +33,7 @@ const ROUTINE_SETTINGS: [&str; 20] = [
     "task/",
     "tenancy/volume-size/",
     "uptest/",
+    super::requests::PREFIX,
     super::services::RECORDS,
 ];
 
@@ -129,6 +130,7 @@ mod tests {
             ("job/state/default/shop/report", r#"{"last_number":7}"#, false),
             ("backup/repository/cluster", "{}", false),
             ("alert/state/1", "{}", false),
+            ("request-id/1/2", "", false),
         ] {
             let mut state = ClusterState::default();
             let before = state.recovery_fingerprint();

@@ -9,7 +9,7 @@ use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::time::Duration;
 
-const PREFIX: &str = "request-id/";
+pub(super) const PREFIX: &str = "request-id/";
 /// Longer than the retries of a client that waits for a server to return.
 const RETENTION: Duration = Duration::from_secs(3600);
 /// Keeps one busy caller from displacing the records of the others.
