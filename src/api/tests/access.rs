@@ -300,6 +300,10 @@ async fn access_table_is_enforced_for_every_method_and_caller() {
                 channel = world.channel(credentials.as_ref()).await.unwrap();
             }
             let code = call(&channel, &service, &method).await;
+            if service == "nodectl.v1.NoSuchService" {
+                assert_eq!(code, Code::Unimplemented, "{who:?}");
+                continue;
+            }
             let denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
             let may = expected(&service, &method).contains(who);
             // A join without a token is refused too, but by the handler and not by the table.
