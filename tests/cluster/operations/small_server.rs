@@ -67,12 +67,15 @@ fn three_instances_and_a_database_fit_in_one_gigabyte() {
 
         let app = "count = 3\n[deploy]\ndeadline = '30s'\nrelease_command = 'echo'";
         write_manifest(lab, "shop", &format!("memory = '256MB'\n{app}"));
-        assert_contains(&host.fails("deploy -f app.toml"), "the release command did not run");
+        assert_contains(&host.fails("deploy -f app.toml"), "2 of shop/web can't be placed");
+        assert_contains(&host.fails("deploy -f app.toml --yes"), "the release command did not run");
         host.fails("releases shop");
 
         write_manifest(lab, "shop", &format!("{app}\n[[job]]\nname = 'mail'\ncommand = 'echo'"));
         host.ok("deploy -f app.toml");
         host.ok("config set -a shop MODE=new");
+        // The replaced instances hold their memory until they have stopped.
+        host.wait_for("node ls", "704 MB/");
         assert_eq!(host.ok("run -a shop -- echo hello"), "hello\n");
         host.ok("job run mail -a shop");
         host.wait_for("job ls -a shop", "succeeded");
