@@ -72,7 +72,9 @@ async fn repetition_on_a_lagging_server_gets_the_first_result() {
     world.store.lag_at(before);
 
     assert_eq!(run().await.unwrap(), first);
-    assert_eq!(world.store.state().settings_under("job/active/").count(), 1);
+    let state = world.store.state();
+    let (job, _) = state.jobs_of(&key("shop")).next().unwrap();
+    assert_eq!(state.job_state(&job).queue.len(), 1);
 }
 
 #[tokio::test]
