@@ -49,7 +49,7 @@ mod tests {
         let page = std::fs::read_to_string(dir.path().join("nodectl-node-add.1")).unwrap();
         assert!(page.contains("cloud\\-init") && page.contains(".nf\nExamples:"), "{page}");
         assert!(dir.path().join("nodectl.1").exists());
-        assert!(dir.path().join("nodectl-node-init.1").exists());
+        assert!(dir.path().join("nodectl-init.1").exists());
         assert!(!dir.path().join("nodectl-man-pages.1").exists());
     }
 }
