@@ -6,7 +6,7 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5};
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::database::Credential;
 use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
@@ -328,4 +328,39 @@ async fn removed_database_leaves_only_its_trash_and_can_be_brought_back() {
     assert_refused(databases(&world).create(creating("valkey", "cache")).await, "--reuse-volumes");
     let reusing = v1::CreateDatabaseRequest { reuse_volumes: true, ..creating("valkey", "cache") };
     databases(&world).create(reusing).await.unwrap();
+}
+
+#[tokio::test]
+async fn old_release_starts_with_the_present_password_and_without_a_detached_database() {
+    let world = world().await;
+    world.store.change(|state| state.feature_level = LEVEL_5);
+    create(&world, "postgres", "main").await;
+    databases(&world).attach(attaching("main", "")).await.unwrap();
+    world.deployed("app = 'shop'").await;
+
+    let instance = world.store.state().instances_of(&key("shop")).next().unwrap().clone();
+    let mut projections = nodectl_model::project::shared::Shared::of(&world.store.state());
+    let mut assigned_url = || {
+        let state = world.store.state();
+        projections.follow(&state);
+        let assigned = &projections.assigned(instance.node).unwrap().instances;
+        let (id, version) =
+            assigned.iter().find(|it| it.instance.id == instance.id).unwrap().secrets().next()?;
+        let value = Vault::new(nodectl_pki::ClusterKey([7; 32])).open(&state, &id, version).unwrap();
+        value.as_variable().map(str::to_owned)
+    };
+
+    // The rollout that this starts does not advance.
+    let password = "a".repeat(32);
+    let login = Some(v1::DatabaseLogin { user: "app".into(), password: password.clone() });
+    let request = v1::SetDatabaseLoginRequest { name: "main".into(), login, ..Default::default() };
+    databases(&world).set_login(request).await.unwrap();
+    assert_eq!(
+        assigned_url(),
+        Some(format!("postgresql://app:{password}@main.internal:5432/app?sslmode=disable"))
+    );
+
+    let roll = Some(v1::RollRequest::default());
+    databases(&world).detach(v1::AttachDatabaseRequest { roll, ..attaching("main", "") }).await.unwrap();
+    assert_eq!(assigned_url(), None);
 }

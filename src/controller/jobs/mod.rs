@@ -187,6 +187,8 @@ impl Jobs {
             }
         }
 
+        let present = command.as_ref().and_then(|command| state.release_to_start(command.release));
+        let command = command.map(|it| Command { release: present.as_ref().unwrap_or(it.release), ..it });
         self.executors.execute(node, &assigned.task.id, command).await
     }
 }

@@ -1,7 +1,7 @@
 //! Gives an earlier release the app's present databases. Like domains, attachments belong to the app, and an
-//! earlier password no longer works.
+//! earlier password no longer works. A rollback stores the result, and every container resolves it as it starts.
 
-use super::{APP_USER, Credential};
+use super::{APP_USER, Credential, Database};
 use crate::app::config::{Config, Origin};
 use crate::app::network::Dependency;
 use crate::app::secret::{SecretId, SecretRef};
@@ -9,14 +9,43 @@ use crate::app::{AppSpec, Release};
 use crate::cluster::features::LEVEL_5;
 use crate::ids::AppKey;
 use crate::state::ClusterState;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 impl ClusterState {
     /// The spec of `release` with today's attachments and passwords. `None` if that changes nothing, or if its
     /// manifest names a database that is gone.
     #[doc(hidden)]
     pub fn with_present_databases(&self, release: &Release) -> Option<AppSpec> {
-        let (app, old) = (&release.app, &*release.spec);
-        let present = self.resolve_databases(app, old).ok()?;
+        self.with_databases(release, self.resolve_databases(&release.app, &release.spec).ok()?, true)
+    }
+
+    /// The release as a container gets it now: without a replaced password or a detached database. `None` if that is
+    /// the stored release. A new variable waits for a rollout, which can be reverted if it breaks the app.
+    #[doc(hidden)]
+    pub fn release_to_start(&self, release: &Release) -> Option<Release> {
+        if self.feature_level < LEVEL_5 || self.databases.is_empty() || release.spec.all_secrets().is_empty()
+        {
+            return None;
+        }
+        let mut present = self.resolve_databases(&release.app, &release.spec).ok()?;
+        present.retain(|variable, _| release.spec.network.attached.contains_key(variable));
+
+        // Only a rollout hands out a temporary login, so that its operation knows every app that has it.
+        let spec = self.with_databases(release, present, false)?;
+        Some(Release { spec: Arc::new(spec), ..release.clone() })
+    }
+
+    fn with_databases(
+        &self,
+        release: &Release,
+        present: BTreeMap<String, &Database>,
+        gives_temporary_login: bool,
+    ) -> Option<AppSpec> {
+        let app = &release.app;
+        let old = &*release.spec;
+        let gives_login =
+            |database: &Database| gives_temporary_login || self.temporary_user(database).is_none();
         let mut spec = old.clone();
 
         // A variable from the manifest or a config overrides a database's, and stays.
@@ -33,7 +62,9 @@ impl ClusterState {
             let config = spec.config.get_or_insert_with(|| config_of_manifest(old));
             config.origins.insert(variable.clone(), origin);
             spec.env.remove(variable);
-            spec.secrets.insert(variable.clone(), SecretRef::newest(database.secret(Credential::Url)));
+            let name = database.secret(Credential::Url);
+            let pinned = old.secrets.get(variable).filter(|pinned| pinned.name == name).cloned();
+            spec.secrets.insert(variable.clone(), pinned.unwrap_or_else(|| SecretRef::newest(name)));
         }
         spec.network.attached =
             present.into_iter().map(|(variable, database)| (variable, database.key.app.clone())).collect();
@@ -45,14 +76,19 @@ impl ClusterState {
                 continue;
             };
             let variable = format!("{}USER", dependency.variable_prefix());
-            if let Some(user) = spec.env.get_mut(&variable).filter(|_| !is_overridden(&variable)) {
+            if let Some(user) =
+                spec.env.get_mut(&variable).filter(|_| !is_overridden(&variable) && gives_login(database))
+            {
                 self.temporary_user(database).unwrap_or(APP_USER).clone_into(user);
             }
         }
 
         for pinned in spec.secrets_mut() {
             let id = SecretId { tenant: app.tenant.clone(), name: pinned.name.clone() };
-            if self.database_with_secret(&id).is_some() {
+            if self
+                .database_with_secret(&id)
+                .is_some_and(|database| pinned.version == 0 || gives_login(database))
+            {
                 pinned.version = self.secret(&id)?.newest();
             }
         }

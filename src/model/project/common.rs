@@ -63,6 +63,19 @@ impl Changed {
             changed.assigned.extend(new.instances_of(key).map(|instance| instance.node));
         }
 
+        // Assignments have the present attachments and passwords of databases.
+        let mut tenants = BTreeSet::new();
+        for (key, _) in differing(&old.databases, &new.databases) {
+            if old.database(key).map(|it| &it.attachments) != new.database(key).map(|it| &it.attachments) {
+                tenants.insert(&key.tenant);
+            }
+        }
+        let secrets = differing(&old.secrets, &new.secrets).map(|(id, _)| id);
+        tenants.extend(secrets.filter(|id| new.database_with_secret(id).is_some()).map(|id| &id.tenant));
+        for app in tenants.into_iter().flat_map(|tenant| new.apps_of(tenant)) {
+            changed.assigned.extend(new.instances_of(&app.key).map(|instance| instance.node));
+        }
+
         changed.assigned.extend(differing(&old.volumes, &new.volumes).map(|(_, record)| record.node));
         changed.assigned.extend(differing(&old.trash, &new.trash).map(|(_, deleted)| deleted.record.node));
         changed

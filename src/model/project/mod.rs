@@ -127,7 +127,8 @@ pub(super) fn assignments_with(
     let instances = state
         .instances_on(node)
         .filter_map(|instance| {
-            let release = state.release(&instance.app, instance.release)?.clone();
+            let release = state.release(&instance.app, instance.release)?;
+            let release = state.release_to_start(release).map_or_else(|| release.clone(), Arc::new);
             Some(Assignment::new(instance.clone(), release, &volumes, state.incarnation))
         })
         .collect();

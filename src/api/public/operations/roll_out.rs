@@ -64,12 +64,8 @@ async fn roll_out(api: &Api, attempt: &mut Attempt, key: &AppKey, supersedes: bo
             Ok(false)
         }
         Some(What::Refused(reason)) => Err(Fault::Conflict(format!("app {key} {reason}"))),
-        Some(What::Skipped(reason)) if Reason::AppStopped.is_in(&reason) => {
-            attempt.operation.note(format!(
-                "warning: {key} cannot connect after `nodectl app start`, until it is deployed again"
-            ));
-            Ok(true)
-        }
+        // Its instances get the present URL when they start.
+        Some(What::Skipped(reason)) if Reason::AppStopped.is_in(&reason) => Ok(true),
         _ => Ok(app.deployment.is_none()),
     }
 }

@@ -108,6 +108,7 @@ impl Api {
         let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();
         let release = release
             .ok_or_else(|| Fault::Conflict(format!("app {} has no release; deploy it first", app.key)))?;
+        let release = state.release_to_start(&release).map_or(release, Into::into);
         let release = grants::without_withdrawn(state, &release)?.map_or(release, Into::into);
 
         let jobs = release.spec.jobs.iter().map(|job| (&job.name, &job.process));
