@@ -57,7 +57,8 @@ pub(crate) async fn remove_credentials(layout: &Layout) -> Result<(), Error> {
     Ok(())
 }
 
-async fn run(layout: &Layout, database: &str, statements: &[&str]) -> Result<String, Error> {
+/// Runs statements in the server that has recovered the data.
+pub(crate) async fn run(layout: &Layout, database: &str, statements: &[&str]) -> Result<String, Error> {
     let name = database.replace('\\', "\\\\").replace('\'', "\\'");
     let conninfo =
         format!("host={} user={SUPERUSER} dbname='{name}' options='{OPTIONS}'", layout.run.display());

@@ -23,6 +23,7 @@ mod parameters;
 mod program;
 mod recovery;
 mod sampler;
+mod saved_settings;
 mod server;
 mod session;
 mod status;

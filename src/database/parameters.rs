@@ -86,9 +86,7 @@ impl Keeper {
             if read(&path)? != on_disk {
                 return Ok(Synced::default());
             }
-            if let Err(error) =
-                replace_file(&path, &render(&values)).and_then(|()| sync_dir(&member.layout.data))
-            {
+            if let Err(error) = write(member.layout, &values) {
                 self.refusal = accepted.map(|it| Refusal::new(&it, &error, member));
                 return Err(error);
             }
@@ -162,6 +160,11 @@ impl Keeper {
         }
         Ok(())
     }
+}
+
+pub(crate) fn write(layout: &Layout, values: &Values) -> Result<(), Error> {
+    replace_file(&layout.data.join(FILE), &render(values))?;
+    sync_dir(&layout.data)
 }
 
 /// Whether the file sets something that only nodectl may, or cannot be read.

@@ -4,7 +4,8 @@
 
 use crate::control::Control;
 use crate::layout::{Layout, remove, sync_dir};
-use crate::{Error, confine, file_error, log, program};
+use crate::{Error, confine, file_error, log, parameters, program, saved_settings};
+use nodectl_model::database::login;
 use nodectl_model::database::manifest::CONFINED_VARIABLE;
 use nodectl_model::database::origin::{RECOVERY_FILE, Recovery};
 use rustix::process::Signal;
@@ -33,8 +34,13 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
     } else if recovery.disables_subscriptions {
         confine::disable_subscriptions(layout).await?;
     }
+    confine::run(layout, "postgres", &[&login::forget_if_replaced()]).await?;
+    let saved = saved_settings::read(layout).await?;
     stop(server).await?;
 
+    if let Some(values) = saved {
+        parameters::write(layout, &values)?;
+    }
     remove(&path)?;
     sync_dir(&layout.volume)
 }

@@ -8,6 +8,7 @@ use crate::link::Request;
 use crate::meter::Meter;
 use crate::parameters::{self, Context, Synced};
 use crate::sampler::Sampler;
+use crate::saved_settings::Saver;
 use crate::server::Postmaster;
 use crate::session::{self, within};
 use crate::status::{Job, JobKind, Sample, Shutdown, Status, Step, Survey, Timeline};
@@ -41,6 +42,7 @@ pub(crate) struct Supervisor {
     postmaster: Option<Postmaster>,
     sampler: Sampler,
     meter: Meter,
+    saver: Saver,
     disk: Disk,
     job: Option<JoinHandle<Result<Option<Survey>, Error>>>,
     /// The files that Postgres was last given.
@@ -80,6 +82,7 @@ impl Supervisor {
             postmaster: None,
             sampler: Sampler::default(),
             meter: Meter::default(),
+            saver: Saver::default(),
             disk: Disk::default(),
             job: None,
             files: None,
@@ -158,6 +161,12 @@ impl Supervisor {
             server.needs_restart =
                 session.needs_restart(&server.started_with, &self.status.parameters.values);
         }
+
+        let may_write = matches!(self.status.role(), Role::Seed | Role::Primary { .. })
+            && self.status.server.as_ref().is_some_and(|it| it.is_provisioned && it.stop.is_none());
+        self.saver
+            .update(self.sampler.session().ok().filter(|_| may_write), &self.status.parameters.values)
+            .await;
     }
 
     async fn sync_parameters(&mut self) -> Result<(), Error> {

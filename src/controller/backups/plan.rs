@@ -257,6 +257,7 @@ impl Planner<'_> {
             let mut archives = self.state.databases.values().filter_map(|it| self.state.database_archive(it));
             let is_outdated = self.now_ms >= made_ms(series) + CLUSTER_INTERVAL_MS
                 || all.iter().any(|volume| since.contains(&made_ms(volume)))
+                || self.state.has_urgent_change(&repository.fingerprint)
                 || archives.any(|archive| archive.base.is_some_and(|base| since.contains(&base.finished_ms)));
             let has_changed =
                 repository.fingerprint != self.fingerprint && repository.backup_failure.is_none();

@@ -4,9 +4,10 @@
 //! and secrets that go with its data.
 
 use crate::app::App;
+use crate::app::secret::SecretId;
 use crate::backup::STORE_KEY;
 use crate::cluster::records::JOB_STATE;
-use crate::database::Database;
+use crate::database::{Credential, Database};
 use crate::state::ClusterState;
 use crate::task::job::STATE_PREFIX;
 use std::fmt::Write;
@@ -75,7 +76,32 @@ impl ClusterState {
             }
         }
 
-        blake3::hash(text.as_bytes()).to_hex()[..16].to_owned()
+        blake3::hash(text.as_bytes()).to_hex()[..16].to_owned() + &self.database_fingerprint()
+    }
+
+    /// Whether a database's password or settings have changed since the state had `fingerprint`. Its data reaches
+    /// the store within seconds, so the state must follow as soon as no operation is changing the database.
+    #[doc(hidden)]
+    pub fn has_urgent_change(&self, fingerprint: &str) -> bool {
+        let is_changing = |key| self.operation_on_app(key).is_some_and(|operation| operation.is_advancing());
+        !fingerprint.ends_with(&self.database_fingerprint()) && !self.databases.keys().any(is_changing)
+    }
+
+    /// Empty unless a database has a base backup, without which a rebuild has no use for it.
+    fn database_fingerprint(&self) -> String {
+        let mut text = String::new();
+        for database in self.databases.values() {
+            if self.database_archive(database).is_none_or(|archive| archive.base.is_none()) {
+                continue;
+            }
+            let id =
+                SecretId { tenant: database.key.tenant.clone(), name: database.secret(Credential::Password) };
+            let password = self.secret(&id).map(|secret| secret.newest());
+            let settings = self.database_parameters(database).map(|parameters| parameters.current.number);
+            let operation = self.operation_on_app(&database.key).map(|operation| operation.id);
+            let _ = writeln!(text, "{} {password:?} {settings:?} {operation:?}", database.id);
+        }
+        if text.is_empty() { text } else { blake3::hash(text.as_bytes()).to_hex()[..16].to_owned() }
     }
 }
 

@@ -3,7 +3,9 @@
 //! A role has only one password. While that of the app's role changes, apps therefore log in with a temporary role
 //! that acts as it.
 
+use super::manifest::APP_PASSWORD_FILE;
 use super::{APP_USER, Database, REPLICATION_USER};
+use crate::app::secret::SECRETS_DIR;
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
 
@@ -34,6 +36,17 @@ pub fn record(password: &str) -> String {
         "DO $$ BEGIN EXECUTE format('COMMENT ON ROLE {REPLICATION_USER} IS %L', concat_ws(' ', {}, {})); END $$;",
         applied_digests(),
         digest(password)
+    )
+}
+
+/// A statement for restored data, which may have a later password than the cluster's restored state. It then deletes
+/// the record of the member's password, so that the supervisor sets it again. Only the last digest has no space after it.
+pub fn forget_if_replaced() -> String {
+    let own =
+        format!("left(encode(sha256(pg_read_binary_file('{SECRETS_DIR}/{APP_PASSWORD_FILE}')), 'hex'), 16)");
+    format!(
+        "UPDATE pg_shdescription SET description = replace(description, {own} || ' ', '') \
+         WHERE classoid = 'pg_authid'::regclass AND objoid = to_regrole('{REPLICATION_USER}')"
     )
 }
 
