@@ -343,6 +343,7 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         .add_service(bounded!(v1::priorities_server::PrioritiesServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded!(v1::volume_lifecycle_server::VolumeLifecycleServer<Api>))
+        .add_service(bounded!(v1::backup_sources_server::BackupSourcesServer<Api>))
         .add_service(bounded!(v1::backups_server::BackupsServer<Api>))
         .add_service(bounded!(v1::join_preview_server::JoinPreviewServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))

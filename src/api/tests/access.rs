@@ -51,7 +51,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,
-        "DatabaseArchives" => operators,
+        "BackupSources" | "DatabaseArchives" => operators,
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "Databases" | "Dependencies" => operators,
         "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),

@@ -51,6 +51,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Apps",
                     "nodectl.v1.Audit",
                     "nodectl.v1.AuditChain",
+                    "nodectl.v1.BackupSources",
                     "nodectl.v1.Backups",
                     "nodectl.v1.Cluster",
                     "nodectl.v1.Config",

@@ -211,7 +211,7 @@ pub fn choose(surveys: &[Survey], at_ms: u64) -> Result<Choice<'_>, String> {
 }
 
 /// With milliseconds, so that a window's ends can be copied into a command.
-pub(super) fn exact_time(ms: u64) -> String {
+pub fn exact_time(ms: u64) -> String {
     format!("{}.{:03}Z", format_time(ms - ms % 1000, "UTC").trim_end_matches('Z'), ms % 1000)
 }
 

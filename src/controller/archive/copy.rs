@@ -8,6 +8,7 @@ use crate::store::{Store, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backoff::Backoff;
+use nodectl_model::backup::source::set_restored;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::database::origin::{Point, Source};
@@ -80,6 +81,7 @@ impl Archiver {
         source: &Source,
     ) -> Result<(), Failure> {
         let original = AppKey { tenant: database.key.tenant.clone(), app: source.database.clone() };
+        let mut changes = Vec::new();
         let Staged { volume, method } = match &source.point {
             Point::Fork { id } => {
                 let found = state.database(&original).filter(|found| found.id == *id);
@@ -92,14 +94,21 @@ impl Archiver {
                     disables_subscriptions: original != database.key,
                     refuses_hole: !source.accepts_data_loss,
                 };
-                self.stage_restore(state, database, path, job).await?
+                let access = Access::open_source(state, &self.vault, &source.store)?;
+                if state.is_rehearsal() {
+                    // Read first, because production may add WAL during the restore.
+                    let listed = self.runner.run_job(None, Survey::job(&access, path)).await?;
+                    let end_ms = Survey::of(path.clone(), listed).windows.last().map_or(0, |it| it.until_ms);
+                    changes.push(set_restored(&database.id, end_ms.min(job.at_us / 1000)));
+                }
+                self.stage_restore(state, database, &access, path, job).await?
             }
         };
 
         let mut action = database.start_on(volume.clone());
         if let Action::ChangeDatabase { steps, .. } = &mut action {
             let message = format!("database {} has the data of {original}, {method}", database.key);
-            steps.push(Action::Record { changes: Vec::new(), notices: vec![notice(&database.key, message)] });
+            steps.push(Action::Record { changes, notices: vec![notice(&database.key, message)] });
         }
         match self.store.propose(AUTHOR, action).await {
             Ok(_) => Ok(()),
@@ -142,7 +151,7 @@ impl Archiver {
 
             let job =
                 v1::RestoreDatabaseJob { at_us: u64::MAX, disables_subscriptions: true, refuses_hole: true };
-            return self.stage_restore(state, database, &uploaded.path, job).await;
+            return self.stage_restore(state, database, &access, &uploaded.path, job).await;
         }
 
         let operation = operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob {}));
@@ -157,6 +166,7 @@ impl Archiver {
         &self,
         state: &ClusterState,
         database: &Database,
+        access: &Access,
         path: &str,
         job: v1::RestoreDatabaseJob,
     ) -> Result<Staged, Failure> {
@@ -164,7 +174,7 @@ impl Archiver {
         // A subscriber consumes the changes that its publisher holds for production.
         let disables_subscriptions = job.disables_subscriptions || state.is_rehearsal();
         let work = Work::Restore(v1::RestoreDatabaseJob { disables_subscriptions, ..job });
-        let job = Access::open(state, &self.vault)?.unchecked_job(operation(path, None, Some(&volume), work));
+        let job = access.unchecked_job(operation(path, None, Some(&volume), work));
 
         for warning in self.run_on(volume.node, job).await?.warnings {
             tracing::warn!(database = %database.key, warning, "a restore met damage");

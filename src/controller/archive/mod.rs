@@ -27,6 +27,7 @@ use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::Failure;
+use nodectl_model::backup::source::SOURCES;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
@@ -36,6 +37,7 @@ use nodectl_model::database::usage::SHORTAGES_PREFIX;
 use nodectl_model::database::{login, parameters, rehearsal};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
+use nodectl_model::operation::Plan;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +49,7 @@ const AUTHOR: &str = "backups";
 /// Limits the planning on a cluster whose state changes all the time.
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const SOURCE_LIFETIME: Duration = Duration::from_hours(1);
 const MESSAGE_BYTES_MAX: usize = 1000;
 /// Few, since each reads a whole archive.
 const VERIFICATIONS: Limits = Limits { per_tenant: 1, total: 4, reserve: 0 };
@@ -101,7 +104,7 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
         let subject = || (database.key.clone(), database.id.clone());
         if database.pending_source().is_some() {
             wanted.insert(Work::Fill(subject()));
-        } else if database.is_archived() && store.is_some() {
+        } else if database.is_archived() && store.is_some() && !awaits_swap(state, database) {
             wanted.insert(Work::HoldWal(subject()));
             wanted.extend(is_on.then(|| Work::FindHoles(subject())));
             if let Some(primary) = state.primary_volume(database).filter(|_| is_on) {
@@ -132,7 +135,29 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
     wanted
 }
 
-/// The keys of the records of removed databases and of ended deployments.
+/// Such data is archived once it has its final name.
+fn awaits_swap(state: &ClusterState, database: &Database) -> bool {
+    state.active_operations().any(|operation| match &operation.plan {
+        Plan::DatabaseReplacement(plan) => {
+            plan.keeps_name && plan.target_id == database.id && plan.target == database.key.app
+        }
+        _ => false,
+    })
+}
+
+/// Whether an unfinished restore reads the source with this id.
+fn is_source_in_use(state: &ClusterState, id: &str) -> bool {
+    let reads = |operation: &queue::Operation| match &operation.task {
+        Task::Restore(volumes) => {
+            operation.finished_at_ms.is_none() && volumes.iter().any(|it| it.store == id)
+        }
+        _ => false,
+    };
+    state.databases.values().any(|database| database.pending_source().is_some_and(|it| it.store == id))
+        || queue::Operation::all(state).iter().any(reads)
+}
+
+/// The keys of the records of removed databases, expired sources and ended deployments.
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
     let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
@@ -141,6 +166,13 @@ fn spent_records(state: &ClusterState) -> Vec<String> {
     {
         let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
         keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
+    }
+
+    for (key, setting) in state.settings_under(SOURCES) {
+        let id = key.split_once('/').map_or(key, |(id, _)| id);
+        if state.now.since(setting.updated_at) > SOURCE_LIFETIME && !is_source_in_use(state, id) {
+            keys.push(format!("{SOURCES}{key}"));
+        }
     }
 
     let is_running = |id: &str| {

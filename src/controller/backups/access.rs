@@ -3,7 +3,8 @@
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
+use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store, source};
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::{self, BackupJobFailure};
@@ -18,15 +19,39 @@ impl Access {
     /// # Errors
     /// No store is set, or its secrets cannot be decrypted.
     pub fn open(state: &ClusterState, vault: &Vault) -> Result<Self, BackupJobFailure> {
-        let invalid = |message: String| BackupJobFailure::new(Kind::Invalid, message);
-        let open = |key: &str| vault.open_setting(state, key).map_err(|error| invalid(error.to_string()));
-
         let store = state.backup_store().ok_or_else(|| {
-            invalid("there is no backup store: an administrator sets one with `nodectl backups set`".into())
+            invalid("there is no backup store: an administrator sets one with `nodectl backups set`")
         })?;
-        let credentials = Credentials::from_secret(&open(STORE_KEY)?)
-            .ok_or_else(|| invalid("the store's credentials cannot be read: set them again".into()))?;
-        Ok(Self { store, credentials, password: open(PASSWORD_KEY)? })
+        Self::decrypt(state, vault, store, STORE_KEY, PASSWORD_KEY)
+    }
+
+    /// Read-only access to the source with this id, or access to the cluster's store if the id is empty.
+    ///
+    /// # Errors
+    /// The source has expired, or its secrets cannot be decrypted.
+    #[doc(hidden)]
+    pub fn open_source(state: &ClusterState, vault: &Vault, id: &str) -> Result<Self, BackupJobFailure> {
+        if id.is_empty() {
+            return Self::open(state, vault);
+        }
+        let key = source::store_key(id);
+        let store = state.readable(&BACKUP_STORE, &key);
+        let store =
+            store.ok_or_else(|| invalid("the access to the other store has expired: repeat the command"))?;
+        Self::decrypt(state, vault, Store { is_read_only: true, ..store }, &key, &source::password_key(id))
+    }
+
+    fn decrypt(
+        state: &ClusterState,
+        vault: &Vault,
+        store: Store,
+        store_key: &str,
+        password_key: &str,
+    ) -> Result<Self, BackupJobFailure> {
+        let open = |key: &str| vault.open_setting(state, key).map_err(|error| invalid(&error.to_string()));
+        let credentials = Credentials::from_secret(&open(store_key)?)
+            .ok_or_else(|| invalid("the store's credentials cannot be read: set them again"))?;
+        Ok(Self { store, credentials, password: open(password_key)? })
     }
 
     /// A job that fails unless the store is this cluster's. In a rehearsal it fails only if it writes.
@@ -63,4 +88,8 @@ impl Access {
             ..Default::default()
         }
     }
+}
+
+fn invalid(message: &str) -> BackupJobFailure {
+    BackupJobFailure::new(Kind::Invalid, message)
 }

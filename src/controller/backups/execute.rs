@@ -8,7 +8,7 @@ use crate::store::StoreError;
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl_model::backup::{Provenance, Subject};
+use nodectl_model::backup::{Provenance, Subject, source};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -65,7 +65,7 @@ impl Backups {
                 forget: ids.clone(),
                 ..Default::default()
             }),
-            Work::Restore(replacements) => return self.restore(state, access, job, replacements).await,
+            Work::Restore(replacements) => return self.restore(state, job, replacements).await,
             Work::BackUp if job.subjects == [Subject::Cluster] => {
                 let template = access.job(Request::CheckStore(v1::CheckStoreJob {}));
                 let snapshot =
@@ -113,23 +113,18 @@ impl Backups {
     }
 
     /// Stages every backup while the instance keeps running, then replaces the volumes with one command.
-    async fn restore(
-        &self,
-        state: &ClusterState,
-        access: &Access,
-        job: &Job,
-        replacements: &[Replacement],
-    ) -> Outcome {
+    async fn restore(&self, state: &ClusterState, job: &Job, replacements: &[Replacement]) -> Outcome {
         if is_committed(state, job, replacements) {
             return Ok(v1::BackupJobReply::default());
         }
 
         let mut staged = Vec::new();
-        let outcome = match self.stage(state, access, job, replacements, &mut staged).await {
+        let outcome = match self.stage(state, job, replacements, &mut staged).await {
             Ok(mut reply) => {
                 let change = Maintenance::ChangeVolumes(VolumeChange::Restore(staged.clone()));
                 match self.store.propose(AUTHOR, Action::Maintain(change)).await {
                     Ok(_) => {
+                        self.record_restored(state, replacements).await;
                         reply.warnings.extend(self.await_restart(&staged[0].key).await);
                         return Ok(reply);
                     }
@@ -152,6 +147,23 @@ impl Backups {
         outcome
     }
 
+    /// Notes the age of a rehearsal's new data, which its promotion compares with the store.
+    async fn record_restored(&self, state: &ClusterState, replacements: &[Replacement]) {
+        if !state.is_rehearsal() {
+            return;
+        }
+        let mut changes = Vec::new();
+        for Replacement { target, backup, .. } in replacements {
+            changes.push(source::set_restored(
+                &state.repository_path(&Subject::Volume(target.clone())),
+                backup.at_ms,
+            ));
+        }
+        if let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await {
+            tracing::warn!(%error, "could not record the time of a restored backup");
+        }
+    }
+
     /// Waits until the volume's instance serves the restored data. Returns a warning if it does not.
     async fn await_restart(&self, key: &VolumeKey) -> Option<String> {
         let since = Instant::now();
@@ -170,7 +182,6 @@ impl Backups {
     async fn stage(
         &self,
         state: &ClusterState,
-        access: &Access,
         job: &Job,
         replacements: &[Replacement],
         staged: &mut Vec<VolumeRecord>,
@@ -192,6 +203,7 @@ impl Backups {
                 snapshot: replacement.backup.id.clone(),
                 record: Some((&record).into()),
             });
+            let access = Access::open_source(state, &self.vault, &replacement.store)?;
             let done = self.runner.run_job(Some(record.node), access.unchecked_job(request)).await?;
             reply.warnings.extend(done.warnings);
             staged.push(record);

@@ -46,6 +46,9 @@ pub struct Replacement {
     pub replaces: u64,
     /// The target's node was lost. If it returns first, its newer data stays.
     pub is_lost: bool,
+    /// The id of the source that has the backup; empty for the cluster's store. Since level 5.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub store: String,
 }
 
 impl Replacement {

@@ -28,6 +28,8 @@ pub struct Request {
     pub node: Option<NodeId>,
     /// A volume that cannot be restored becomes a note, unless none can.
     pub is_best_effort: bool,
+    /// See [`Replacement::store`].
+    pub store: String,
 }
 
 #[derive(Debug, Default)]
@@ -135,6 +137,7 @@ impl Planner<'_> {
             node,
             replaces: old.map_or(0, |old| old.modified),
             is_lost,
+            store: self.request.store.clone(),
         })
     }
 

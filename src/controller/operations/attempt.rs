@@ -123,7 +123,7 @@ impl Attempt {
         let kind = match operation.plan {
             _ if operation.is_advancing() => return None,
             Plan::ProjectRollout(_) => return None,
-            Plan::DatabaseUpgrade(_) | Plan::DatabasePassword(_) => EventKind::Database,
+            Plan::DatabaseReplacement(_) | Plan::DatabasePassword(_) => EventKind::Database,
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => EventKind::NodeChanged,
         };
         Some(Notice {

@@ -118,7 +118,7 @@ async fn restore_fields(context: &Context) -> Result<Markup, Status> {
     }
 
     Ok(html! {
-        p { "A new database gets the data of an earlier time. Check it, then attach it in place of the original." }
+        p { "A new database gets the data of an earlier time." }
         @if !archives.problem.is_empty() { p class="banner" { (widgets::prose(&archives.problem)) } }
         @if name.is_empty() {
             label { "Backups of" select name="name" { @for name in &archives.names { option { (name) } } } }
@@ -131,6 +131,7 @@ async fn restore_fields(context: &Context) -> Result<Markup, Status> {
             (input("New database", "new", "", "the same name, if that was removed", false))
         } @else {
             (input("New database", "new", &format!("{name}-restored"), "", true))
+            (checkbox("keep_name", &format!("Instead, restart {name} on that data; its present data stays as a second database"), false))
         }
         @if archives.windows.len() != 1 {
             (checkbox("accept_data_loss", "If the backups have a gap before that time, stop at the gap", false))
@@ -158,6 +159,13 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
             let at_us = log_search::time_ms(&field("at"), &field("zone"))?.map(|at_ms| at_ms * 1000);
             let accept_data_loss = is_checked(context, "accept_data_loss");
             let request = v1::CopyDatabaseRequest { at_us, accept_data_loss, ..copy };
+            if is_checked(context, "keep_name") {
+                let request = v1::CopyDatabaseRequest { new_name: String::new(), ..request };
+                let operation: v1::Operation = client.write(rpc::database_admin::RESTORE, request).await?;
+                let message =
+                    format!("Restoring {name}. Its present data becomes {}.", operation.destination);
+                return Ok(Outcome::Moved(message, widgets::url("operations", &[])));
+            }
             let reply = client.write(rpc::database_archives::RESTORE, request).await?;
             (
                 format!("Restoring {name} as of {} into {new_name}.", widgets::rfc_3339(reply.as_of_ms)),

@@ -26,14 +26,14 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
     let (verb, title, command, body) = match action {
         "db-upgrade" => {
             let body = html! {
-                p { "A new database gets the data and the apps of " (name) ". The apps cannot connect during the copy." }
+                p { "The data of " (name) " is copied to a new server. Its apps cannot connect meanwhile. The previous data stays as a second database." }
                 (input("Image", "image", "", "such as postgres:19", true))
-                (input("New database", "new", "", "this name, with the major version", false))
+                (input("New name", "new", "", "empty keeps the name", false))
             };
             (
                 "Upgrade",
                 format!("Upgrade {name}"),
-                format!("db upgrade {} --image REF --into NEW", quote(name)),
+                format!("db upgrade {} --image REF --keep-name", quote(name)),
                 body,
             )
         }
@@ -90,6 +90,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 name: field("name"),
                 image: field("image"),
                 new_name: field("new"),
+                keep_name: field("new").is_empty(),
             };
             ("Started", client.write(rpc::database_admin::UPGRADE, request).await?)
         }

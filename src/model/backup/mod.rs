@@ -12,6 +12,8 @@
 
 mod lineage;
 mod repository;
+#[doc(hidden)]
+pub mod source;
 mod store;
 
 pub(crate) use lineage::LINEAGE_KEY;

@@ -65,6 +65,10 @@ impl LogicalDatabase {
         command
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.connection_limit == 0
+    }
+
     fn is_built_in(&self) -> bool {
         BUILT_IN.contains(&self.name.as_str())
     }

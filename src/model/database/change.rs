@@ -45,6 +45,11 @@ pub enum Change {
         id: String,
         problem: Option<String>,
     },
+    /// Exchanges the data with that of another database, and the steps their images. Since level 5.
+    Swap {
+        other: AppName,
+        other_id: String,
+    },
     /// The steps remove the app, and the record goes with it.
     Remove,
     /// Leaves the record as it is.
@@ -74,6 +79,10 @@ impl ClusterState {
         if result.is_err() {
             *self = before;
             fx.touched = Touched::default();
+        } else if matches!(change, Change::Attach { .. } | Change::Detach { .. } | Change::Steps) {
+            // Assignments have the present attachments and passwords.
+            let instances = self.instances().filter(|instance| instance.app.tenant == key.tenant);
+            fx.touched.nodes.extend(instances.map(|instance| instance.node));
         }
         result
     }
@@ -96,6 +105,7 @@ impl ClusterState {
                 self.replace_member(fx, key, *slot, *modified, reason)
             }
             Change::Fill { id, problem } => self.fill_database(fx, key, id, problem.as_deref()),
+            Change::Swap { other, other_id } => self.swap_databases(fx, key, other, other_id),
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
             Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
         }

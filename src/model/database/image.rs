@@ -86,7 +86,7 @@ impl Version {
 
         Err(Rejection::Invalid(format!(
             "image {image} {cause} of database {name}. {NEEDS_COPY}: \
-             nodectl db upgrade {name} --image {image} --into NEW"
+             nodectl db upgrade {name} --image {image} --keep-name (or --into NEW)"
         )))
     }
 

@@ -22,6 +22,7 @@ pub mod rehearsal;
 pub mod roles;
 mod rollback;
 mod settings;
+mod swap;
 pub mod usage;
 pub mod users;
 

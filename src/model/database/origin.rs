@@ -32,6 +32,9 @@ pub struct Source {
     /// A restore stops at a hole in the archive instead of failing. Since level 4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_data_loss: bool,
+    /// The id of the source that has the archive; empty for the cluster's store. Since level 5.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub store: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +70,16 @@ pub struct Recovery {
 
 impl Source {
     pub fn new(database: AppName, point: Point, major: u32, purpose: Purpose) -> Self {
-        Self { database, point, major, purpose, is_filled: false, problem: None, accepts_data_loss: false }
+        Self {
+            database,
+            point,
+            major,
+            purpose,
+            is_filled: false,
+            problem: None,
+            accepts_data_loss: false,
+            store: String::new(),
+        }
     }
 }
 

@@ -17,7 +17,9 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{CopyProgress, DatabasePassword, DatabaseUpgrade, NodeLeave, NodeRestart, Plan};
+pub use plan::{
+    CopyProgress, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave, NodeRestart, Plan,
+};
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;
 
@@ -253,7 +255,7 @@ impl Operation {
                 self.go_to(0, now);
                 self.blocked = Some(CAUSE.to_owned());
             }
-            Plan::DatabaseUpgrade(_) => {
+            Plan::DatabaseReplacement(_) => {
                 self.fail(CAUSE, now);
                 self.blocked.get_or_insert_with(|| "the new database may have newer data".to_owned());
             }

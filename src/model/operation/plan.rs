@@ -3,6 +3,7 @@
 use super::Step;
 use super::project_rollout::ProjectRollout;
 use crate::database::admin::LogicalDatabase;
+use crate::database::{Database, origin};
 use crate::ids::{AppName, NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,16 +18,19 @@ const LONG_TIMEOUT: Duration = Duration::from_hours(48);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Plan {
-    DatabaseUpgrade(DatabaseUpgrade),
+    #[serde(rename = "database_upgrade")]
+    DatabaseReplacement(DatabaseReplacement),
     DatabasePassword(DatabasePassword),
     ProjectRollout(ProjectRollout),
     NodeRestart(NodeRestart),
     NodeLeave(NodeLeave),
 }
 
+/// An upgrade or a restore: `target` is created with the new data, and takes the place of `source`.
+///
 /// The ids keep the steps away from another database that has taken one of the names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatabaseUpgrade {
+pub struct DatabaseReplacement {
     pub source: AppName,
     pub source_id: String,
     pub target: AppName,
@@ -38,6 +42,61 @@ pub struct DatabaseUpgrade {
     pub copy: CopyProgress,
     /// The apps to move, each with its variable.
     pub attachments: BTreeMap<AppName, String>,
+    /// The two databases exchange their data and ids, so that `target` ends with the previous data.
+    #[serde(default)]
+    pub keeps_name: bool,
+    #[serde(default)]
+    pub was_stopped: bool,
+    /// `None` for an upgrade.
+    pub restore: Option<Box<DatabaseRestore>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseRestore {
+    pub backup: origin::Source,
+    pub as_of_ms: u64,
+    pub warnings: Vec<String>,
+    /// The restore is to the latest time, so the database must stop taking commits first.
+    pub closes_first: bool,
+    /// No upgrade or restore has followed the backup, so the database's present image can read it.
+    pub is_of_current_data: bool,
+    pub members: Option<u32>,
+    pub memory_bytes: Option<u64>,
+    pub cpu_milli: Option<u64>,
+}
+
+impl DatabaseReplacement {
+    pub fn new(source: &Database, target: AppName, target_id: String, image: String) -> Self {
+        Self {
+            source: source.key.app.clone(),
+            source_id: source.id.clone(),
+            target,
+            target_id,
+            image,
+            has_sent_settings: false,
+            databases: Vec::new(),
+            copy: CopyProgress::Pending,
+            attachments: BTreeMap::new(),
+            keeps_name: false,
+            was_stopped: false,
+            restore: None,
+        }
+    }
+
+    fn steps(&self) -> Vec<Step> {
+        use Step::*;
+        let mut steps = match &self.restore {
+            None => vec![CreateDatabase, CopySettings, CloseDatabase, CopyData],
+            Some(restore) if restore.closes_first => vec![CloseDatabase, RestoreData],
+            Some(_) => vec![RestoreData],
+        };
+        if self.keeps_name {
+            steps.extend([StopDatabases, SwapData, StartDatabase, StartPrevious]);
+        } else {
+            steps.extend([MoveAttachments, RollOutApps]);
+        }
+        steps
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +155,8 @@ impl NodeRestart {
 impl Plan {
     pub fn kind(&self) -> &'static str {
         match self {
-            Plan::DatabaseUpgrade(_) => "database-upgrade",
+            Plan::DatabaseReplacement(plan) if plan.restore.is_some() => "database-restore",
+            Plan::DatabaseReplacement(_) => "database-upgrade",
             Plan::DatabasePassword(_) => "database-password",
             Plan::ProjectRollout(_) => "project-rollout",
             Plan::NodeRestart(restart) if restart.sha256.is_some() => "cluster-upgrade",
@@ -107,7 +167,7 @@ impl Plan {
 
     pub fn subject(&self) -> &str {
         match self {
-            Plan::DatabaseUpgrade(upgrade) => upgrade.source.as_str(),
+            Plan::DatabaseReplacement(upgrade) => upgrade.source.as_str(),
             Plan::DatabasePassword(password) => password.database.as_str(),
             Plan::ProjectRollout(project) => &project.name,
             Plan::NodeRestart(restart) => restart.node(),
@@ -118,9 +178,7 @@ impl Plan {
     pub(super) fn steps(&self) -> Vec<Step> {
         use Step::*;
         match self {
-            Plan::DatabaseUpgrade(_) => {
-                vec![CreateDatabase, CopySettings, CloseDatabase, CopyData, MoveAttachments, RollOutApps]
-            }
+            Plan::DatabaseReplacement(plan) => plan.steps(),
             Plan::DatabasePassword(password) if password.revokes_first => {
                 vec![ChangePassword, RollOutApps, DropTemporaryLogin]
             }
@@ -143,6 +201,7 @@ impl Plan {
                 restart.timeout
             }
             (_, Step::CopyData | Step::RollOutApps | Step::DeployServices | Step::Drain) => LONG_TIMEOUT,
+            (_, Step::RestoreData) => LONG_TIMEOUT,
             (_, Step::MoveImages) => IMAGES_TIMEOUT,
             _ => STEP_TIMEOUT,
         }
@@ -151,8 +210,16 @@ impl Plan {
     /// Whether a request for `other` asks for this change again.
     pub fn is_repeated_by(&self, other: &Plan) -> bool {
         match (self, other) {
-            (Plan::DatabaseUpgrade(old), Plan::DatabaseUpgrade(new)) => {
-                old.source_id == new.source_id && old.target == new.target && old.image == new.image
+            (Plan::DatabaseReplacement(old), Plan::DatabaseReplacement(new)) => {
+                let has_same_names = if new.keeps_name {
+                    old.source == new.source
+                } else {
+                    old.source_id == new.source_id && old.target == new.target
+                };
+                has_same_names
+                    && old.keeps_name == new.keeps_name
+                    && old.image == new.image
+                    && old.restore == new.restore
             }
             (Plan::DatabasePassword(old), Plan::DatabasePassword(new)) => {
                 old.database_id == new.database_id && old.revokes_first == new.revokes_first
@@ -167,7 +234,7 @@ impl Plan {
 
     pub(super) fn apps(&self) -> Vec<&AppName> {
         match self {
-            Plan::DatabaseUpgrade(upgrade) => vec![&upgrade.source, &upgrade.target],
+            Plan::DatabaseReplacement(upgrade) => vec![&upgrade.source, &upgrade.target],
             Plan::DatabasePassword(password) => vec![&password.database],
             Plan::ProjectRollout(project) => project.services.iter().map(|service| &service.app).collect(),
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => Vec::new(),

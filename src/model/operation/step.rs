@@ -14,6 +14,12 @@ pub enum Step {
     MoveAttachments,
     ReopenDatabase,
     RemoveCopy,
+    RestoreData,
+    StopDatabases,
+    SwapData,
+    StartDatabase,
+    StartPrevious,
+    RestartDatabase,
 
     AddTemporaryLogin,
     ChangePassword,
@@ -43,7 +49,9 @@ impl Step {
     pub fn undo(self) -> Option<&'static [Step]> {
         match self {
             Step::MoveAttachments | Step::ChangePassword | Step::RemoveNode => None,
-            Step::CreateDatabase => Some(&[Step::RemoveCopy]),
+            Step::SwapData => None,
+            Step::StopDatabases => Some(&[Step::RestartDatabase]),
+            Step::CreateDatabase | Step::RestoreData => Some(&[Step::RemoveCopy]),
             Step::CloseDatabase => Some(&[Step::ReopenDatabase]),
             Step::AddTemporaryLogin => {
                 Some(&[Step::RestoreLogin, Step::RollOutApps, Step::DropTemporaryLogin])

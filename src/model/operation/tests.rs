@@ -7,7 +7,7 @@ use crate::cluster::settings::SettingChange;
 const NOW: Timestamp = Timestamp::from_unix_ms(1000);
 
 fn upgrade_at(position: usize) -> Operation {
-    let plan = Plan::DatabaseUpgrade(DatabaseUpgrade {
+    let plan = Plan::DatabaseReplacement(DatabaseReplacement {
         source: AppName::new("main").unwrap(),
         source_id: "1".into(),
         target: AppName::new("next").unwrap(),
@@ -17,6 +17,9 @@ fn upgrade_at(position: usize) -> Operation {
         databases: Vec::new(),
         copy: CopyProgress::Pending,
         attachments: Default::default(),
+        keeps_name: false,
+        was_stopped: false,
+        restore: None,
     });
     let author = Author {
         name: "ann".into(),

@@ -2,6 +2,7 @@
 //!
 //! The leader stops at a failpoint between each step's effect and its record, so its successor repeats the step.
 
+use super::database_identity::await_backup;
 use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
 use crate::harness::wait_for;
 use crate::postgres_image;
@@ -87,6 +88,31 @@ const CASES: [Case; 8] = [
         steps: "drain move-images await-clients move-vote remove-node",
         end: "done",
         databases: &["main", "next"],
+    },
+];
+
+const KEPT_NAME_CASES: [Case; 3] = [
+    Case {
+        command: "db restore main --keep-name",
+        disturbance: Disturbance::CancelAt("stop-databases"),
+        steps: "close-database restore-data stop-databases restart-database remove-copy reopen-database",
+        end: "undone",
+        databases: &["main"],
+    },
+    Case {
+        command: "db restore main --keep-name",
+        disturbance: Disturbance::None,
+        steps: "close-database restore-data stop-databases swap-data start-database start-previous",
+        end: "done",
+        databases: &["main", "main-old"],
+    },
+    Case {
+        command: "db upgrade main --image postgres:test --keep-name",
+        disturbance: Disturbance::None,
+        steps: "create-database copy-settings close-database copy-data stop-databases swap-data start-database \
+                start-previous",
+        end: "done",
+        databases: &["main", "main-old", "main-old-2"],
     },
 ];
 
@@ -193,6 +219,25 @@ fn machine_can_be_unplugged_as_soon_as_it_has_left() {
 
         second.ok("tenant add after");
         second.ok("image save late:1 -o saved.tar");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_database_keeps_its_name_when_the_client_and_leader_are_killed_at_every_step() {
+    let Some(image) = postgres_image::archive() else { return };
+    if !cfg!(debug_assertions) {
+        return crate::skipped::skipped("only a debug build has failpoints");
+    }
+
+    with_lab(move |lab| {
+        let mut cluster = Cluster::start(lab, Some(&image));
+        cluster.first().ok("backups set --store store");
+        await_backup(cluster.first(), "main");
+        for (index, case) in KEPT_NAME_CASES.iter().enumerate() {
+            cluster.run(case);
+            cluster.check(case, index + 1);
+        }
     });
 }
 
@@ -321,7 +366,9 @@ impl<'a> Cluster<'a> {
                 disturbance = Disturbance::None;
                 self.start_client(&format!("operation cancel {id}"));
                 // It prints the progress once its request is stored.
-                wait_for_text("moving the apps", || read(self.lab, "out"));
+                let progress =
+                    if expected == "stop-databases" { "restarting main" } else { "moving the apps" };
+                wait_for_text(progress, || read(self.lab, "out"));
                 self.kill_leader();
             } else {
                 self.kill_leader();

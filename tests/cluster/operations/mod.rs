@@ -4,6 +4,7 @@ mod accidents;
 mod archives;
 mod backups;
 mod copies;
+mod database_identity;
 mod dumps;
 mod history;
 mod interruptions;

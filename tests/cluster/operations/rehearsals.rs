@@ -128,3 +128,40 @@ fn rebuild_goes_back_before_an_app_was_removed_and_gives_its_successor_none_of_i
         assert_eq!(earlier.page("db", "/rows"), "real\n");
     });
 }
+
+#[test]
+fn rehearsal_catches_up_before_its_promotion_and_an_old_store_is_only_read() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        fill(&server);
+        server.ok("backups run --cluster");
+        let mut copy = lab.boot(2);
+        copy.start(&format!("{FROM_STORE} --read-only"));
+        assert_eq!(copy.page("db", "/rows"), "real\n");
+        write_page(&server, "later");
+        server.ok("tenant add late");
+        server.ok("backups run");
+        drop(server);
+
+        assert_contains(&copy.fails("backups set --take-over"), "volume db/data.1 has a newer backup");
+        copy.ok("backups restore db");
+        assert_eq!(copy.page("db", "/rows"), "later\n");
+        let refusal = copy.fails("backups set --take-over");
+        assert!(
+            refusal.contains("settings have a newer backup") && !refusal.contains("db/data"),
+            "{refusal}"
+        );
+
+        copy.ok("backups set --take-over --accept-data-loss --store next --new-key");
+        write_page(&copy, "newest");
+        copy.ok("backups run db");
+        let untouched =
+            || copy.ok("backups password") + &copy.shell("find store -printf '%p %s %T@\\n' | sort");
+        let before = untouched();
+        assert_contains(&copy.fails("backups ls --from nowhere"), "nowhere");
+        assert_contains(&copy.ok("backups ls db --from store"), "db/data.1");
+        copy.ok("backups restore db --from store");
+        assert_eq!(copy.page("db", "/rows"), "later\n");
+        assert_eq!(untouched(), before);
+    });
+}

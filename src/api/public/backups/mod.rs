@@ -3,9 +3,11 @@
 
 mod password;
 mod progress;
+mod promotion;
 mod requests;
 mod select;
 mod show;
+mod source;
 mod store;
 
 pub(crate) use show::{explain, overview};
@@ -58,7 +60,10 @@ impl v1::backups_server::Backups for Api {
     async fn list(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsReply> {
         let request = request.into_inner();
         let selector = Selector::read(&request.tenant, &request.volume, request.all_tenants)?;
-        let state = self.view(request.stale).await?.state;
+        // A status must work while the store is out of reach.
+        let is_local = request.source.is_empty() && (request.latest_only || request.stale);
+        let catalogues = if is_local { None } else { self.read_source(&request.source, &selector).await? };
+        let state = self.with_catalogues(&self.view(request.stale).await?.state, catalogues.as_ref())?;
         let (store, now_ms) = (state.backup_store().unwrap_or_default(), self.store.now().unix_ms);
 
         let mut reply = v1::ListBackupsReply { is_on: store.is_on, now_ms, ..Default::default() };
@@ -91,8 +96,11 @@ impl v1::backups_server::Backups for Api {
         let request = request.into_inner();
         let selector = Selector::read(&request.tenant, &request.volume, true)?;
         self.await_catalogues().await?;
+        let catalogues = self.read_source(&request.source, &selector).await?;
         let queued = self
-            .queue_backup_work(request.dry_run, &|state| requests::restore(state, &selector, &request))
+            .queue_backup_work(request.dry_run, &|state| {
+                requests::restore(&self.with_catalogues(state, catalogues.as_ref())?, &selector, &request)
+            })
             .await?;
         Ok(Response::new(queued))
     }

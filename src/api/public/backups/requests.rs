@@ -202,6 +202,7 @@ pub(super) fn restore(
         to: sources.first().map(|source| destination(state, source, &request.to)).transpose()?.flatten(),
         node: node.transpose()?.map(|node| node.id),
         is_best_effort: is_lost,
+        store: request.source.clone(),
         sources,
     };
     if let Some(target) = &request.to {

@@ -1,6 +1,6 @@
 //! Sets the backup store, after proving that it works from every node and belongs to this cluster.
 
-use super::show;
+use super::{promotion, show};
 use crate::{Api, Fault};
 use futures_util::future::join_all;
 use nodectl_controller::backups::Access;
@@ -54,13 +54,15 @@ impl Api {
             true => self.replace_password(&state, &mut access).await?,
             false => self.find_password(&state, &mut access).await?,
         };
+        let mut notes = self.check_promotion(&state, &access, request.accept_data_loss).await?;
         self.claim_store(&state, &access, request.take_over).await?;
-        let mut notes = self.check_nodes(&state, &access).await?;
+        notes.extend(self.check_nodes(&state, &access).await?);
 
         access.store.set_at_ms = self.store.now().unix_ms;
         let write = access.store.write(&access.credentials).if_version(state.setting_version(STORE_KEY));
         let lineage = state.lineage().with_store_taken(access.store.set_at_ms);
         writes.extend([write, lineage.write(), set_rehearsal(false)]);
+        writes.extend(promotion::forget_restored(&state));
         self.write_settings(writes).await?;
         notes.extend(state.is_rehearsal().then(|| PROMOTED.to_owned()));
 
@@ -92,7 +94,7 @@ impl Api {
     }
 
     /// The request's credentials, or the stored ones as long as they go to the same service.
-    fn store_credentials(
+    pub(super) fn store_credentials(
         &self,
         state: &ClusterState,
         store: &Store,
@@ -222,12 +224,12 @@ impl Api {
         let mut notes = Vec::new();
 
         if let Some(old) = old.filter(|_| is_new) {
-            notes.push(format!("earlier backups stay in {}; set that store again to restore them", old.url));
+            notes.push(format!("earlier backups stay in {}; restore them with --from", old.url));
         }
         if let Some(old) = old.filter(|old| !is_new && old.endpoint != store.endpoint) {
             let endpoint = if old.endpoint.is_empty() { "AWS" } else { &old.endpoint };
             notes.push(format!(
-                "backups that the new endpoint lacks stay at {endpoint}; set it again to restore them"
+                "backups that the new endpoint lacks stay at {endpoint}; restore them with --from and --endpoint"
             ));
         }
         if is_new && store.is_directory() {
@@ -251,7 +253,10 @@ impl Api {
 }
 
 /// The settings after the request. Those of the connection carry over only for the same store.
-fn changed_store(old: Option<&Store>, request: &v1::SetBackupStoreRequest) -> Result<Store, Fault> {
+pub(super) fn changed_store(
+    old: Option<&Store>,
+    request: &v1::SetBackupStoreRequest,
+) -> Result<Store, Fault> {
     let url = match (request.url.as_str(), old) {
         ("", None) => {
             return Err(Fault::Invalid("name the store: --store s3://BUCKET/PREFIX or --store DIR".into()));

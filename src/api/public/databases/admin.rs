@@ -24,6 +24,10 @@ impl v1::database_admin_server::DatabaseAdmin for Api {
         self.start_database_upgrade(request.into_inner()).await.map(Response::new)
     }
 
+    async fn restore(&self, request: Request<v1::CopyDatabaseRequest>) -> Reply<v1::Operation> {
+        Box::pin(self.start_database_restore(request.into_inner())).await.map(Response::new)
+    }
+
     async fn change_password(
         &self,
         request: Request<v1::ChangeDatabasePasswordRequest>,

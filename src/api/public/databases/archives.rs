@@ -117,7 +117,7 @@ impl Api {
     }
 
     /// Uploads the last commits of a database that is about to be removed. Returns a warning if that fails.
-    pub(super) fn flush_before_removal<'a>(
+    pub(crate) fn flush_before_removal<'a>(
         &'a self,
         state: &'a ClusterState,
         database: &'a Database,
@@ -178,6 +178,22 @@ impl Api {
         Ok(Archives { surveys, problem: flushed.and_then(Result::err) })
     }
 
+    /// `source` is the id of another store, or empty for the cluster's own.
+    async fn read_archives_in(
+        &self,
+        state: &ClusterState,
+        key: &AppKey,
+        source: &str,
+    ) -> Result<Archives, Fault> {
+        if source.is_empty() {
+            return self.read_archives(state, key).await;
+        }
+        let access = self.open_backup_source(state, source)?;
+        let surveys =
+            catalogue::survey(&access, self, &state.archive_directory(key)).await.map_err(store_fault)?;
+        Ok(Archives { surveys, problem: None })
+    }
+
     async fn list_archives(
         &self,
         request: v1::ListDatabaseArchivesRequest,
@@ -186,7 +202,8 @@ impl Api {
         let state = self.view(false).await?.state;
         let mut reply = v1::ListDatabaseArchivesReply::default();
         if request.name.is_empty() {
-            let (access, directory) = (self.open_backup_store(&state)?, state.tenant_archives(&tenant));
+            let access = self.open_backup_source(&state, &request.source)?;
+            let directory = state.tenant_archives(&tenant);
             let paths = catalogue::paths(&access, self, &directory).await.map_err(store_fault)?;
             let owners: BTreeSet<AppKey> =
                 paths.iter().filter_map(|path| state.archive_owner(path)).collect();
@@ -197,7 +214,7 @@ impl Api {
 
         let key = AppKey { tenant, app: database_name(&request.name)? };
         auth::check_app(&key)?;
-        let Archives { surveys, problem } = self.read_archives(&state, &key).await?;
+        let Archives { surveys, problem } = self.read_archives_in(&state, &key, &request.source).await?;
         if surveys.is_empty() && state.database(&key).is_none() {
             return Err(no_backups(&key));
         }
@@ -205,7 +222,9 @@ impl Api {
         let loss = catalogue::choose(&surveys, u64::MAX).ok().and_then(|choice| choice.loss);
         let state = self.store.view().state;
         let recorded = state.database(&key).and_then(|database| state.database_archive(database));
-        let recorded = recorded.and_then(|archive| archive.problem(self.store.now().unix_ms));
+        let recorded = recorded
+            .filter(|_| request.source.is_empty())
+            .and_then(|archive| archive.problem(self.store.now().unix_ms));
         reply.problem = loss.map(|loss| format!("{key} {loss}")).or(recorded).or(problem).unwrap_or_default();
         for Survey { path, bases, windows, .. } in surveys {
             reply.windows.extend(windows);
@@ -227,9 +246,23 @@ impl Api {
         let state = self.view(false).await?.state;
         if state.database(&key).is_some() && key == original {
             return Err(Fault::Conflict(format!(
-                "database {key} exists, and a restore never replaces one: choose a new name with --name"
+                "database {key} exists, so add --keep-name to replace its data, or choose a new name with --name"
             )));
         }
+
+        let (new, mut reply) = self.plan_restore(&state, &original, key, &request).await?;
+        reply.notes = [self.create_database(new).await?.notes, reply.notes].concat();
+        Ok(reply)
+    }
+
+    /// Chooses the backup of `original` that a new database `key` starts from.
+    pub(crate) async fn plan_restore(
+        &self,
+        state: &ClusterState,
+        original: &AppKey,
+        key: AppKey,
+        request: &v1::CopyDatabaseRequest,
+    ) -> Result<(NewDatabase, v1::CopyDatabaseReply), Fault> {
         state.check_new_database(&key, &Origin::Empty)?;
         let at_ms = request.at_us.map(|at_us| at_us / 1000);
         if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms > self.store.now().unix_ms + SKEW_MS) {
@@ -239,9 +272,9 @@ impl Api {
             )));
         }
 
-        let Archives { surveys, problem } = self.read_archives(&state, &original).await?;
-        if surveys.is_empty() && state.database(&original).is_none() {
-            return Err(no_backups(&original));
+        let Archives { surveys, problem } = self.read_archives_in(state, original, &request.source).await?;
+        if surveys.is_empty() && state.database(original).is_none() {
+            return Err(no_backups(original));
         }
         let chosen = catalogue::choose(&surveys, at_ms.unwrap_or(u64::MAX));
         let cause = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
@@ -249,21 +282,22 @@ impl Api {
             chosen.map_err(|reason| Fault::NotFound(format!("database {original} {reason}{cause}")))?;
 
         if let Some(loss) = &loss {
-            check_loss_is_accepted(&state, &original, loss, request.accept_data_loss)?;
+            check_loss_is_accepted(state, original, loss, request.accept_data_loss)?;
         }
 
-        let mut new = new_restore(&state, &original, key, survey, request.at_us, Purpose::Kept)?;
+        let mut new = new_restore(state, original, key, survey, request.at_us, Purpose::Kept)?;
         if let Origin::Copy(source) = &mut new.origin {
             source.accepts_data_loss = loss.is_some();
+            source.store.clone_from(&request.source);
         }
-        let mut notes = self.create_database(with_choices(new, &request)).await?.notes;
+        let mut notes = Vec::new();
         if let Some(loss) = loss {
             notes.push(format!("warning: {original} {loss}"));
         } else if at_ms.is_none_or(|at_ms| at_ms > as_of_ms) && problem.is_some() {
             let time = format_time(as_of_ms, "UTC");
             notes.push(format!("warning: the backups of {original} end at {time}{cause}"));
         }
-        Ok(v1::CopyDatabaseReply { as_of_ms, notes })
+        Ok((with_choices(new, request), v1::CopyDatabaseReply { as_of_ms, notes }))
     }
 
     async fn delete_archives(

@@ -40,14 +40,16 @@ impl Api {
         &self,
         new: NewDatabase,
     ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
-        self.create_database_with_id(new, format!("{:032x}", clock::random_u128()))
+        self.create_database_with_id(new, format!("{:032x}", clock::random_u128()), None)
     }
 
-    /// For an operation, which stores the id first so that it can recognize its own database.
+    /// For an operation, which stores the id first so that it can recognize its own database. The new database gets
+    /// the passwords of the database that it `replaces`.
     pub(crate) fn create_database_with_id(
         &self,
         new: NewDatabase,
         id: String,
+        replaces: Option<Arc<Database>>,
     ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
         Box::pin(async move {
             // As in a deploy, this keeps a newly pulled image from being collected.
@@ -75,13 +77,22 @@ impl Api {
             loop {
                 let state = self.view(false).await?.state;
                 let members = new.check(&state)?;
-                let mut action = self.creation(&state, &new, &id, members, members, &image)?;
+                let database = Database::new(
+                    new.key.clone(),
+                    id.clone(),
+                    new.engine,
+                    image.version.major,
+                    members,
+                    new.origin.clone(),
+                );
+                let mut action =
+                    self.creation(&state, &database, new.size(), members, &image, replaces.as_deref())?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
                 capacity::check_capacity(&state, &new.key, &action, hint).await?;
                 if matches!(&new.origin, Origin::Copy(source) if !source.is_filled) {
                     // A copy gets its members together with its data, but they must fit into the quota now.
                     self.apply_to_copy(&mut state.clone(), action)?;
-                    action = self.creation(&state, &new, &id, members, 0, &image)?;
+                    action = self.creation(&state, &database, new.size(), 0, &image, replaces.as_deref())?;
                 }
 
                 match self.store.propose(&self.by(), action).await {
@@ -102,38 +113,38 @@ impl Api {
     fn creation(
         &self,
         state: &ClusterState,
-        new: &NewDatabase,
-        id: &str,
-        members: u32,
+        database: &Database,
+        size: Size,
         instances: u32,
         image: &EngineImage,
+        replaces: Option<&Database>,
     ) -> Result<Action, Fault> {
-        let database = Database::new(
-            new.key.clone(),
-            id.to_owned(),
-            new.engine,
-            image.version.major,
-            members,
-            new.origin.clone(),
-        );
+        let password = match replaces {
+            Some(old) => Zeroizing::new(self.database_login(state, old)?.password),
+            None => random_password(),
+        };
 
         // Each secret is encrypted for the state that the steps before it produce.
-        let (mut after, mut steps) = (state.clone(), Vec::new());
-        let password = random_password();
-        for credential in new.engine.credentials() {
-            let id = SecretId { tenant: new.key.tenant.clone(), name: database.secret(*credential) };
-            for action in
-                self.actions_to_set(&after, &id, &secret_value(&database, *credential, &password))?
-            {
+        let mut after = state.clone();
+        let mut steps = Vec::new();
+        for &credential in database.engine.credentials() {
+            let value = match (credential, replaces) {
+                (Credential::Superuser | Credential::Replication, Some(old)) => {
+                    self.open_credential(state, old, credential)?
+                }
+                _ => secret_value(database, credential, &password),
+            };
+            let id = SecretId { tenant: database.key.tenant.clone(), name: database.secret(credential) };
+            for action in self.actions_to_set(&after, &id, &value)? {
                 self.apply_to_copy(&mut after, action.clone())?;
                 steps.push(action);
             }
         }
 
-        let spec = image.spec(&after, &database, new.size())?;
-        steps.push(image.deploy(&after, &database, spec));
-        steps.push(release::scale(&database, instances));
-        Ok(Change::Create(Box::new(database)).of(&new.key, steps))
+        let spec = image.spec(&after, database, size)?;
+        steps.push(image.deploy(&after, database, spec));
+        steps.push(release::scale(database, instances));
+        Ok(Change::Create(Box::new(database.clone())).of(&database.key, steps))
     }
 }
 

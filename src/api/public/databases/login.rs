@@ -19,15 +19,22 @@ impl Api {
         state: &ClusterState,
         database: &Database,
     ) -> Result<v1::DatabaseLogin, Fault> {
-        let id = secret_id(database, Credential::Password);
-        let version = state.secret(&id).map_or(0, |secret| secret.newest());
-        let password =
-            self.vault()?.open(state, &id, version).map_err(|error| Fault::Internal(error.to_string()))?;
-
+        let password = self.open_credential(state, database, Credential::Password)?;
         Ok(v1::DatabaseLogin {
             user: state.temporary_user(database).unwrap_or(APP_USER).to_owned(),
             password: String::from_utf8_lossy(password.expose()).into_owned(),
         })
+    }
+
+    pub(super) fn open_credential(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        credential: Credential,
+    ) -> Result<SecretValue, Fault> {
+        let id = secret_id(database, credential);
+        let version = state.secret(&id).map_or(0, |secret| secret.newest());
+        self.vault()?.open(state, &id, version).map_err(|error| Fault::Internal(error.to_string()))
     }
 
     pub(super) async fn set_database_login(

@@ -11,6 +11,7 @@ mod login;
 mod release;
 mod show;
 pub(crate) mod sql;
+mod swap;
 mod update;
 
 pub(crate) use attach::check_rollback;

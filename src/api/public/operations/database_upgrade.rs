@@ -3,10 +3,11 @@
 //! ```text
 //! create NEW ─► its settings ─► close OLD ─► copy and compare ─► move the attachments ─► roll the apps out
 //! ```
-//! Until the attachments move, a failure opens OLD again and removes NEW.
+//! Until the attachments move, a failure opens OLD again and removes NEW. An upgrade that keeps the name
+//! ends with the steps of `database_swap` instead of moving the apps.
 
 use super::start::check_size;
-use super::{database_of, roll_out, unknown_step, waiting};
+use super::{database_of, database_restore, database_swap, roll_out, unknown_step, waiting};
 use crate::public::databases::sql::Session;
 use crate::public::databases::{NewDatabase, database_name, find, named_by};
 use crate::{Api, Fault, tenant};
@@ -18,7 +19,7 @@ use nodectl_model::database::admin::{self, COUNT_ROWS, LogicalDatabase, MAINTENA
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::{Change, Database, Engine, Origin};
 use nodectl_model::ids::AppKey;
-use nodectl_model::operation::{CopyProgress, DatabaseUpgrade, Operation, Plan, Step};
+use nodectl_model::operation::{CopyProgress, DatabaseReplacement, Operation, Plan, Step};
 use nodectl_proto::v1;
 use std::time::Duration;
 use tonic::Status;
@@ -40,29 +41,34 @@ impl Api {
             );
         }
         let target = match request.new_name.as_str() {
+            name if request.keep_name => database_swap::previous_name(&state, &source.key, name)?,
             "" => {
                 database_name(&admin::default_name(&request.name, &source.major.to_string(), &request.image))?
             }
             name => database_name(name)?,
         };
 
-        let plan = Plan::DatabaseUpgrade(DatabaseUpgrade {
-            source: source.key.app.clone(),
-            source_id: source.id.clone(),
-            target: target.clone(),
-            target_id: format!("{:032x}", clock::random_u128()),
-            image: request.image,
-            has_sent_settings: false,
-            databases: Vec::new(),
-            copy: CopyProgress::Pending,
-            attachments: Default::default(),
+        let id = format!("{:032x}", clock::random_u128());
+        let plan = Plan::DatabaseReplacement(DatabaseReplacement {
+            keeps_name: request.keep_name,
+            ..DatabaseReplacement::new(source, target.clone(), id, request.image)
         });
         if let Some(active) = self.join_operation(&state, Some(&tenant), &plan).await? {
             return Ok(active);
         }
 
-        check_movable(&state, source)?;
-        check_size(&plan, state.users_of_database(source).len())?;
+        if source.engine != Engine::Postgres {
+            let name = &source.key;
+            return Err(
+                Fault::Invalid(format!("{name} is a Valkey database, which is upgraded in place")).into()
+            );
+        }
+        if request.keep_name {
+            database_swap::check(&state, source)?;
+        } else {
+            check_movable(&state, source)?;
+            check_size(&plan, state.users_of_database(source).len())?;
+        }
         let target = AppKey { tenant: tenant.clone(), app: target };
         state.check_new_database(&target, &Origin::Empty).map_err(Fault::from)?;
         Session::await_primary(self, source).await?;
@@ -73,7 +79,7 @@ impl Api {
 pub(super) async fn perform(
     api: &Api,
     attempt: &mut Attempt,
-    plan: DatabaseUpgrade,
+    plan: DatabaseReplacement,
     step: Step,
 ) -> Result<Progress, Fault> {
     match step {
@@ -93,6 +99,12 @@ pub(super) async fn perform(
                 plan.attachments.keys().map(|app| attempt.operation.app_key(app)).collect();
             roll_out::perform(api, attempt, &apps, true).await
         }
+        Step::RestoreData => database_restore::restore_data(api, attempt, &plan).await,
+        Step::StopDatabases => database_swap::stop(api, attempt, &plan).await,
+        Step::SwapData => database_swap::swap(api, attempt, &plan).await,
+        Step::StartDatabase => database_swap::start(api, attempt, &plan).await,
+        Step::StartPrevious => database_swap::start_previous(api, attempt, &plan).await,
+        Step::RestartDatabase => database_swap::restart(api, attempt, &plan).await,
         Step::ReopenDatabase => reopen(api, attempt, &plan).await,
         Step::RemoveCopy => remove_copy(api, attempt, &plan).await,
         _ => unknown_step(step),
@@ -101,25 +113,22 @@ pub(super) async fn perform(
 
 fn check_movable(state: &ClusterState, source: &Database) -> Result<(), Fault> {
     let name = &source.key;
-    if source.engine != Engine::Postgres {
-        return Err(Fault::Invalid(format!("{name} is a Valkey database, which is upgraded in place")));
-    }
     let apps = named_by(state, name).join(", ");
     if apps.is_empty() {
         return Ok(());
     }
     Err(Fault::Conflict(format!(
-        "the manifest of {apps} names {name}, so it cannot be moved to a new database: run `nodectl db attach {name} -a \
-         APP`, deploy the app without {name} in `databases` and `depends_on`, and try again"
+        "the manifest of {apps} names {name}, so it cannot be moved to a new database: use --keep-name"
     )))
 }
 
-async fn create(api: &Api, attempt: &mut Attempt, plan: &DatabaseUpgrade) -> Result<Progress, Fault> {
+async fn create(api: &Api, attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress, Fault> {
     if let Ok(target) = database_of(attempt, &plan.target, &plan.target_id) {
         return await_ready(api, &attempt.state, &target).await;
     }
 
-    attempt.announce(format!("creating {}", plan.target)).await?;
+    let name = if plan.keeps_name { "the new server" } else { plan.target.as_str() };
+    attempt.announce(format!("creating {name}")).await?;
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     let release = attempt.state.app(&source.key).and_then(|app| attempt.state.base_release(app));
     let size = release.and_then(|release| Size::of(&release.spec));
@@ -134,11 +143,17 @@ async fn create(api: &Api, attempt: &mut Attempt, plan: &DatabaseUpgrade) -> Res
         like: None,
     };
     // An unreachable registry is a failure, as for `db add`.
-    api.create_database_with_id(new, plan.target_id.clone()).await.map_err(permanent)?;
+    api.create_database_with_id(new, plan.target_id.clone(), plan.keeps_name.then_some(source))
+        .await
+        .map_err(permanent)?;
     waiting("")
 }
 
-async fn await_ready(api: &Api, state: &ClusterState, database: &Database) -> Result<Progress, Fault> {
+pub(super) async fn await_ready(
+    api: &Api,
+    state: &ClusterState,
+    database: &Database,
+) -> Result<Progress, Fault> {
     let status = api.database_status(state, database).await;
     match status.state.as_str() {
         "ready" => Ok(Progress::Done),
@@ -155,7 +170,7 @@ async fn await_ready(api: &Api, state: &ClusterState, database: &Database) -> Re
 async fn copy_settings(
     api: &Api,
     attempt: &mut Attempt,
-    mut plan: DatabaseUpgrade,
+    mut plan: DatabaseReplacement,
 ) -> Result<Progress, Fault> {
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     let target = database_of(attempt, &plan.target, &plan.target_id)?;
@@ -170,7 +185,7 @@ async fn copy_settings(
             v1::ConfigureDatabaseRequest { name: plan.target.to_string(), set, ..Default::default() };
         api.configure_database(request).await?;
         plan.has_sent_settings = true;
-        attempt.save_plan(Plan::DatabaseUpgrade(plan)).await?;
+        attempt.save_plan(Plan::DatabaseReplacement(plan)).await?;
         return waiting("");
     }
     if let Some(cause) = parameters(&target)?.failure {
@@ -182,13 +197,13 @@ async fn copy_settings(
     await_ready(api, &attempt.state, &target).await
 }
 
-async fn close(api: &Api, attempt: &mut Attempt, mut plan: DatabaseUpgrade) -> Result<Progress, Fault> {
+async fn close(api: &Api, attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progress, Fault> {
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     let session = Session::on_primary(api, &attempt.state, &source)?;
     if plan.databases.is_empty() {
         plan_moves(api, attempt, &mut plan)?;
         plan.databases = session.query(admin::DATABASES).await?;
-        let stored = Plan::DatabaseUpgrade(plan.clone());
+        let stored = Plan::DatabaseReplacement(plan.clone());
         check_size(&stored, plan.attachments.len()).map_err(|_| {
             Fault::TooLarge(format!("{} has too many databases and apps to copy", plan.source))
         })?;
@@ -201,7 +216,7 @@ async fn close(api: &Api, attempt: &mut Attempt, mut plan: DatabaseUpgrade) -> R
 }
 
 /// A dump cannot be continued, and the apps are waiting. An interrupted copy is therefore undone, not repeated.
-async fn copy(api: &Api, attempt: &mut Attempt, mut plan: DatabaseUpgrade) -> Result<Progress, Fault> {
+async fn copy(api: &Api, attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progress, Fault> {
     if plan.copy == CopyProgress::Started {
         return Err(Fault::Conflict("the copy was interrupted by a change or restart of the leader".into()));
     }
@@ -213,16 +228,16 @@ async fn copy(api: &Api, attempt: &mut Attempt, mut plan: DatabaseUpgrade) -> Re
         let new = Session::on_primary(api, &attempt.state, &target).map_err(expire)?;
 
         plan.copy = CopyProgress::Started;
-        attempt.save_plan(Plan::DatabaseUpgrade(plan.clone())).await?;
+        attempt.save_plan(Plan::DatabaseReplacement(plan.clone())).await?;
         copy_server(attempt, &old, &new, &plan.databases).await.map_err(permanent)?;
         plan.copy = CopyProgress::Verified;
-        attempt.save_plan(Plan::DatabaseUpgrade(plan.clone())).await?;
+        attempt.save_plan(Plan::DatabaseReplacement(plan.clone())).await?;
     }
 
     // Apps may have been deployed during the copy.
     attempt.refresh().await?;
     plan_moves(api, attempt, &mut plan)?;
-    attempt.operation.plan = Plan::DatabaseUpgrade(plan);
+    attempt.operation.plan = Plan::DatabaseReplacement(plan);
     Ok(Progress::Done)
 }
 
@@ -269,7 +284,10 @@ async fn copy_database(old: &Session, new: &Session, database: &LogicalDatabase)
 }
 
 /// Lists the attachments, and checks that they can move while the upgrade can still be undone.
-fn plan_moves(api: &Api, attempt: &Attempt, plan: &mut DatabaseUpgrade) -> Result<(), Fault> {
+fn plan_moves(api: &Api, attempt: &Attempt, plan: &mut DatabaseReplacement) -> Result<(), Fault> {
+    if plan.keeps_name {
+        return Ok(());
+    }
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     check_movable(&attempt.state, &source)?;
     plan.attachments = attempt.state.users_of_database(&source);
@@ -280,7 +298,7 @@ fn plan_moves(api: &Api, attempt: &Attempt, plan: &mut DatabaseUpgrade) -> Resul
         .try_for_each(|action| api.apply_to_copy(&mut after, action).map(drop))
 }
 
-fn moves(operation: &Operation, plan: &DatabaseUpgrade) -> Vec<Action> {
+fn moves(operation: &Operation, plan: &DatabaseReplacement) -> Vec<Action> {
     let source = operation.app_key(&plan.source);
     let target = operation.app_key(&plan.target);
     let mut actions = Vec::new();
@@ -291,22 +309,29 @@ fn moves(operation: &Operation, plan: &DatabaseUpgrade) -> Vec<Action> {
     actions
 }
 
-async fn reopen(api: &Api, attempt: &Attempt, plan: &DatabaseUpgrade) -> Result<Progress, Fault> {
+async fn reopen(api: &Api, attempt: &Attempt, plan: &DatabaseReplacement) -> Result<Progress, Fault> {
     if plan.databases.is_empty() {
         return Ok(Progress::Done);
     }
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
-    let session = Session::on_primary(api, &attempt.state, &source)?;
-
-    // A superuser may have dropped one meanwhile.
-    let present: Vec<LogicalDatabase> = session.query(admin::DATABASES).await?;
-    let mut closed = plan.databases.clone();
-    closed.retain(|database| present.iter().any(|it| it.name == database.name));
-    session.script(MAINTENANCE, &admin::open(&closed)).await?;
+    open(&Session::on_primary(api, &attempt.state, &source)?, &plan.databases).await?;
     Ok(Progress::Done)
 }
 
-async fn remove_copy(api: &Api, attempt: &mut Attempt, plan: &DatabaseUpgrade) -> Result<Progress, Fault> {
+/// Restores the connection limits that the databases had before they were closed.
+pub(super) async fn open(session: &Session, databases: &[LogicalDatabase]) -> Result<(), Fault> {
+    // A superuser may have dropped one meanwhile.
+    let present: Vec<LogicalDatabase> = session.query(admin::DATABASES).await?;
+    let mut closed = databases.to_vec();
+    closed.retain(|database| present.iter().any(|it| it.name == database.name));
+    session.script(MAINTENANCE, &admin::open(&closed)).await.map(drop)
+}
+
+async fn remove_copy(
+    api: &Api,
+    attempt: &mut Attempt,
+    plan: &DatabaseReplacement,
+) -> Result<Progress, Fault> {
     let Ok(target) = database_of(attempt, &plan.target, &plan.target_id) else { return Ok(Progress::Done) };
     api.remove_database(&target.key, true).await?;
     attempt.operation.note(format!("removed {}; the apps stay on {}", plan.target, plan.source));
@@ -320,6 +345,6 @@ async fn remove_copy(api: &Api, attempt: &mut Attempt, plan: &DatabaseUpgrade) -
 }
 
 /// Keeps the step from being attempted again.
-fn permanent(fault: Fault) -> Fault {
+pub(super) fn permanent(fault: Fault) -> Fault {
     Fault::Conflict(fault.to_string())
 }

@@ -2,6 +2,8 @@
 //! `model::operation` has the rules, and `controller::operations` the loop that calls [`Performer::perform`].
 
 mod database_password;
+mod database_restore;
+mod database_swap;
 mod database_upgrade;
 mod node_leave;
 mod node_restart;
@@ -31,7 +33,7 @@ impl Performer for Api {
     async fn perform(&self, attempt: &mut Attempt, step: Step) -> Result<Progress, Fault> {
         let call = Arc::new(call_of(&attempt.operation));
         let work = match attempt.operation.plan.clone() {
-            Plan::DatabaseUpgrade(plan) => database_upgrade::perform(self, attempt, plan, step).boxed(),
+            Plan::DatabaseReplacement(plan) => database_upgrade::perform(self, attempt, plan, step).boxed(),
             Plan::DatabasePassword(plan) => database_password::perform(self, attempt, plan, step).boxed(),
             Plan::ProjectRollout(plan) => project_rollout::perform(self, attempt, plan).boxed(),
             Plan::NodeRestart(plan) => node_restart::perform(self, attempt, plan, step).boxed(),

@@ -187,7 +187,7 @@ fn running_on(api: &Api, state: &ClusterState, node: &Node) -> Vec<String> {
             work.push(format!("job {}/{}", key.app.qualified(), key.name));
         }
     }
-    for operation in state.active_operations().filter(|it| matches!(it.plan, Plan::DatabaseUpgrade(_))) {
+    for operation in state.active_operations().filter(|it| matches!(it.plan, Plan::DatabaseReplacement(_))) {
         let has_member =
             operation.apps().iter().any(|app| state.instances_of(app).any(|it| it.node == node.id));
         if operation.is_advancing() && (has_member || api.node == Some(node.id)) {

@@ -82,7 +82,7 @@ pub(super) fn summary(operation: &Operation) -> v1::Operation {
         rollouts: Vec::new(),
         targets: targets(&operation.plan),
         destination: match &operation.plan {
-            Plan::DatabaseUpgrade(upgrade) => upgrade.target.to_string(),
+            Plan::DatabaseReplacement(upgrade) => upgrade.target.to_string(),
             Plan::NodeRestart(restart) => restart.sha256.clone().unwrap_or_default(),
             _ => String::new(),
         },

@@ -60,7 +60,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viewer deployer app owner", "Databases/List"),
     ("viewer deployer app owner", "Operations/List Operations/Get Operations/Watch"),
     ("deployer app owner", "Operations/Cancel Operations/Resume ProjectRollouts/Start"),
-    ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/ChangePassword"),
+    ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/Restore DatabaseAdmin/ChangePassword"),
     (
         "deployer app owner",
         "DatabaseAdmin/ListUsers DatabaseAdmin/AddUser DatabaseAdmin/ResetUser DatabaseAdmin/RemoveUser",

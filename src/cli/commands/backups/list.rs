@@ -24,10 +24,19 @@ pub struct ListArguments {
     stale: bool,
 }
 
+#[derive(Args, Debug)]
+pub struct ListFromArguments {
+    #[command(flatten)]
+    list: ListArguments,
+    #[command(flatten)]
+    store: Box<store::SourceArguments>,
+}
+
 async fn fetch(
     args: &ListArguments,
     client: &Client,
     latest_only: bool,
+    source: String,
 ) -> anyhow::Result<v1::ListBackupsReply> {
     let message = v1::ListBackupsRequest {
         tenant: String::new(),
@@ -35,14 +44,17 @@ async fn fetch(
         all_tenants: true,
         latest_only,
         stale: args.stale,
+        source,
     };
     Ok(connect(client).await?.list(request(message)).await.map_err(from_status)?.into_inner())
 }
 
-pub async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
+pub async fn list(args: ListFromArguments, client: &Client) -> anyhow::Result<()> {
+    let source = args.store.open(client).await?;
+    let args = args.list;
     let out = Out::new(args.selection.output);
     out.note_age(args.stale);
-    let reply = fetch(&args, client, false).await?;
+    let reply = fetch(&args, client, false, source).await?;
     let name = |series: &v1::BackupSeries| display_name(&reply, series);
     let all = || reply.cluster.iter().chain(&reply.volumes);
 
@@ -91,7 +103,7 @@ pub async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
 pub async fn status(args: ListArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.selection.output);
     out.note_age(args.stale);
-    let reply = fetch(&args, client, true).await?;
+    let reply = fetch(&args, client, true, String::new()).await?;
     let (store, unfinished) = if args.stale { (None, Vec::new()) } else { fetch_details(client).await? };
 
     if out.is_json() {

@@ -32,7 +32,7 @@ pub enum Verb {
     Status(list::ListArguments),
     /// List backups
     #[command(alias = "list", after_help = "Examples:\n  nodectl backups ls\n  nodectl backups ls shop/data")]
-    Ls(list::ListArguments),
+    Ls(list::ListFromArguments),
     /// Back up now, and wait for the result
     #[command(after_help = "Examples:\n  nodectl backups run\n  nodectl backups run shop/data")]
     Run(operations::RunArguments),

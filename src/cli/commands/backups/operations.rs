@@ -2,6 +2,7 @@
 //! client goes away.
 
 use super::list::{backup_json, short_id};
+use super::store::SourceArguments;
 use super::{Selection, connect};
 use crate::client::{Client, request};
 use crate::confirm;
@@ -52,6 +53,8 @@ pub struct RestoreArguments {
     /// Node to restore on [default: the volume's own, unless it is lost]
     #[arg(long)]
     node: Option<String>,
+    #[command(flatten)]
+    store: Box<SourceArguments>,
     /// Only show which backups would be restored
     #[arg(long)]
     dry_run: bool,
@@ -121,6 +124,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
         lost: args.lost.is_some(),
         lost_node: args.lost.unwrap_or_default(),
         dry_run: args.dry_run,
+        source: args.store.open(client).await?,
     };
 
     let mut backups = connect(client).await?;

@@ -20,7 +20,7 @@ use std::time::Duration;
 const SET_WITHIN: Duration = Duration::from_secs(600);
 
 /// The way to reach an S3 store.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Debug, Default, PartialEq)]
 pub struct StoreArguments {
     /// Address of an S3-compatible service [default: $AWS_ENDPOINT_URL, or AWS]
     #[arg(long, value_name = "URL", alias = "endpoint-url")]
@@ -79,6 +79,34 @@ impl StoreArguments {
     }
 }
 
+/// Another store to read from.
+#[derive(Args, Debug)]
+pub struct SourceArguments {
+    /// Read from this earlier store of the cluster, without changing it (administrators only)
+    #[arg(long, value_name = "STORE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from: Option<String>,
+    #[command(flatten)]
+    connection: StoreArguments,
+}
+
+impl SourceArguments {
+    /// The id of the source; empty for the cluster's own store.
+    pub async fn open(&self, client: &Client) -> anyhow::Result<String> {
+        let Some(url) = &self.from else {
+            if self.connection != StoreArguments::default() {
+                return Err(
+                    Failure::usage("the address and the credentials of a store need --from STORE").into()
+                );
+            }
+            return Ok(String::new());
+        };
+
+        let mut sources = v1::backup_sources_client::BackupSourcesClient::new(client.channel().await?);
+        let reply = sources.open(request_within(self.connection.request(url)?, SET_WITHIN)).await;
+        Ok(reply.map_err(from_status)?.into_inner().id)
+    }
+}
+
 /// `AWS_CA_BUNDLE` often names all of the system's certificates. They are too many to store, and nodes trust
 /// their own system's anyway.
 fn is_system_bundle(path: &std::path::Path) -> bool {
@@ -103,6 +131,9 @@ pub struct SetArguments {
     /// Take the store from another copy of this cluster, whose backups then fail; makes a rehearsal production
     #[arg(long)]
     take_over: bool,
+    /// Make a rehearsal production although the store has newer backups than its data
+    #[arg(long, requires = "take_over")]
+    accept_data_loss: bool,
     /// Encrypt future backups under a new key and password; the store must be a new, empty one
     #[arg(long)]
     new_key: bool,
@@ -122,6 +153,7 @@ pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
         schedule: args.schedule,
         retention: args.retention,
         take_over: args.take_over,
+        accept_data_loss: args.accept_data_loss,
         new_key: args.new_key,
         recovery_key: key.recipient().0.to_vec(),
         ..args.connection.request(args.store.as_deref().unwrap_or_default())?

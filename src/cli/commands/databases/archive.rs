@@ -1,8 +1,9 @@
 //! `db backups`, `db restore` and `db fork`.
 
 use super::status::DatabaseView;
-use super::{failure, fetch_one, parse_name, wait};
+use super::{failure, fetch_one, operation, parse_name, wait};
 use crate::client::{Channel, Client, request_within};
+use crate::commands::backups::store::SourceArguments;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
@@ -25,8 +26,10 @@ pub struct BackupsArguments {
     #[arg(value_parser = parse_name)]
     name: Option<String>,
     /// Delete all backups of a removed database (administrators only)
-    #[arg(long, requires = "name")]
+    #[arg(long, requires = "name", conflicts_with = "from")]
     delete: bool,
+    #[command(flatten)]
+    store: Box<SourceArguments>,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -45,6 +48,14 @@ pub struct RestoreArguments {
     /// The new database [default: NAME, if that was removed]
     #[arg(long, value_name = "NEW", value_parser = parse_name)]
     name: Option<String>,
+    /// Replace the data of NAME, whose URL stays the same; the previous data becomes a second database
+    #[arg(long, conflicts_with_all = ["name", "detach"])]
+    keep_name: bool,
+    /// The name for the previous data [default: NAME-old]
+    #[arg(long, value_name = "OLD", value_parser = parse_name, requires = "keep_name")]
+    previous: Option<String>,
+    #[command(flatten)]
+    store: Box<SourceArguments>,
     /// If the archive has a hole, restore the commits before it instead of failing
     #[arg(long)]
     accept_data_loss: bool,
@@ -95,19 +106,36 @@ struct CopyView {
 }
 
 pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    let RestoreArguments { original, at, name, accept_data_loss, copy } = args;
+    let RestoreArguments { original, at, name, keep_name, previous, store, accept_data_loss, copy } = args;
     At::explain(at, "--at", &Out::new(copy.output));
     let new = name.unwrap_or_else(|| original.clone());
     let message = CopyDatabaseRequest {
         at_us: at.map(|at| at.us).filter(|at| *at != u64::MAX),
         accept_data_loss,
+        source: store.open(client).await?,
         ..copy.request(&original, &new)
     };
+    if keep_name {
+        let message = CopyDatabaseRequest { new_name: previous.unwrap_or_default(), ..message };
+        return Box::pin(replace_data(&Out::new(copy.output).surviving_reader(), client, message)).await;
+    }
+
     let reply = service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(failure)?.into_inner();
 
     let headline = format!("restoring {original} as of {} into {new}", units::rfc3339(reply.as_of_ms));
     follow(&copy, client, &new, &headline, reply).await
+}
+
+async fn replace_data(out: &Out, client: &Client, message: CopyDatabaseRequest) -> anyhow::Result<ExitCode> {
+    if confirm::is_interactive(out) {
+        confirm::require(&format!(
+            "replace the data of {}? Its present data stays as a second database.",
+            message.name
+        ))?;
+    }
+    let reply = operation::admin_service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
+    operation::follow_swap(out, client, reply, "restored").await
 }
 
 pub async fn fork(args: ForkArguments, client: &Client) -> anyhow::Result<ExitCode> {
@@ -169,7 +197,8 @@ pub async fn backups(args: BackupsArguments, client: &Client) -> anyhow::Result<
         return delete(&out, client, name, args.yes).await;
     }
 
-    let message = ListDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
+    let source = args.store.open(client).await?;
+    let message = ListDatabaseArchivesRequest { tenant: String::new(), name: name.clone(), source };
     let reply = service(client).await?.list(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(failure)?.into_inner();
     match (name.is_empty(), out.is_json()) {

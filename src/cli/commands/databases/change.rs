@@ -87,6 +87,12 @@ pub struct UpgradeArguments {
     /// Copy the data into this new database, and move the apps [default: NAME-MAJOR, if the image needs a copy]
     #[arg(long, value_name = "NEW", value_parser = parse_name, requires = "image", conflicts_with = "detach")]
     into: Option<String>,
+    /// Copy the data, and keep the name and the URL [default if the image needs a copy and a manifest names NAME]
+    #[arg(long, requires = "image", conflicts_with_all = ["into", "detach"])]
+    keep_name: bool,
+    /// The name for the previous data [default: NAME-old]
+    #[arg(long, value_name = "OLD", value_parser = parse_name, requires = "keep_name")]
+    previous: Option<String>,
     #[command(flatten)]
     follow: FollowArguments,
 }
@@ -168,8 +174,13 @@ pub async fn resize(args: ResizeArguments, client: &Client) -> anyhow::Result<Ex
 }
 
 pub async fn upgrade(args: UpgradeArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    let UpgradeArguments { name, image, into, follow } = args;
+    let UpgradeArguments { name, image, into, keep_name, previous, follow } = args;
     let image = image.unwrap_or_default();
+    if keep_name {
+        let out = Out::new(follow.output).surviving_reader();
+        return Box::pin(super::upgrade::run_keeping_name(&out, client, &name, &image, previous)).await;
+    }
+
     let copies = crate::client::operation::of_kind(client, "database-upgrade").await?;
     let is_copying = copies.iter().any(|it| it.subject == name && it.finished_at_ms.is_none());
     let attaches = is_copying && !image.is_empty() && !follow.detach;

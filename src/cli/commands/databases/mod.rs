@@ -90,8 +90,9 @@ pub enum Verb {
     /// Create a database with the data that another had at some time
     #[command(
         long_about = "Create a Postgres database from the backups of another, which stays as it is. The other \
-         may have been removed. The new database has its own passwords and backups.",
-        after_help = "Examples:\n  nodectl db restore main --at '10m ago' --name rescue\n  \
+         may have been removed. The new database has its own passwords and backups. With --keep-name, \
+         the database itself gets the restored data, and its apps need no change.",
+        after_help = "Examples:\n  nodectl db restore main --at '10m ago' --keep-name\n  \
         nodectl db restore main --at '2026-03-01 14:30:05' --name rescue\n  nodectl db restore main"
     )]
     Restore(archive::RestoreArguments),
@@ -109,7 +110,7 @@ pub enum Verb {
     Set(settings::SetArguments),
     /// Roll out another minor version, or copy the data into a new database for a major one
     #[command(after_help = "Examples:\n  nodectl db upgrade main                  pull its tag again\n  \
-        nodectl db upgrade main --image postgres:18.2\n  nodectl db upgrade main --image postgres:19 --into main-19")]
+        nodectl db upgrade main --image postgres:18.2\n  nodectl db upgrade main --image postgres:19 --keep-name")]
     Upgrade(change::UpgradeArguments),
     /// Make a standby the primary, without losing a commit
     #[command(

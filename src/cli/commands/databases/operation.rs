@@ -1,12 +1,15 @@
 //! Follows an operation on a database, with the rollouts of its apps.
 
 use super::follow_apps;
-use crate::client::operation::Follower;
+use crate::client::operation::{Follower, if_supported};
 use crate::client::{Channel, Client};
+use crate::failure::Failure;
 use crate::output::Out;
 use nodectl_proto::v1::database_admin_client::DatabaseAdminClient;
 use nodectl_proto::v1::rolled_app::What;
 use nodectl_proto::v1::{Operation, OperationRollout, RollStarted, RolledApp};
+use std::process::ExitCode;
+use tonic::{Response, Status};
 
 pub(super) async fn admin_service(client: &Client) -> anyhow::Result<DatabaseAdminClient<Channel>> {
     Ok(DatabaseAdminClient::new(client.channel().await?))
@@ -30,6 +33,30 @@ pub(super) async fn follow(out: &Out, client: &Client, operation: Operation) -> 
         result = Box::pin(watch) => result?,
     }
     Ok(follower.check_done()?)
+}
+
+/// Follows an upgrade or a restore that keeps the name. `outcome` is `upgraded` or `restored`.
+pub(super) async fn follow_swap(
+    out: &Out,
+    client: &Client,
+    reply: Result<Response<Operation>, Status>,
+    outcome: &str,
+) -> anyhow::Result<ExitCode> {
+    let operation = if_supported(reply)?.ok_or_else(|| {
+        Failure::new("this cluster cannot replace a database's data under the same name")
+            .hint("upgrade every node to 0.5 first")
+    })?;
+    let name = operation.subject.clone();
+    let previous = operation.destination.clone();
+    follow(out, client, operation).await?;
+
+    if out.is_json() {
+        out.json_line(&serde_json::json!({ "name": name, "changed": true, "previous": previous }))?;
+    } else {
+        out.line(format!("{name} is {outcome}; its previous data is the database {previous}"))?;
+    }
+    out.next(format!("nodectl db rm {previous}"));
+    Ok(ExitCode::SUCCESS)
 }
 
 fn rolled_app(rollout: OperationRollout) -> RolledApp {

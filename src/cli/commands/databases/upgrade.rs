@@ -1,6 +1,6 @@
-//! `db upgrade` to an image that cannot read the data: the leader copies it into a new database, and moves the apps.
+//! `db upgrade` to an image that cannot read the data: the leader copies it into a new database, which takes the name or the apps.
 
-use super::operation::{admin_service, follow};
+use super::operation::{admin_service, follow, follow_swap};
 use super::{before_level_5, fetch_one};
 use crate::client::operation::if_supported;
 use crate::client::{Client, request_within};
@@ -21,6 +21,9 @@ pub(super) async fn run(
     into: Option<String>,
 ) -> anyhow::Result<ExitCode> {
     let old = fetch_one(client, name, false).await?;
+    if into.is_none() && !old.named_by.is_empty() {
+        return run_keeping_name(out, client, name, image, None).await;
+    }
     let new = into.unwrap_or_else(|| default_name(name, &old.version, image));
     check_movable(&old)?;
     if confirm::is_interactive(out) {
@@ -34,6 +37,7 @@ pub(super) async fn run(
         name: name.to_owned(),
         image: image.to_owned(),
         new_name: new.clone(),
+        keep_name: false,
     };
     match if_supported(admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await)? {
         Some(operation) => follow(out, client, operation).await?,
@@ -50,6 +54,28 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+pub(super) async fn run_keeping_name(
+    out: &Out,
+    client: &Client,
+    name: &str,
+    image: &str,
+    previous: Option<String>,
+) -> anyhow::Result<ExitCode> {
+    if confirm::is_interactive(out) {
+        confirm::require(&format!("copy the data of {name} to {image}? Its apps cannot connect meanwhile."))?;
+    }
+
+    let message = UpgradeDatabaseRequest {
+        tenant: String::new(),
+        name: name.to_owned(),
+        image: image.to_owned(),
+        new_name: previous.unwrap_or_default(),
+        keep_name: true,
+    };
+    let reply = admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await;
+    follow_swap(out, client, reply, "upgraded").await
+}
+
 fn check_movable(old: &DatabaseStatus) -> Result<(), Failure> {
     let name = &old.name;
     if old.engine != Engine::Postgres.as_str() {
@@ -60,7 +86,6 @@ fn check_movable(old: &DatabaseStatus) -> Result<(), Failure> {
     }
 
     let apps = old.named_by.join(", ");
-    Err(Failure::new(format!("the manifest of {apps} names {name}, so it cannot be moved to a new database")).hint(format!(
-        "run `nodectl db attach {name} -a APP`, deploy the app without {name} in `databases` and `depends_on`, and try again"
-    )))
+    Err(Failure::new(format!("the manifest of {apps} names {name}, so it cannot be moved to a new database"))
+        .hint("use --keep-name instead of --into"))
 }

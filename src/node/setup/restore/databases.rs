@@ -32,6 +32,7 @@ pub(super) fn restore(
         let (key, nodectl) = (&database.key, command(&database.key));
         let directory = state.archive_directory(key);
         let mut surveys = source.archives(&directory)?;
+        warnings.extend(replacement_warning(&surveys, &database, source.at_ms.unwrap_or(u64::MAX)));
         surveys.retain(|survey: &Survey| survey.description().is_none_or(|saved| saved.id == database.id));
         let lineage = state.lineage();
         let is_own =
@@ -83,6 +84,22 @@ pub(super) fn restore(
         await_data(state, &database, from);
     }
     Ok(warnings)
+}
+
+/// The state and the newest archive may be from different sides of an upgrade or a restore that kept the name.
+fn replacement_warning(surveys: &[Survey], database: &Database, at_ms: u64) -> Option<String> {
+    let newest = catalogue::choose(surveys, at_ms).ok()?;
+    let is_replaced =
+        newest.survey.description()?.id != database.id && newest.as_of_ms > database.created_at.unix_ms;
+    is_replaced.then(|| {
+        format!(
+            "the newest backup of database {0} is of other data than the restored state knows: `{1} db restore {0} \
+             --keep-name --at {2}` restores it",
+            database.key,
+            command(&database.key),
+            catalogue::exact_time(newest.as_of_ms)
+        )
+    })
 }
 
 /// Leaves the database without volumes, members and roles, like a new copy.

@@ -104,7 +104,7 @@ fn set_role(state: &mut ClusterState, is_rehearsal: bool) -> anyhow::Result<()> 
     }
 }
 
-fn apply(state: &mut ClusterState, changes: Vec<SettingChange>) -> anyhow::Result<()> {
+pub(super) fn apply(state: &mut ClusterState, changes: Vec<SettingChange>) -> anyhow::Result<()> {
     let (index, command) =
         (state.index + 1, Command::new(state.now, "operator", Action::ChangeSettings(changes)));
     state.apply(index, &command).0.into_result()?;

@@ -26,6 +26,7 @@ use nodectl_controller::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::backup::source::set_restored;
 use nodectl_model::backup::{Credentials, Store};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::{RecoveryKey, layout};
@@ -89,7 +90,16 @@ pub(crate) fn restore(
 
         let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
         warnings.extend(databases::restore(&source, &mut view.state, from.accepts_data_loss)?);
-        warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms)?);
+        warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms, from.is_rehearsal)?);
+        if from.is_rehearsal {
+            // A snapshot is a little later than the state in it.
+            let snapshots = source.snapshots(layout::CLUSTER_REPOSITORY)?;
+            let time_ms = snapshots.iter().map(|it| it.time_ms).find(|time_ms| *time_ms >= made_at_ms);
+            identity::apply(
+                &mut view.state,
+                vec![set_restored(layout::CLUSTER_REPOSITORY, time_ms.unwrap_or(made_at_ms))],
+            )?;
+        }
         extend_deadlines(&mut view.state, clock::now());
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
 

@@ -4,13 +4,14 @@
 //! enters the node's ledger, so one that could not be restored is missing rather than empty.
 
 use super::source::{Source, is_damage};
-use super::{WORK_DIR, choice};
+use super::{WORK_DIR, choice, identity};
 use crate::setup::data_dir::DataDir;
 use anyhow::Context;
 use nodectl_controller::backups::read_snapshot;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::backup::source::set_restored;
 use nodectl_model::backup::{Provenance, Subject};
 use nodectl_model::ids::AppKey;
 use nodectl_model::resources::Bytes;
@@ -40,6 +41,7 @@ pub(super) fn restore(
     state: &mut ClusterState,
     dir: &DataDir,
     state_at_ms: u64,
+    is_rehearsal: bool,
 ) -> anyhow::Result<Vec<String>> {
     let volumes = Volumes::new(&dir.path, dir.node);
     let records: Vec<VolumeRecord> = state
@@ -77,6 +79,11 @@ pub(super) fn restore(
             restorer.volumes.expect_data(&record)?;
             state.volumes.insert(record.key.clone(), Arc::new(record));
         }
+    }
+
+    for (record, time_ms) in times.iter().filter(|_| is_rehearsal) {
+        let path = state.repository_path(&Subject::Volume(record.key.clone()));
+        identity::apply(state, vec![set_restored(&path, *time_ms)])?;
     }
 
     restorer.warnings.extend(skew_warnings(&times));

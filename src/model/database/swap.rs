@@ -1,0 +1,99 @@
+//! Exchanges the data of two stopped Postgres databases, so that an upgrade or a restore keeps the name.
+//!
+//! | Stays with the name | Moves with the data |
+//! |---|---|
+//! | The address, passwords, attachments, logs and backups so far | The id, volumes, members, roles and settings |
+//!
+//! Both databases must have the same passwords. The volumes move as in a rename, so nothing is copied.
+
+use super::Database;
+use super::archive::Archive;
+use crate::app::volume::VolumeRecord;
+use crate::apply::Effects;
+use crate::cluster::node::NodeStatus;
+use crate::cluster::settings::SettingChange;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, AppName};
+use crate::state::ClusterState;
+use std::sync::Arc;
+
+impl ClusterState {
+    /// Members on nodes that are down do not count: a restore must work after their loss.
+    #[doc(hidden)]
+    pub fn has_database_stopped(&self, key: &AppKey) -> bool {
+        let mut nodes = self.instances_of(key).filter_map(|instance| self.nodes.get(&instance.node));
+        self.app(key).is_some_and(|app| app.stopped) && nodes.all(|node| node.status != NodeStatus::Up)
+    }
+
+    pub(super) fn swap_databases(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        other: &AppName,
+        other_id: &str,
+    ) -> Result<Reply, Rejection> {
+        let old = self.cloned_database(key)?;
+        let new = self.cloned_database(&AppKey { tenant: key.tenant.clone(), app: other.clone() })?;
+        // The id also keeps a repeated command from swapping them back.
+        if new.id != other_id || new.pending_source().is_some() {
+            return Err(Rejection::Conflict(format!(
+                "database {other} does not have the new data for {key}"
+            )));
+        }
+        if !self.has_database_stopped(&old.key) || !self.has_database_stopped(&new.key) {
+            return Err(Rejection::Conflict(format!("the databases {key} and {other} must be stopped")));
+        }
+
+        let old_volumes = self.take_members(fx, &old.key);
+        let new_volumes = self.take_members(fx, &new.key);
+        self.install_data(fx, &old, &new, new_volumes)?;
+        self.install_data(fx, &new, &old, old_volumes)?;
+
+        let message = format!("database {key} has new data; its previous data is database {other}");
+        fx.event(EventKind::Database, Some(key), key.to_string(), message);
+        Ok(Reply::Done)
+    }
+
+    /// Removes the database's instances and volumes, and returns the volumes.
+    fn take_members(&mut self, fx: &mut Effects<'_>, key: &AppKey) -> Vec<VolumeRecord> {
+        let instances: Vec<_> = self.instances_of(key).cloned().collect();
+        for instance in instances {
+            self.remove_instance(instance.id);
+            fx.touched.nodes.insert(instance.node);
+        }
+
+        let volumes: Vec<_> = self.volumes_of(key).map(|record| VolumeRecord::clone(record)).collect();
+        for record in &volumes {
+            self.volumes.remove(&record.key);
+            fx.touched.nodes.insert(record.node);
+        }
+        volumes
+    }
+
+    fn install_data(
+        &mut self,
+        fx: &mut Effects<'_>,
+        name: &Database,
+        data: &Database,
+        volumes: Vec<VolumeRecord>,
+    ) -> Result<(), Rejection> {
+        for mut record in volumes {
+            record.former_apps.push((data.key.app.clone(), record.modified));
+            record.key.app = name.key.clone();
+            record.modified = fx.index;
+            self.volumes.insert(record.key.clone(), Arc::new(record));
+        }
+
+        let database = Database {
+            key: name.key.clone(),
+            attachments: name.attachments.clone(),
+            created_at: name.created_at,
+            ..data.clone()
+        };
+        self.put_database(fx, database);
+
+        // The data begins a new archive, in the directory of its new name.
+        self.change_settings(&[SettingChange::remove(Archive::key(data))]).map(drop)
+    }
+}
