@@ -115,7 +115,7 @@ impl Session {
         self.execute(&format!("SELECT pg_terminate_backend(pid) FROM {CLIENTS}")).await
     }
 
-    /// Drops the slots from this member's time as a primary, which nothing would advance.
+    /// Drops the unused slots of other members, which nothing would advance.
     pub async fn drop_member_slots(&self) -> Result<(), Error> {
         let slots = format!("pg_replication_slots WHERE slot_name ~ '^{SLOT_PREFIX}[0-9]+$' AND NOT active");
         self.execute(&format!("SELECT pg_drop_replication_slot(slot_name) FROM {slots}")).await

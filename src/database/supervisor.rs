@@ -139,6 +139,7 @@ impl Supervisor {
             let stored = self.store_roles(&request.directive);
             self.note(stored);
             self.status.parameters.note(&request.directive);
+            self.status.set_members(request.directive.members);
         }
 
         self.collect_job().await;
@@ -370,6 +371,10 @@ impl Supervisor {
             Step::ResetWeakSettings => {
                 within(STATEMENT_TIMEOUT, "Postgres", self.sampler.session()?.reset_weak_settings()).await?;
                 log("reset synchronous_commit for a role or database: commits must wait for a standby");
+            }
+            Step::DropMemberSlots => {
+                self.status.slot_cleanup_at = None;
+                within(STATEMENT_TIMEOUT, "Postgres", self.sampler.session()?.drop_member_slots()).await?;
             }
             Step::Exit | Step::Abort => {}
         }

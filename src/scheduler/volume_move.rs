@@ -125,8 +125,11 @@ impl<'a> Owner<'a> {
         name: &ProcessName,
         process: &ProcessSpec,
     ) -> BTreeMap<u32, &'a Node> {
-        let last =
-            if process.placement.extent == Extent::Count { self.app.count(name, process) } else { u32::MAX };
+        let last = if process.placement.extent == Extent::Count {
+            self.app.count(name, process).saturating_add(state.skipped_slots(&self.app.key))
+        } else {
+            u32::MAX
+        };
         let records = state.volumes_of(&self.app.key);
         let records =
             records.filter(|r| r.key.slot <= last && process.volumes().any(|name| name == r.key.name));

@@ -270,7 +270,7 @@ async fn minor_upgrade_rolls_and_growth_restarts_nothing() {
     let grown = databases(&world).update(to_members(3)).await.unwrap().into_inner();
     assert_eq!((grown.changed, grown.deployment), (true, 0));
     assert!(!databases(&world).update(to_image("postgres:18")).await.unwrap().into_inner().changed);
-    assert_refused(databases(&world).update(to_members(1)).await, "cannot shrink");
+    assert_refused(databases(&world).update(to_members(1)).await, "shrinking a database");
     assert_refused(databases(&world).update(to_image("postgres:17")).await, "--into NEW");
 
     let request = v1::UpdateDatabaseRequest { memory_bytes: Some(1 << 30), ..to_image("postgres:18.2") };

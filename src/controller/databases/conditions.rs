@@ -23,7 +23,7 @@ pub(super) fn plan(state: &ClusterState, database: &Database, inputs: &Inputs) -
 /// Without events: connections may be short many times a day, and the alert reports a shortage that lasts.
 fn plan_shortages(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
     let known = state.database_shortages(database);
-    let current = usage::shortages(database.members, &inputs.reports, &known);
+    let current = usage::shortages(database.slots(), &inputs.reports, &known);
     let key = format!("{SHORTAGES_PREFIX}{}", database.id);
     (current != known).then(|| record(database, SettingChange::json(key, &current), []))
 }
@@ -31,7 +31,7 @@ fn plan_shortages(state: &ClusterState, database: &Database, inputs: &Inputs) ->
 fn plan_full_disks(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
     let known = state.full_members(database);
     let is_full = |slot: &u32| inputs.reports.get(slot).map_or(known.contains(slot), |it| it.is_disk_full);
-    let full: Vec<u32> = (1..=database.members).filter(is_full).collect();
+    let full: Vec<u32> = database.slots().filter(is_full).collect();
     if full == known {
         return None;
     }

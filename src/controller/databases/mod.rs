@@ -1,8 +1,9 @@
 //! The leader's loop for Postgres databases. It exchanges directives and reports with each member, and commits the
-//! decisions of `model::database::failover` and of `conditions`, `replacement` and `regrowth`.
+//! decisions of `model::database::failover` and of `conditions`, `relocation`, `replacement` and `regrowth`.
 
 mod conditions;
 mod regrowth;
+pub mod relocation;
 mod replacement;
 mod supervise;
 #[cfg(test)]

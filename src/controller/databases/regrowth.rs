@@ -14,7 +14,8 @@ pub(super) fn plan(state: &ClusterState, database: &Database) -> Option<Action> 
     let (key, members) = (&database.key, state.members_to_regrow(database)?);
     let own = state.member_node(database, database.roles.serving_slot()?)?.id;
 
-    let volume = VolumeKey { app: key.clone(), name: VOLUME.to_owned(), slot: members };
+    let vacant = (1..=members).find(|slot| !database.slots().contains(slot))?;
+    let volume = VolumeKey { app: key.clone(), name: VOLUME.to_owned(), slot: vacant };
     let others = state.nodes.values().filter(|node| node.id != own && node.accepts_instances());
     if others.filter(|node| obstacle(state, &volume, node).is_none()).count() + 1 < members as usize {
         return None;

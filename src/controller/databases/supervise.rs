@@ -1,6 +1,6 @@
 //! Follows one database: polls its members, and proposes one change at a time.
 
-use super::{Members, conditions, regrowth, replacement};
+use super::{Members, conditions, regrowth, relocation, replacement};
 use crate::store::Store;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -154,6 +154,7 @@ impl<'a> Supervisor<'a> {
                 Some(change.of(&database.key, Vec::new()))
             }
             None => conditions::plan(state, database, &inputs)
+                .or_else(|| relocation::plan(state, database, &inputs, self.changed.1.elapsed()))
                 .or_else(|| replacement::plan(state, database, &inputs, self.store.now()))
                 .or_else(|| regrowth::plan(state, database)),
         };

@@ -1,6 +1,6 @@
 //! A database in the real state machine and scheduler: its routes, the order of its restarts, and replacements.
 
-use super::{inputs, replacement};
+use super::{inputs, relocation, replacement};
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{AppSpec, ProcessSpec, TcpSpec};
 use nodectl_model::cluster::node::NodeStatus;
@@ -178,4 +178,97 @@ fn database_survives_the_loss_of_any_one_member() {
         );
     }
     assert!(nodectl_scheduler::simulate::survives(&world.state).any_node.is_given());
+}
+
+/// The database of [`serving`], shrunk to the member in slot 3.
+fn shrunk() -> World {
+    let mut world = serving();
+    for level in [4, 5] {
+        world.act(Action::RaiseFeatureLevel { level }).into_result().unwrap();
+    }
+    let incarnation = world.state.incarnation;
+    change_roles(&mut world, |roles| {
+        roles.primary = Some(member(3));
+        roles.system_id = Some(7);
+        roles.incarnation = incarnation;
+    });
+
+    let primary = instance(&world, 3);
+    world.act(database(&world).keep_primary()).into_result().unwrap();
+    settle(&mut world);
+    assert_eq!(instance(&world, 3), primary);
+    world
+}
+
+fn slots(world: &World) -> Vec<u32> {
+    world.state.member_instances(&database(world)).into_keys().collect()
+}
+
+fn set_draining(world: &mut World, node: NodeId, is_draining: bool) {
+    let mode = Some(is_draining);
+    let action = Action::SetNodeMode {
+        node,
+        cordoned: mode,
+        draining: mode,
+        drain_deadline: None,
+        drain_parallel: None,
+    };
+    world.act(action).into_result().unwrap();
+}
+
+/// Applies the step of a move that is due while the primary is in this state.
+fn relocate(world: &mut World, state: State) {
+    let database = database(world);
+    let member = database.roles.primary.unwrap();
+    let reports = [(member.slot, Report { member, state, ..Report::default() })].into();
+    let inputs = inputs(&world.state, &database, reports, Duration::ZERO);
+    if let Some(action) = relocation::plan(&world.state, &database, &inputs, Duration::from_secs(60)) {
+        world.act(action).into_result().unwrap();
+    }
+    settle(world);
+}
+
+#[test]
+fn shrunk_database_restarts_in_the_slot_of_its_primary_and_grows_again() {
+    let mut world = shrunk();
+    assert_eq!(database(&world).roles.holders, [member(3)]);
+    assert!(!database(&world).roles.is_replicated);
+
+    let before = instance(&world, 3);
+    world.act(Action::Restart { app: key("main"), process: None, slot: None }).into_result().unwrap();
+    settle(&mut world);
+    assert_eq!(slots(&world), [3]);
+    assert_ne!(instance(&world, 3), before);
+
+    let scale = Action::Scale { app: key("main"), counts: [(Engine::Postgres.process(), 3)].into() };
+    world.act(Change::Update { members: 3, major: 18 }.of(&key("main"), vec![scale])).into_result().unwrap();
+    settle(&mut world);
+    assert_eq!(slots(&world), [1, 2, 3]);
+}
+
+#[test]
+fn move_of_a_single_member_ends_with_only_the_running_primary() {
+    const OPEN: State = State::Primary { is_open: true };
+    for (event, primary_state, expected) in [
+        ("nothing", OPEN, vec![2, 3]),
+        ("switchover", OPEN, vec![2]),
+        ("switchover", State::Failed, vec![2, 3]),
+        ("uncordon", OPEN, vec![3]),
+        ("lost standby", State::Primary { is_open: false }, vec![3]),
+    ] {
+        let mut world = shrunk();
+        let drained = node(&world, 3);
+        set_draining(&mut world, drained, true);
+        relocate(&mut world, OPEN);
+        assert_eq!(slots(&world), [2, 3]);
+
+        match event {
+            "switchover" => change_roles(&mut world, |roles| roles.primary = Some(member(2))),
+            "lost standby" => change_roles(&mut world, |roles| roles.phase = Phase::Opening),
+            "uncordon" => set_draining(&mut world, drained, false),
+            _ => {}
+        }
+        relocate(&mut world, primary_state);
+        assert_eq!(slots(&world), expected, "{event}");
+    }
 }

@@ -57,6 +57,7 @@ pub(crate) enum Step {
     ResumeReplay,
     TerminateClients,
     ResetWeakSettings,
+    DropMemberSlots,
 }
 
 impl Status {
@@ -226,6 +227,9 @@ impl Status {
         }
         if server.needs_checkpoint() && primary.synchronous_names == server.synchronous_names {
             return Some(self.run(JobKind::Checkpoint));
+        }
+        if self.slot_cleanup_at.is_some_and(|at| self.now >= at) {
+            return Some(Step::DropMemberSlots);
         }
 
         (primary.has_weak_settings && !server.synchronous_names.is_empty()).then_some(Step::ResetWeakSettings)

@@ -32,6 +32,8 @@ const RETRY: Backoff = Backoff::from_millis(50, 2000);
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// A member is reported as failed after this many exits in a row.
 const FAILED_AFTER_EXITS: u32 = 2;
+/// A slot cannot be dropped until its removed member has disconnected, so the cleanup repeats.
+const SLOT_CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
 /// Longer than a normal election.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
@@ -47,6 +49,8 @@ pub(crate) struct Status {
     pub usage: Option<Usage>,
     pub parameters: Keeper,
     pub is_terminating: bool,
+    /// When to drop the replication slots of removed members. `None` unless this is the only member.
+    pub slot_cleanup_at: Option<Duration>,
     /// The latest failure, until the member is in its role.
     pub problem: String,
     slot: u32,
@@ -159,6 +163,7 @@ impl Status {
             usage: None,
             parameters: Keeper::default(),
             is_terminating: false,
+            slot_cleanup_at: None,
             problem: String::new(),
             slot,
             role_changed_at: Duration::ZERO,
@@ -201,6 +206,12 @@ impl Status {
             is_idle: server.upstream.is_none() && (has_ended || is_stranded),
             is_read_only: self.space == Space::Exhausted,
         }
+    }
+
+    /// Takes the number of members from a directive.
+    pub fn set_members(&mut self, members: u32) {
+        let due_at = self.slot_cleanup_at.unwrap_or(self.now + SLOT_CLEANUP_INTERVAL);
+        self.slot_cleanup_at = (members == 1).then_some(due_at);
     }
 
     /// Takes new roles, a new disk id or a new condition of the data.

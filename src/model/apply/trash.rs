@@ -73,7 +73,15 @@ impl ClusterState {
     ) -> Result<Vec<Arc<DeletedVolume>>, Rejection> {
         let found = self.find_deleted(selection, now)?.into_iter();
         let by_slot: BTreeMap<_, _> = found.map(|deleted| (deleted.record.key.slot, deleted)).collect();
-        Ok(by_slot.into_values().collect())
+        let mut newest: Vec<_> = by_slot.into_values().collect();
+
+        // Members that a database removed earlier lack its later commits, and two of them could elect a primary.
+        if self.feature_level >= LEVEL_5 && selection.name == crate::database::VOLUME {
+            let postgres = crate::database::Engine::Postgres.process();
+            let last_id = newest.iter().map(|deleted| deleted.id).max();
+            newest.retain(|deleted| deleted.record.process != postgres || Some(deleted.id) == last_id);
+        }
+        Ok(newest)
     }
 
     pub(crate) fn change_volumes(

@@ -40,6 +40,14 @@ pub enum Change {
         modified: u64,
         reason: String,
     },
+    /// Adds a second member, which will take over from the single one. Refused like `SetRoles`. Since level 5.
+    BeginMove {
+        modified: u64,
+    },
+    /// Removes all members but the primary. Refused like `SetRoles`. Since level 5.
+    KeepPrimary {
+        modified: u64,
+    },
     /// The copy with this id has its data, and the steps start it; or it could not get them.
     Fill {
         id: String,
@@ -104,6 +112,8 @@ impl ClusterState {
             Change::ReplaceMember { slot, modified, reason } => {
                 self.replace_member(fx, key, *slot, *modified, reason)
             }
+            Change::BeginMove { modified } => self.begin_member_move(fx, key, *modified),
+            Change::KeepPrimary { modified } => self.keep_only_primary(fx, key, *modified),
             Change::Fill { id, problem } => self.fill_database(fx, key, id, problem.as_deref()),
             Change::Swap { other, other_id } => self.swap_databases(fx, key, other, other_id),
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
@@ -174,7 +184,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
 
-        self.put_database(fx, Database { members, major, ..database });
+        self.put_database(fx, Database { major, ..database.grown_to(members) });
         Ok(Reply::Done)
     }
 

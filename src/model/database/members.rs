@@ -77,7 +77,7 @@ impl ClusterState {
     /// `None` if no member is on a node that `is_lost` selects.
     pub fn database_outlook(&self, database: &Database, is_lost: impl Fn(&Node) -> bool) -> Option<Outlook> {
         let roles = &database.roles;
-        let nodes = || (1..=database.members).filter_map(|slot| self.member_node(database, slot));
+        let nodes = || database.slots().filter_map(|slot| self.member_node(database, slot));
         if !nodes().any(|node| is_lost(node)) {
             return None;
         }
@@ -120,8 +120,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Gives up a member's data, so that its slot is placed again and cloned. An instance on a node that is down
-    /// cannot confirm a stop, so it is forgotten; that node stops it on its return.
+    /// Gives up a member's data, so that its slot is placed again and cloned.
     pub(super) fn replace_member(
         &mut self,
         fx: &mut Effects<'_>,
@@ -139,14 +138,7 @@ impl ClusterState {
         }
 
         let event = format!("replacing member {slot}, because {reason}");
-        let instances: Vec<_> = self.instances_of(key).filter(|it| it.slot == slot).cloned().collect();
-        for instance in instances {
-            if self.nodes.get(&instance.node).is_none_or(|node| node.status != NodeStatus::Up) {
-                self.forget(fx, instance.id, &event);
-            } else if instance.desired == Desired::Run {
-                self.stop_instance(fx, &instance, &event);
-            }
-        }
+        self.stop_member(fx, key, slot, &event);
 
         fx.event(EventKind::Database, Some(key), key.to_string(), event);
         self.drop_volume(fx, &record, Disposal::Trash);
@@ -154,7 +146,27 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    fn unchanged_database(&self, key: &AppKey, modified: u64) -> Result<Database, Rejection> {
+    /// Stops a member, and moves its volume to the trash.
+    pub(super) fn discard_member(&mut self, fx: &mut Effects<'_>, key: &AppKey, slot: u32, reason: &str) {
+        self.stop_member(fx, key, slot, reason);
+        if let Some(record) = self.volume(key, VOLUME, slot).cloned() {
+            self.drop_volume(fx, &record, Disposal::Trash);
+        }
+    }
+
+    /// An instance on a node that is down cannot confirm a stop, so it is forgotten; that node stops it on its return.
+    fn stop_member(&mut self, fx: &mut Effects<'_>, key: &AppKey, slot: u32, reason: &str) {
+        let instances: Vec<_> = self.instances_of(key).filter(|it| it.slot == slot).cloned().collect();
+        for instance in instances {
+            if self.nodes.get(&instance.node).is_none_or(|node| node.status != NodeStatus::Up) {
+                self.forget(fx, instance.id, reason);
+            } else if instance.desired == Desired::Run {
+                self.stop_instance(fx, &instance, reason);
+            }
+        }
+    }
+
+    pub(super) fn unchanged_database(&self, key: &AppKey, modified: u64) -> Result<Database, Rejection> {
         let database = self.cloned_database(key)?;
         if database.modified != modified {
             return Err(Rejection::Conflict(format!("database {key} changed meanwhile: try again")));

@@ -19,6 +19,7 @@ pub mod origin;
 pub mod parameters;
 pub mod protocol;
 pub mod rehearsal;
+mod resize;
 pub mod roles;
 mod rollback;
 mod settings;
@@ -60,8 +61,11 @@ pub struct Database {
     pub engine: Engine,
     /// The major version of the engine.
     pub major: u32,
-    /// The wanted number of members, 1 or 3. They occupy the slots from 1.
+    /// The number of members: 1 or 3, and 2 while a single member moves. See [`Database::slots`].
     pub members: u32,
+    /// The number of unused slots before the first member's. A member keeps its slot when the others are removed.
+    #[serde(default, skip_serializing_if = "resize::is_zero")]
+    pub skipped_slots: u32,
     pub origin: Origin,
     /// The apps that `db attach` named, each with its variable. An app need not exist yet.
     pub attachments: BTreeMap<AppName, String>,
@@ -115,6 +119,7 @@ impl Database {
             engine,
             major,
             members,
+            skipped_slots: 0,
             origin,
             attachments: BTreeMap::new(),
             roles: roles::Roles::default(),

@@ -29,7 +29,7 @@ pub fn directive(state: &ClusterState, instance: &Instance) -> Option<Directive>
 pub struct Directive {
     /// `None` changes nothing, and asks for [`Report::roles`].
     pub roles: Option<Roles>,
-    /// The slots are 1 to this number.
+    /// The number of members.
     pub members: u32,
     /// Only the leader sends the settings, since another server's may be out of date.
     #[serde(default)]

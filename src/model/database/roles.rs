@@ -31,7 +31,8 @@ pub struct Roles {
     pub holders: Vec<Member>,
     /// The commits that were acknowledged before the last election end at or before this position.
     pub floor: Lsn,
-    /// Commits need a standby. Set by the first standby, and cleared only by an operator who accepts data loss.
+    /// Commits need a standby. Set by the first standby, and cleared with the removal of the last one, or by an
+    /// operator who accepts data loss.
     pub is_replicated: bool,
     /// The latest timelines that lead to the current one, oldest first.
     pub history: Vec<Fork>,

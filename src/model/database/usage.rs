@@ -87,13 +87,13 @@ impl Shortage {
     }
 }
 
-/// The current shortages of the slots from 1 to `members`. A member without measurements keeps its `known` ones.
+/// The current shortages of the members in `slots`. A member without measurements keeps its `known` ones.
 pub fn shortages(
-    members: u32,
+    slots: std::ops::RangeInclusive<u32>,
     reports: &BTreeMap<u32, Report>,
     known: &BTreeSet<Shortage>,
 ) -> BTreeSet<Shortage> {
-    let all = (1..=members).flat_map(|slot| Resource::ALL.map(|resource| Shortage { resource, slot }));
+    let all = slots.flat_map(|slot| Resource::ALL.map(|resource| Shortage { resource, slot }));
     let is_current = |shortage: &Shortage| {
         let usage = reports.get(&shortage.slot).and_then(|report| report.usage.as_ref());
         let is_known = known.contains(shortage);
@@ -154,6 +154,6 @@ mod tests {
         let usage = Usage { disk_free_bytes: 40 * GB, disk_bytes: 50 * GB, ..Usage::default() };
         let reports = [(1, Report { usage: Some(usage), ..Report::default() })].into();
 
-        assert_eq!(shortages(3, &reports, &known.into()), [known[1]].into());
+        assert_eq!(shortages(1..=3, &reports, &known.into()), [known[1]].into());
     }
 }

@@ -143,6 +143,9 @@ pub struct NodeLeave {
     pub strands_volumes: bool,
     pub was_cordoned: bool,
     pub was_draining: bool,
+    /// The ids of the databases whose members move to other nodes.
+    #[serde(default)]
+    pub databases: Vec<String>,
 }
 
 impl NodeRestart {

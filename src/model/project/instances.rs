@@ -58,7 +58,8 @@ fn add_vacant(slots: &mut Slots, state: &ClusterState, app: &App) {
         let count = app.count(process, spec).min(SLOTS_MAX.into());
         let mut wanted = slots.values().filter(|named| named.is_wanted && named.process == *process).count();
 
-        for slot in 1..=count {
+        let skipped = state.skipped_slots(&app.key);
+        for slot in skipped + 1..=skipped + count {
             if wanted >= count as usize {
                 break;
             }

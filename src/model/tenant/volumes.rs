@@ -48,7 +48,8 @@ impl ClusterState {
             let demand = wanted.get(name).copied().unwrap_or_default();
             total = total.plus(of_volumes(1, demand.size_bytes.max(self.measured_bytes(record))));
             if let Some(rest) = missing.get_mut(name)
-                && (demand.has_gaps || record.key.slot <= demand.slots)
+                && (demand.has_gaps
+                    || record.key.slot <= demand.slots.saturating_add(self.skipped_slots(key)))
             {
                 rest.slots = rest.slots.saturating_sub(1);
             }

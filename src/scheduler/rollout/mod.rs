@@ -222,7 +222,8 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         let is_alone = ready * u8::from(!process.beside.contains(&instance.slot));
 
         // Volumes belong to slots, so the slots within the count stay, ready or not.
-        let is_beyond = process.is_bound() && !process.follows_nodes && instance.slot > process.most;
+        let is_beyond =
+            process.is_bound() && !process.follows_nodes && process.is_beyond_count(instance.slot);
         let tier = match (double, is_beyond) {
             (true, _) => DOUBLE + ready,
             (false, true) => READY_DOUBLE + 1,

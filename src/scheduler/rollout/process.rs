@@ -59,6 +59,8 @@ pub struct Process<'a> {
     pub due: Option<Timestamp>,
     pub stopping: Vec<&'a Instance>,
     pub gone: Vec<&'a Instance>,
+    /// The lowest slot number: 1, except in a database that has shrunk or moved.
+    pub first_slot: u32,
     /// The highest slot number. Exceeds `wanted` when other releases use the remaining slots.
     pub last_slot: u32,
     /// Slots used by other releases that run side by side with this one.
@@ -130,6 +132,7 @@ impl<'a> Process<'a> {
             replaces && !recreate && specs.iter().all(|spec| spec.is_some_and(|spec| !stands_alone(spec)))
         });
 
+        let skipped_slots = ctx.state.skipped_slots(&goal.app.key);
         Process {
             app: &goal.app.key,
             name,
@@ -158,7 +161,8 @@ impl<'a> Process<'a> {
             due: None,
             stopping: Vec::new(),
             gone: Vec::new(),
-            last_slot: all.max(wanted),
+            first_slot: skipped_slots + 1,
+            last_slot: all.max(wanted).saturating_add(skipped_slots),
             beside: BTreeSet::new(),
             held: BTreeSet::new(),
         }
@@ -273,6 +277,11 @@ impl<'a> Process<'a> {
         self.spec.is_some_and(ProcessSpec::has_volumes)
     }
 
+    /// Whether the slot is outside those that `most` instances occupy.
+    pub fn is_beyond_count(&self, slot: u32) -> bool {
+        slot.checked_sub(self.first_slot).is_none_or(|position| position >= self.most)
+    }
+
     /// The number of current instances that must stop because their slots are beyond the count. Volumes belong
     /// to slots, so such an instance cannot stand in for an outdated one in a lower slot.
     pub fn displaced(&self) -> usize {
@@ -281,8 +290,10 @@ impl<'a> Process<'a> {
         }
 
         let mut slots: BTreeSet<u32> = self.current.iter().map(|instance| instance.slot).collect();
-        let beyond = slots.iter().filter(|slot| **slot > self.most).count();
-        slots.extend(self.old.iter().map(|(instance, _)| instance.slot).filter(|slot| *slot <= self.most));
+        let beyond = slots.iter().filter(|slot| self.is_beyond_count(**slot)).count();
+        slots.extend(
+            self.old.iter().map(|(instance, _)| instance.slot).filter(|slot| !self.is_beyond_count(*slot)),
+        );
         slots.len().saturating_sub(self.most as usize).min(beyond)
     }
 

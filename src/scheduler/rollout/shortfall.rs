@@ -194,7 +194,9 @@ impl<'e, 'a> Estimate<'e, 'a> {
     fn fixed_nodes(&self, process: &Process<'a>) -> Vec<&'a Node> {
         let state = self.ctx.state;
         if process.is_bound() {
-            let homes = (1..=process.wanted).filter_map(|slot| process.data_of(self.ctx, slot).pop_first());
+            let homes = (process.first_slot..)
+                .take(process.wanted as usize)
+                .filter_map(|slot| process.data_of(self.ctx, slot).pop_first());
             return homes.filter_map(|id| state.nodes.get(&id)).map(|node| &**node).collect();
         }
 

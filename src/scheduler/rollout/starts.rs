@@ -77,7 +77,7 @@ impl<'s, 'a> Starts<'s, 'a> {
         let homes = if follows_data { homes(ctx, process, &used) } else { BTreeMap::new() };
         let free: BTreeSet<u32> = match follows_data {
             true => homes.keys().copied().collect(),
-            false => (1..=last).filter(|slot| !used.contains(slot)).collect(),
+            false => (process.first_slot..=last).filter(|slot| !used.contains(slot)).collect(),
         };
 
         let count = if apart { count.min(free.len() as u32) } else { count };

@@ -81,7 +81,7 @@ impl<'p, 'a> Successor<'p, 'a> {
 
         // An old instance whose slot is beyond the count makes way for a vacant slot.
         let mut beyond = old.split_off(&process.last_slot.saturating_add(1)).into_values();
-        let open = (1..=process.last_slot).filter(|slot| !filled.contains(slot));
+        let open = (process.first_slot..=process.last_slot).filter(|slot| !filled.contains(slot));
         let (occupied, vacant): (Vec<u32>, Vec<u32>) = open.partition(|slot| old.contains_key(slot));
         let successor = |slot: u32| {
             let old = old.remove(&slot).or_else(|| beyond.next()).unwrap_or_default();

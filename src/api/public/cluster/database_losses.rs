@@ -1,9 +1,31 @@
 //! Describes what the loss of nodes would do to the databases that have members there.
 
+use nodectl_controller::databases::relocation;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::node::Node;
+use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::database::Database;
 use nodectl_model::database::members::Outlook;
+use nodectl_model::ids::NodeId;
 use nodectl_proto::v1;
+
+/// The databases that have a member on the node.
+pub(crate) fn on_node(state: &ClusterState, node: NodeId) -> Vec<v1::NodeDatabase> {
+    let to_wire = |database: &Database| {
+        let obstacle = match state.require_level(LEVEL_5, "moving a database") {
+            Ok(()) => relocation::obstacle(state, database, node).map(|obstacle| obstacle.to_string()),
+            Err(refusal) => Some(refusal.to_string()),
+        };
+        v1::NodeDatabase {
+            tenant: database.key.tenant.to_string(),
+            name: database.key.app.to_string(),
+            obstacle: obstacle.unwrap_or_default(),
+            survives_loss: state
+                .survives_loss(&database.key, |it| it.id == node || it.status != NodeStatus::Up),
+        }
+    };
+    relocation::databases_on(state, node).into_iter().map(to_wire).collect()
+}
 
 pub(super) fn describe(
     state: &ClusterState,

@@ -2,7 +2,7 @@
 
 pub mod backup;
 pub(crate) mod conditions;
-mod database_losses;
+pub(crate) mod database_losses;
 mod disks;
 pub(crate) mod events;
 mod keys;

@@ -1,6 +1,7 @@
 //! The Nodes and Cluster services.
 
 use crate::{Api, Fault, StoreError, View};
+use nodectl_controller::databases::relocation;
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::node::Node;
@@ -212,7 +213,14 @@ impl Api {
         let (mut state, now) = (self.store.view().state, self.store.now());
         let found = tokio::task::spawn_blocking(move || {
             state.now = now.max(state.now);
-            stays_on(&state, node).iter().map(Unplaced::to_string).collect()
+            let mut unplaced = stays_on(&state, node);
+            unplaced.retain(|it| state.database(&it.app).is_none());
+
+            let databases = relocation::databases_on(&state, node).into_iter().filter_map(|database| {
+                let obstacle = relocation::obstacle(&state, database, node)?;
+                Some(format!("database {} stays: {obstacle}", database.key.qualified()))
+            });
+            unplaced.iter().map(Unplaced::to_string).chain(databases).collect()
         });
         found.await.map_err(|error| Fault::Internal(error.to_string()))
     }

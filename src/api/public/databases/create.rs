@@ -8,7 +8,7 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_5};
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::{Change, Credential, Database, Engine, Origin};
@@ -85,6 +85,7 @@ impl Api {
                     members,
                     new.origin.clone(),
                 );
+                let database = Database { skipped_slots: new.skipped_slots(&state), ..database };
                 let mut action =
                     self.creation(&state, &database, new.size(), members, &image, replaces.as_deref())?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
@@ -157,6 +158,7 @@ impl NewDatabase {
         self.size().check(self.engine)?;
 
         let last_slot = state.volumes_of(&self.key).map(|record| record.key.slot).max();
+        let last_slot = last_slot.map(|slot| slot - self.skipped_slots(state));
         let members = match (self.members, last_slot) {
             (Some(members), Some(slot)) if members < slot => {
                 return Err(Fault::Invalid(format!(
@@ -174,6 +176,17 @@ impl NewDatabase {
         self.engine.check_members(members)?;
         release::check_nodes(state, members)?;
         Ok(members)
+    }
+
+    /// The reused volume of a single member can be in any slot.
+    fn skipped_slots(&self, state: &ClusterState) -> u32 {
+        let slots: Vec<u32> = state.volumes_of(&self.key).map(|record| record.key.slot).collect();
+        match slots[..] {
+            [slot] if state.feature_level >= LEVEL_5 && self.members.unwrap_or(1) == 1 => {
+                slot.saturating_sub(1)
+            }
+            _ => 0,
+        }
     }
 
     fn size(&self) -> Size {

@@ -67,7 +67,7 @@ impl Api {
                 state: summary.to_owned(),
                 reason,
                 last_failure: last_failure(state, key).unwrap_or_default(),
-                wanted_members: database.members,
+                wanted_members: database.wanted_members(),
                 members,
                 memory_bytes: size.map_or(0, |size| size.memory_bytes),
                 cpu_milli: size.map_or(0, |size| size.cpu_milli),
@@ -125,7 +125,7 @@ fn members(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseMember>
             disk_full: false,
         }
     };
-    (1..=database.members).map(member).collect()
+    database.slots().map(member).collect()
 }
 
 fn instance_problem(instance: &Instance) -> Option<String> {
@@ -167,6 +167,8 @@ fn summarize(
         ("unavailable", blocked.clone())
     } else if app.serving.is_none() || has_no_data {
         ("creating", problems)
+    } else if database.is_moving() {
+        ("updating", "its member is moving to another node".to_owned())
     } else if app.deployment.is_some() {
         ("updating", problems)
     } else if state.database_parameters(database).is_some_and(|parameters| parameters.is_changing()) {

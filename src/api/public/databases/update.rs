@@ -6,11 +6,16 @@ use crate::public::workloads::capacity;
 use crate::public::workloads::deploy::content_hash;
 use crate::{Api, Fault, Progress, tenant};
 use futures_util::future::BoxFuture;
+use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
-use nodectl_model::command::Reply;
+use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Reply};
 use nodectl_model::database::manifest::Size;
+use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::{Change, Database};
 use nodectl_proto::v1;
+use std::time::Duration;
 
 impl Api {
     pub(super) fn update_database(
@@ -38,6 +43,12 @@ impl Api {
             let base =
                 state.base_release(app).ok_or_else(|| Fault::Internal(format!("{key} has no release")))?;
 
+            if database.is_moving() {
+                return Err(Fault::Conflict(format!(
+                    "database {key} is moving off a draining node: wait until `nodectl db show {key}` says ready"
+                )));
+            }
+
             let members = request.members.unwrap_or(database.members);
             database.engine.check_members(members)?;
             if members > database.members {
@@ -59,8 +70,7 @@ impl Api {
             if is_new || app.target.is_none() {
                 notes = self.prefetch_for_rollout(&state, key, &image.record.digest, &spec).await?;
                 notes.extend(
-                    (database.members == 1)
-                        .then(|| format!("{key} is unavailable while its member restarts")),
+                    (members == 1).then(|| format!("{key} is unavailable while its member restarts")),
                 );
                 steps.push(image.deploy(&state, &database, spec));
             }
@@ -71,12 +81,36 @@ impl Api {
                 return self.database_change_reply(key, &Reply::Unchanged, notes).await;
             }
 
-            let action = Change::Update { members, major: image.version.major }.of(key, steps);
+            let change = if members < database.members {
+                notes.push(self.check_shrink(&state, &database).await?);
+                let regrowth = SettingChange::remove(format!("{REGROWTH_PREFIX}{}", database.id));
+                steps.push(Action::ChangeSettings(vec![regrowth]));
+                Change::KeepPrimary { modified: database.modified }
+            } else {
+                Change::Update { members, major: image.version.major }
+            };
+
+            let action = change.of(key, steps);
             capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
                 .await?;
             let reply = self.store.propose(&self.by(), action).await?;
             self.database_change_reply(key, &reply, notes).await
         })
+    }
+
+    /// Refuses to remove the standbys of a primary that may be lost. Returns a note on the result.
+    async fn check_shrink(&self, state: &ClusterState, database: &Database) -> Result<String, Fault> {
+        state.require_level(LEVEL_5, "shrinking a database")?;
+        let key = &database.key;
+        let reports = self.member_reports(state, database).await;
+        let inputs = nodectl_controller::databases::inputs(state, database, reports, Duration::ZERO);
+
+        match inputs.running_primary().and_then(|primary| state.member_node(database, primary.member.slot)) {
+            Some(node) => Ok(format!("{key} keeps its primary on {}, and no longer fails over", node.name)),
+            None => Err(Fault::Conflict(format!(
+                "database {key} cannot shrink while it has no running primary: see `nodectl db show {key}`"
+            ))),
+        }
     }
 
     /// The image after an update. An empty `reference` pulls the current one's tag again.

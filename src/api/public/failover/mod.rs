@@ -240,12 +240,13 @@ fn slot_named(state: &ClusterState, database: &Database, text: &str) -> Result<u
     let number = name.strip_prefix("postgres.").unwrap_or(name).parse::<u32>().ok();
     let node_of = |slot: u32| state.member_node(database, slot).map(|node| node.name.as_str());
 
-    let mut slots = 1..=database.members;
+    let mut slots = database.slots();
     slots.find(|slot| number == Some(*slot) || node_of(*slot) == Some(text)).ok_or_else(|| {
-        let nodes: Vec<&str> = (1..=database.members).filter_map(node_of).collect();
+        let nodes: Vec<&str> = database.slots().filter_map(node_of).collect();
         Fault::NotFound(format!(
-            "database {key} has no member {text:?}: use 1 to {}, or one of the nodes {}",
-            database.members,
+            "database {key} has no member {text:?}: use {} to {}, or one of the nodes {}",
+            database.slots().start(),
+            database.slots().end(),
             nodes.join(", ")
         ))
     })

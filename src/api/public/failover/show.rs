@@ -112,7 +112,7 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
 
     let is_absent =
         |slot: &u32| *slot != primary && roles.standbys.iter().all(|standby| standby.slot != *slot);
-    for slot in (1..=database.members).filter(is_absent) {
+    for slot in database.slots().filter(is_absent) {
         lines.push(format!(
             "{} is not a standby now, and restarts of the others wait for it: see `nodectl logs {key}/postgres.{slot}`",
             member(slot)

@@ -52,7 +52,7 @@ impl Api {
             closes_first,
             is_of_current_data: new.like.is_some(),
             // A database of three members gets fewer if its nodes are lost.
-            members: request.members.or((database.members == 1).then_some(1)),
+            members: request.members.or((database.wanted_members() == 1).then_some(1)),
             memory_bytes: request.memory_bytes,
             cpu_milli: request.cpu_milli,
         };

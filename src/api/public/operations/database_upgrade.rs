@@ -135,7 +135,7 @@ async fn create(api: &Api, attempt: &mut Attempt, plan: &DatabaseReplacement) ->
     let new = NewDatabase {
         key: attempt.operation.app_key(&plan.target),
         engine: source.engine,
-        members: Some(source.members),
+        members: Some(source.wanted_members()),
         image: Some(plan.image.clone()),
         memory_bytes: size.map(|size| size.memory_bytes),
         cpu_milli: size.map(|size| size.cpu_milli),

@@ -3,6 +3,7 @@
 use super::{unknown_step, waiting};
 use crate::public::cluster::nodes;
 use crate::{Api, Fault};
+use nodectl_controller::databases::relocation;
 use nodectl_controller::membership::{voters_wanted, voters_wanted_in};
 use nodectl_controller::operations::{Attempt, Progress};
 use nodectl_controller::replicas;
@@ -26,12 +27,16 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn start(api: &Api, request: v1::LeaveNodeRequest) -> Result<v1::Operation, Status> {
     let state = api.state_for_operations().await?;
     let node = nodes::find(&state, &request.node)?;
+    let mut movable = relocation::databases_on(&state, node.id);
+    movable.retain(|database| relocation::obstacle(&state, database, node.id).is_none());
+
     let plan = NodeLeave {
         node: node.id,
         name: node.name.clone(),
         strands_volumes: request.force,
         was_cordoned: node.cordoned,
         was_draining: node.draining,
+        databases: movable.iter().map(|database| database.id.clone()).collect(),
     };
     Ok(api.start_operation(None, Plan::NodeLeave(plan), &[]).await?)
 }
@@ -67,7 +72,7 @@ pub(super) async fn perform(
         Step::Drain => return drain(api, attempt, &plan, &node).await,
         Step::MoveImages => return await_images(&attempt.state, &node, attempt.now()),
         Step::AwaitClients => {
-            check(&attempt.state, &plan)?;
+            check(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() })?;
             return await_clients(attempt, &node);
         }
         Step::MoveVote => return await_vote(api, &attempt.state, &node),
@@ -81,13 +86,20 @@ pub(super) async fn perform(
 }
 
 fn check_volumes(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
-    match state.volumes_on(plan.node).next().filter(|_| !plan.strands_volumes) {
-        None => Ok(()),
-        Some(volume) => Err(Fault::Conflict(format!(
-            "not removed: {} has the only copy of volume {}; move it with `nodectl volume move`, or strand it with --force",
+    let mut staying = state.volumes_on(plan.node).filter(|volume| {
+        state.database(&volume.key.app).is_none_or(|database| !plan.databases.contains(&database.id))
+    });
+    let Some(volume) = staying.next().filter(|_| !plan.strands_volumes) else { return Ok(()) };
+
+    let app = &volume.key.app;
+    let problem = match state.database(app).and_then(|it| relocation::obstacle(state, it, plan.node)) {
+        Some(obstacle) => format!("database {} cannot move off {}: {obstacle}", app.qualified(), plan.name),
+        None => format!(
+            "{} has the only copy of volume {}; move it with `nodectl volume move`, or strand it with --force",
             plan.name, volume.key
-        ))),
-    }
+        ),
+    };
+    Err(Fault::Conflict(format!("not removed: {problem}")))
 }
 
 fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
@@ -117,6 +129,9 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
     // A volume may have been created just before the cordon.
     let state = &attempt.state;
     check_volumes(state, plan)?;
+    if let Some(reason) = pending_database(state, plan) {
+        return waiting(reason);
+    }
     let left = state.instances_on(node.id).count();
     if left == 0 {
         return Ok(Progress::Done);
@@ -129,6 +144,24 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
     }
     let instances = if left == 1 { "instance is" } else { "instances are" };
     waiting(format!("{left} {instances} still on {}", node.name))
+}
+
+/// Describes a database that still has a member on the node, or has yet to copy its data to the new member.
+fn pending_database(state: &ClusterState, plan: &NodeLeave) -> Option<String> {
+    let mut moving = state.databases.values().filter(|database| plan.databases.contains(&database.id));
+    moving.find_map(|database| {
+        let name = database.key.qualified();
+        let is_on_node = state.volumes_of(&database.key).any(|volume| volume.node == plan.node);
+        let is_whole = database.roles.standbys.len() + 1 >= database.members as usize;
+
+        match relocation::obstacle(state, database, plan.node) {
+            Some(_) if plan.strands_volumes || !is_on_node => None,
+            Some(obstacle) => Some(format!("database {name} cannot move yet: {obstacle}")),
+            None if is_on_node => Some(format!("database {name} is moving off {}", plan.name)),
+            None if !is_whole => Some(format!("database {name} is copying its data to the new member")),
+            None => None,
+        }
+    })
 }
 
 /// The replication loop copies the images of a draining node. It lets those of old releases go if disks are full.

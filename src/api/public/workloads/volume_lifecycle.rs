@@ -148,7 +148,8 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let node = nodes::find(&state, &request.get_ref().node)?;
         let volumes = state.volumes_on(node.id).map(|record| shown(&state, record)).collect();
         let unmovable_instances = u32::try_from(unmovable_instances(&state, node.id)).unwrap_or(u32::MAX);
-        Ok(Response::new(v1::NodeVolumesReply { volumes, unmovable_instances }))
+        let databases = crate::public::cluster::database_losses::on_node(&state, node.id);
+        Ok(Response::new(v1::NodeVolumesReply { volumes, unmovable_instances, databases }))
     }
 
     async fn preview_rollback(

@@ -66,7 +66,7 @@ pub struct ResizeArguments {
     /// CPU reserved for each member
     #[arg(long, value_name = "CORES", value_parser = parse_cpu_milli, group = "change")]
     cpu: Option<u64>,
-    /// Grow from 1 member to 3, while serving
+    /// Grow to 3 members or shrink to 1, while serving
     #[arg(long, value_name = "N", group = "change")]
     members: Option<u32>,
     /// Also change the image, as `db upgrade` does

@@ -291,7 +291,7 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
 
 pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let volumes = NodeVolumes::fetch(&args.node, &client).await?;
+    let volumes = NodeVolumes::fetch(&args.node, &client).await?.without_replicated();
     // The server refuses to remove a node that is up.
     if !volumes.is_empty() && !volumes.is_node_up() && !args.yes && confirm::is_interactive(&out) {
         volumes.confirm(&format!("remove {} anyway?", args.node))?;
@@ -303,6 +303,7 @@ pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()>
     let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
     client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
     volumes.warn_stranded();
+    warn_of_remaining_voters(&args.node, &nodes);
     if out.is_json() {
         return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
     }
@@ -336,9 +337,10 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .into());
     }
 
-    let mut volumes = NodeVolumes::fetch(&node, &client).await?;
+    let mut volumes = NodeVolumes::fetch(&node, &client).await?.without_movable();
     let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
     if asks {
+        confirm::warn(&volumes.obstacles());
         volumes.confirm("leave anyway, and strand the data on that machine?")?;
     }
     let may_strand = asks || args.force;
@@ -357,6 +359,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     volumes.warn_stranded();
+    warn_of_remaining_voters(&node, &status.nodes);
     super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
     if out.is_json() {
         out.json(&views::NodeMode { node, changed: true, staying: None })?;
@@ -368,6 +371,14 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         ))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// `nodes` are from before the removal, after which this client's server may be gone.
+fn warn_of_remaining_voters(removed: &str, nodes: &[NodeView]) {
+    let mut remaining = nodes.to_vec();
+    remaining
+        .retain(|view| view.node.as_ref().is_some_and(|node| node.name != removed && node.id != removed));
+    super::cluster::warn_of_two_voters(&remaining);
 }
 
 /// Returns false after Ctrl-C, which leaves the node draining.

@@ -3,6 +3,7 @@
 
 use super::before_level_5;
 use super::restart::{self, WaitArguments};
+use super::stranding::NodeVolumes;
 use super::upgrade::{members, plan};
 use crate::client::operation::{Follower, if_supported};
 use crate::client::{Client, request, request_within};
@@ -67,6 +68,9 @@ pub async fn run(args: RebootArguments, client: Client) -> anyhow::Result<()> {
 async fn start(args: &RebootArguments, client: &Client, out: &Out) -> anyhow::Result<Report> {
     let (mut nodes, local) = select(args, client).await?;
     nodes.sort_by_key(|node| local.as_ref() == Some(node));
+    for node in &nodes {
+        warn_of_downtime(node, client).await?;
+    }
     if !args.yes && confirm::is_interactive(out) {
         confirm::require(&format!("reboot {}?", nodes.join(", then ")))?;
     }
@@ -76,6 +80,15 @@ async fn start(args: &RebootArguments, client: &Client, out: &Out) -> anyhow::Re
         Some(operation) => follow(args, client, out, operation, local).await,
         None => before_level_5::reboot::run(args, client, out, &nodes, local).await,
     }
+}
+
+async fn warn_of_downtime(node: &str, client: &Client) -> anyhow::Result<()> {
+    for name in NodeVolumes::fetch(node, client).await?.without_replicated().running_databases() {
+        confirm::warn(&[format!(
+            "database {name} has no standby to take over, so it is down until {node} has rebooted"
+        )]);
+    }
+    Ok(())
 }
 
 async fn follow(

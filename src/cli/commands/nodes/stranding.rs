@@ -19,6 +19,7 @@ use tonic::Code;
 pub struct NodeVolumes {
     node: String,
     views: Vec<v1::VolumeView>,
+    databases: Vec<v1::NodeDatabase>,
     /// `None` from a server before 0.3.
     unmovable_instances: Option<usize>,
 }
@@ -27,16 +28,49 @@ impl NodeVolumes {
     /// `node` is a name or an id.
     pub async fn fetch(node: &str, client: &Client) -> anyhow::Result<Self> {
         let message = v1::NodeVolumesRequest { node: node.to_owned() };
-        let (views, unmovable_instances) =
-            match client.volume_lifecycle().await?.list_on_node(request(message)).await {
-                Ok(reply) => {
-                    let reply = reply.into_inner();
-                    (reply.volumes, Some(reply.unmovable_instances as usize))
-                }
-                Err(status) if may_be_unsupported(&status) => (from_older_server(node, client).await?, None),
-                Err(status) => return Err(from_status(status)),
-            };
-        Ok(Self { node: node.to_owned(), views, unmovable_instances })
+        let mut volumes = Self {
+            node: node.to_owned(),
+            views: Vec::new(),
+            databases: Vec::new(),
+            unmovable_instances: None,
+        };
+        match client.volume_lifecycle().await?.list_on_node(request(message)).await {
+            Ok(reply) => {
+                let reply = reply.into_inner();
+                volumes.views = reply.volumes;
+                volumes.databases = reply.databases;
+                volumes.unmovable_instances = Some(reply.unmovable_instances as usize);
+            }
+            Err(status) if may_be_unsupported(&status) => {
+                volumes.views = from_older_server(node, client).await?
+            }
+            Err(status) => return Err(from_status(status)),
+        }
+        Ok(volumes)
+    }
+
+    /// Leaves out the members of databases that a leave moves to other nodes.
+    pub fn without_movable(self) -> Self {
+        self.without(|database| database.obstacle.is_empty())
+    }
+
+    /// Leaves out the members of databases that have their data on other nodes too.
+    pub fn without_replicated(self) -> Self {
+        self.without(|database| database.survives_loss)
+    }
+
+    fn without(mut self, is_safe: fn(&v1::NodeDatabase) -> bool) -> Self {
+        self.views.retain(|view| !self.databases.iter().any(|it| is_safe(it) && owns(it, view)));
+        self.databases.retain(|database| !is_safe(database));
+        self
+    }
+
+    /// The names of the running databases that have a member on the node.
+    pub fn running_databases(&self) -> Vec<String> {
+        let is_running = |database: &&v1::NodeDatabase| {
+            self.views.iter().any(|view| owns(database, view) && !view.used_by.is_empty())
+        };
+        self.databases.iter().filter(is_running).map(qualified_name).collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -64,8 +98,21 @@ impl NodeVolumes {
         confirm::require(prompt)
     }
 
+    /// Explains why each database cannot follow a leave.
+    pub fn obstacles(&self) -> Vec<String> {
+        let describe = |it: &v1::NodeDatabase| {
+            format!("database {} cannot move off {}: {}", qualified_name(it), self.node, it.obstacle)
+        };
+        self.databases.iter().filter(|it| !it.obstacle.is_empty()).map(describe).collect()
+    }
+
     /// The error of a `leave` that would strand these volumes.
     pub fn refusal(&self) -> anyhow::Error {
+        if let Some(obstacle) = self.obstacles().first() {
+            return Failure::new(format!("not removed: {obstacle}"))
+                .hint("--force leaves anyway, and strands the data on that machine")
+                .into();
+        }
         Failure::new(format!("not removed: {}", self.summary()))
             .hint(
                 "stop each app, then keep its data with `nodectl volume move` or delete it with `nodectl volume rm`\n\
@@ -85,7 +132,7 @@ impl NodeVolumes {
         confirm::warn(&self.names().iter().map(warning).collect::<Vec<_>>());
     }
 
-    fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{} has the only copy of {}", self.node, volumes_phrase(&self.names()))
     }
 
@@ -95,6 +142,18 @@ impl NodeVolumes {
             (tenant, volume) => format!("{tenant}/{volume}"),
         };
         self.views.iter().map(name).collect()
+    }
+}
+
+fn owns(database: &v1::NodeDatabase, view: &v1::VolumeView) -> bool {
+    let app = view.record.as_ref().and_then(|record| record.app.as_ref());
+    app.is_some_and(|app| app.tenant == database.tenant && app.app == database.name)
+}
+
+fn qualified_name(database: &v1::NodeDatabase) -> String {
+    match database.tenant.as_str() {
+        "default" => database.name.clone(),
+        tenant => format!("{tenant}/{}", database.name),
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
             let details = if is_unwritable { "writes fail, or are about to" } else { "it cannot take over" };
             let alert = alert.critical(is_unwritable).with_details(details);
             found.push(Observation { alert, delay: FULL_DELAY });
-        } else if members < database.members as usize {
+        } else if members < database.wanted_members() as usize {
             let summary = format!("database {key} has {members} of {} members", database.members);
             let details = match roles.is_replicated {
                 true => "the loss of another one would stop it",

@@ -32,7 +32,7 @@ pub struct Inputs {
     pub roles: Roles,
     /// The latest report of each slot that is not silent.
     pub reports: BTreeMap<u32, Report>,
-    /// The slots are 1 to this number.
+    /// The number of members.
     pub members: u32,
     /// The cluster's incarnation.
     pub incarnation: u64,

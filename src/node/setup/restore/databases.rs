@@ -71,7 +71,7 @@ pub(super) fn restore(
             }
         };
 
-        if database.members > 1 {
+        if database.wanted_members() > 1 {
             let change = SettingChange::json(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
             let record = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
             state.apply(state.index + 1, &record).0.into_result()?;
@@ -116,6 +116,13 @@ fn await_data(state: &mut ClusterState, database: &Database, from: origin::Sourc
     // No drill is left to remove its copy, so that expires at once.
     let created_at = if from.purpose == Purpose::Drill { Default::default() } else { database.created_at };
     let origin = Origin::Copy(origin::Source { is_filled: false, problem: None, ..from });
-    let waiting = Database { members: 1, origin, created_at, roles: Default::default(), ..database.clone() };
+    let waiting = Database {
+        members: 1,
+        skipped_slots: 0,
+        origin,
+        created_at,
+        roles: Default::default(),
+        ..database.clone()
+    };
     state.databases.insert(key.clone(), Arc::new(waiting));
 }
