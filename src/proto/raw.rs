@@ -19,6 +19,9 @@ use tower::ServiceExt;
 pub const STALE_KEY: &str = "nodectl-stale";
 /// Request metadata with the tenant of a request whose message names none.
 pub const TENANT_KEY: &str = "nodectl-tenant";
+/// Response metadata for a login: the addresses of the cluster's servers, separated by commas.
+#[doc(hidden)]
+pub const SERVERS_KEY: &str = "nodectl-servers";
 /// Request metadata that lets a client repeat a write, and get the first result.
 #[doc(hidden)]
 pub const REQUEST_ID_KEY: &str = "nodectl-request-id";

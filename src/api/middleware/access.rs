@@ -16,7 +16,7 @@ use http::{Request, Response};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::UNAUTHENTICATED_KEY;
 use nodectl_proto::policy;
-use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
+use nodectl_proto::raw::{SERVERS_KEY, STALE_KEY, TENANT_KEY};
 use nodectl_proto::server;
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -224,7 +224,12 @@ impl Gate {
 
         // A client that stops reading stops the checks of the replies, but could still send input.
         let request = Request::from_parts(parts, lease.guard(body));
-        Ok(at_most_once(authorizer, self.routes, call, request).await?.map(|body| lease.guard_replies(body)))
+        let servers = if self.principal.is_none() { server_addresses(&authorizer) } else { None };
+        let mut response = at_most_once(authorizer, self.routes, call, request).await?;
+        if let Some(servers) = servers {
+            response.headers_mut().insert(SERVERS_KEY, servers);
+        }
+        Ok(response.map(|body| lease.guard_replies(body)))
     }
 
     /// Newer clients and nodes detect a missing method by its status.
@@ -249,6 +254,14 @@ impl Gate {
         }
         refusal
     }
+}
+
+/// Lets a login follow the cluster to other machines.
+fn server_addresses(authorizer: &Authorizer) -> Option<http::HeaderValue> {
+    let view = authorizer.store.shared_view();
+    let addresses: Vec<&str> =
+        view.state.servers().flat_map(|node| &node.addresses).map(String::as_str).collect();
+    http::HeaderValue::try_from(addresses.join(",")).ok()
 }
 
 /// The refusal of valid credentials that give no rights. The provider's users meet it at the end of each session.

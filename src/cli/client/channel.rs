@@ -1,10 +1,13 @@
-//! The CLI's connection to the API, which names the chosen tenant in every request, and gives each write an id.
+//! The CLI's connection to the API, which names the chosen tenant in every request, gives each write an id, and
+//! learns the servers' addresses from the responses.
 
+use super::login::AddressBook;
 use crate::failure::Failure;
+use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request};
 use nodectl_base::clock;
 use nodectl_proto::policy;
-use nodectl_proto::raw::{REQUEST_ID_KEY, RawClient, TENANT_KEY};
+use nodectl_proto::raw::{REQUEST_ID_KEY, RawClient, SERVERS_KEY, TENANT_KEY};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::{Code, transport};
@@ -15,11 +18,16 @@ pub struct Channel {
     transport: transport::Channel,
     /// `None` leaves the choice to the server.
     tenant: Option<HeaderValue>,
+    address_book: Option<AddressBook>,
 }
 
 impl Channel {
-    pub(super) fn new(transport: transport::Channel, tenant: Option<HeaderValue>) -> Self {
-        Self { transport, tenant }
+    pub(super) fn new(
+        transport: transport::Channel,
+        tenant: Option<HeaderValue>,
+        address_book: Option<AddressBook>,
+    ) -> Self {
+        Self { transport, tenant, address_book }
     }
 
     /// Refuses a server of version 0.1, which would ignore the tenant and act in the default one.
@@ -60,7 +68,7 @@ impl Channel {
 impl Service<Request<Body>> for Channel {
     type Response = <transport::Channel as Service<Request<Body>>>::Response;
     type Error = transport::Error;
-    type Future = <transport::Channel as Service<Request<Body>>>::Future;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Service::poll_ready(&mut self.transport, context)
@@ -68,7 +76,21 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let request = with_request_id(self.with_tenant(request));
-        Service::call(&mut self.transport, request)
+        let response = Service::call(&mut self.transport, request);
+        let address_book = self.address_book.clone();
+
+        Box::pin(async move {
+            let response = response.await?;
+            // A server that fails the call may be cut off, and know only former servers.
+            let has_failed = response.headers().contains_key("grpc-status");
+            if let Some(book) = address_book.filter(|_| !has_failed)
+                && let Some(Ok(servers)) = response.headers().get(SERVERS_KEY).map(HeaderValue::to_str)
+            {
+                // A login on a read-only file system keeps its addresses.
+                let _ = book.update(servers);
+            }
+            Ok(response)
+        })
     }
 }
 

@@ -37,16 +37,57 @@ struct Settings {
     addresses: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tenant: Option<String>,
+    /// The addresses that the cluster last reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    servers: Vec<String>,
+}
+
+/// Keeps a login's addresses up to date.
+#[derive(Clone, Debug)]
+pub struct AddressBook {
+    dir: PathBuf,
+    /// The login's addresses when the connection was opened.
+    known: Vec<String>,
+}
+
+impl AddressBook {
+    /// Saves the servers' addresses, which are separated by commas, if they have changed.
+    pub fn update(&self, servers: &str) -> anyhow::Result<()> {
+        let servers: Vec<String> = servers.split_terminator(',').map(str::to_owned).collect();
+        let mut settings = read_settings(&self.dir)?;
+        // Another command may have logged this context in to another cluster.
+        if servers.is_empty() || servers == settings.servers || settings.addresses != self.known {
+            return Ok(());
+        }
+
+        // The first address is the one that the user gave. If no server advertised it, it is a public address or
+        // a tunnel, and may be the only one that this machine reaches.
+        settings.addresses.truncate(1);
+        settings.addresses.retain(|first| servers.contains(first) || !settings.servers.contains(first));
+        for server in &servers {
+            if !settings.addresses.contains(server) {
+                settings.addresses.push(server.clone());
+            }
+        }
+        write_settings(&self.dir, &Settings { servers, ..settings })
+    }
 }
 
 impl Login {
+    pub fn address_book(&self) -> AddressBook {
+        AddressBook { dir: self.dir.clone(), known: self.addresses.clone() }
+    }
+
     /// Replaces credentials that are about to expire.
     pub fn renewed(&self, credentials: &Credentials) -> anyhow::Result<()> {
         Ok(Keyring::open(&self.dir)?.put_credentials(credentials)?)
     }
 
     pub fn set_tenant(&self, tenant: Option<&str>) -> anyhow::Result<()> {
-        write_settings(&self.dir, &self.addresses, tenant)
+        write_settings(
+            &self.dir,
+            &Settings { tenant: tenant.map(str::to_owned), ..read_settings(&self.dir)? },
+        )
     }
 
     pub fn cluster_id(&self) -> String {
@@ -105,11 +146,7 @@ impl Contexts {
         let dir = self.dir(name)?;
         let invalid = || format!("the saved login of context {name} is invalid: log in again");
         let credentials = Keyring::open(&dir)?.credentials().with_context(invalid)?;
-        let text = std::fs::read_to_string(dir.join(SETTINGS_FILE)).unwrap_or_default();
-        let Settings { addresses, tenant } = match text.as_str() {
-            "" => Settings::default(),
-            text => toml::from_str(text).with_context(invalid)?,
-        };
+        let Settings { addresses, tenant, .. } = read_settings(&dir).with_context(invalid)?;
         Ok(Some(Login { credentials, addresses, tenant, dir }))
     }
 
@@ -130,7 +167,10 @@ impl Contexts {
         });
         let tenant = tenant.map(str::to_owned).or_else(|| previous?.tenant);
         Keyring::open(&dir)?.put_credentials(credentials)?;
-        write_settings(&dir, addresses, tenant.as_deref())?;
+        write_settings(
+            &dir,
+            &Settings { addresses: addresses.to_vec(), tenant: tenant.clone(), servers: Vec::new() },
+        )?;
         self.select(name)?;
         Ok(tenant)
     }
@@ -193,10 +233,16 @@ impl Contexts {
     }
 }
 
-fn write_settings(dir: &Path, addresses: &[String], tenant: Option<&str>) -> anyhow::Result<()> {
-    let settings = Settings { addresses: addresses.to_vec(), tenant: tenant.map(str::to_owned) };
+fn read_settings(dir: &Path) -> anyhow::Result<Settings> {
+    match std::fs::read_to_string(dir.join(SETTINGS_FILE)).unwrap_or_default().as_str() {
+        "" => Ok(Settings::default()),
+        text => Ok(toml::from_str(text)?),
+    }
+}
+
+fn write_settings(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     let path = dir.join(SETTINGS_FILE);
-    replace_file(&path, &toml::to_string(&settings)?)
+    replace_file(&path, &toml::to_string(settings)?)
         .with_context(|| format!("could not write {}", path.display()))
 }
 
@@ -219,6 +265,20 @@ mod tests {
             std::fs::write(dir.join(CERTIFICATE_FILE), "").unwrap();
         }
         contexts
+    }
+
+    #[test]
+    fn addresses_follow_the_servers_but_a_public_one_stays() {
+        for (given, expected) in [("a:1", vec!["c:1"]), ("public:1", vec!["public:1", "c:1"])] {
+            let home = tempfile::tempdir().unwrap();
+            let dir = home.path();
+            write_settings(dir, &Settings { addresses: vec![given.into()], ..Settings::default() }).unwrap();
+            for servers in ["a:1,b:1", "", "c:1"] {
+                let known = read_settings(dir).unwrap().addresses;
+                AddressBook { dir: dir.into(), known }.update(servers).unwrap();
+            }
+            assert_eq!(read_settings(dir).unwrap().addresses, expected);
+        }
     }
 
     #[test]

@@ -185,11 +185,18 @@ impl Client {
     async fn open_channel(&self) -> anyhow::Result<Channel> {
         let address = self.address()?;
         let tenant = self.tenant_at(&address).map(http::HeaderValue::try_from).transpose()?;
+        // An address that was given may be that of a restored copy of the cluster.
+        let address_book = match &address {
+            Address::Mesh { login, .. } if self.given.as_deref().is_none_or(str::is_empty) => {
+                Some(login.address_book())
+            }
+            _ => None,
+        };
         let transport = match address {
             Address::Socket { socket, named } => by_socket(socket, named).await?,
             Address::Mesh { addresses, login } => by_mesh(addresses, &login).await?,
         };
-        let channel = Channel::new(transport, tenant);
+        let channel = Channel::new(transport, tenant, address_book);
         channel.require_tenant_support().await?;
         Ok(channel)
     }

@@ -9,6 +9,7 @@
 //! A phase ends when every node has confirmed it, so no two nodes are more than one phase apart. The state holds
 //! only certificates: the leader sends the private keys to each server directly.
 
+use super::features::LEVEL_5;
 use super::members::TokenKind;
 use super::records::{KEY_ROTATION, Unreadable};
 use super::settings::SettingChange;
@@ -24,8 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(super) const RECORD: &str = "cluster/key-rotation";
-/// The certificates of four rotations. Each rotation adds a link to a client's chain, which may have six.
-const LINEAGE_MAX: usize = 8;
+/// Each rotation adds a link to a client's chain, which may have six.
+const FORMER_AUTHORITIES_MAX: usize = 4;
+const LINEAGE_MAX: usize = 2 * FORMER_AUTHORITIES_MAX;
 /// These two keep the record below the size limit of a setting.
 pub const LISTED_MAX: usize = 50;
 const REASON_CHARS_MAX: usize = 160;
@@ -64,6 +66,19 @@ pub struct KeyRotation {
     /// The nodes that hold up the phase, by name, each with the reason.
     pub waiting: BTreeMap<String, String>,
     pub revoked_tokens: Vec<String>,
+    /// When the servers stopped using each former CA, newest first. Since level 5.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replaced_at_ms: Vec<u64>,
+}
+
+impl KeyRotation {
+    /// Whether a token or certificate from that time is of a CA that the lineage lacks once this rotation is done.
+    /// Its holder can then no longer authenticate the servers.
+    #[doc(hidden)]
+    pub fn outdates(&self, issued_at_ms: u64) -> bool {
+        let pending = usize::from(matches!(self.phase, Phase::Trust | Phase::Reissue));
+        self.replaced_at_ms.get(FORMER_AUTHORITIES_MAX - pending).is_some_and(|at_ms| issued_at_ms < *at_ms)
+    }
 }
 
 /// The public part of the new keys.
@@ -190,9 +205,15 @@ impl ClusterState {
             KeyChange::RegisterLogin { operator, key } => Ok(self.register_login_key(*operator, *key)),
             KeyChange::Start if known.is_some() => Ok(Reply::Unchanged),
             KeyChange::Start => {
-                let KeyRotation { step, lineage, .. } = self.key_rotation().unwrap_or_default();
+                let KeyRotation { step, lineage, mut replaced_at_ms, finished_at_ms, .. } =
+                    self.key_rotation().unwrap_or_default();
+                // Rotations below level 5 recorded no times, so the end of the last one stands in for them.
+                if self.feature_level >= LEVEL_5 && replaced_at_ms.len() < lineage.len() / 2 {
+                    replaced_at_ms.resize(lineage.len() / 2, finished_at_ms);
+                }
                 let started_at_ms = self.now.unix_ms;
-                let rotation = KeyRotation { step, lineage, started_at_ms, ..KeyRotation::default() };
+                let rotation =
+                    KeyRotation { step, lineage, started_at_ms, replaced_at_ms, ..KeyRotation::default() };
                 self.move_rotation(fx, rotation, "started")
             }
             KeyChange::Publish { step, successor } => {
@@ -227,7 +248,13 @@ impl ClusterState {
                     "the servers have changed since the keys were generated".into(),
                 ));
             }
-            (Phase::Reissue, _) => (Phase::Reencrypt, "every node has a certificate of the new CA"),
+            (Phase::Reissue, _) => {
+                if self.feature_level >= LEVEL_5 {
+                    rotation.replaced_at_ms.insert(0, self.now.unix_ms);
+                    rotation.replaced_at_ms.truncate(FORMER_AUTHORITIES_MAX + 1);
+                }
+                (Phase::Reencrypt, "every node has a certificate of the new CA")
+            }
             (Phase::Reencrypt, _) => (Phase::Retire, "every secret is encrypted under the new cluster key"),
             (Phase::Retire, _) if has_same_servers => {
                 rotation.finished_at_ms = self.now.unix_ms;

@@ -7,7 +7,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey, Phase};
-use nodectl_model::cluster::members::Operator;
+use nodectl_model::cluster::members::{Operator, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_pki::{Identity, RENEWABLE, Role, ServerKeys};
 use nodectl_proto::v1;
@@ -62,10 +62,24 @@ impl Api {
         let phase = rotation.as_ref().map(|rotation| v1::KeyRotationPhase::from(rotation.phase));
         let rotation = rotation.unwrap_or_default();
 
+        let now = self.store.now();
+        let renewable_ms = (self.gatekeeper()?.operator_life + RENEWABLE).as_secs() * 1000;
+        let is_unusable = |key: LoginKey| {
+            key.expires_at <= now || rotation.outdates(key.expires_at.unix_ms.saturating_sub(renewable_ms))
+        };
         // A user of the identity provider signs in again at the end of each session anyway.
-        let lacks_key = |login: &Operator| login.key.is_none_or(|key| key.expires_at <= self.store.now());
-        let unrenewable =
-            state.operators.values().filter(|login| lacks_key(login) && login.external.is_none());
+        let unrenewable = state
+            .operators
+            .values()
+            .filter(|login| login.key.is_none_or(is_unusable) && login.external.is_none());
+        let unrenewable_logins = unrenewable.map(|login| login.label()).collect();
+
+        let outdated = state.tokens.values().filter(|token| {
+            let is_valid = token.expires_at.is_none_or(|at| now < at) && token.uses_left != Some(0);
+            token.kind == TokenKind::Operator && is_valid && rotation.outdates(token.created_at.unix_ms)
+        });
+        let outdated_tokens = outdated.map(|token| token.id.clone()).collect();
+
         let host_key = crate::git::ssh::host_key(self.vault()?);
         Ok(v1::KeyRotationView {
             phase: phase.unwrap_or_default().into(),
@@ -73,7 +87,8 @@ impl Api {
             finished_at_ms: rotation.finished_at_ms,
             waiting: rotation.waiting,
             revoked_tokens: rotation.revoked_tokens,
-            unrenewable_logins: unrenewable.map(|login| login.label()).collect(),
+            unrenewable_logins,
+            outdated_tokens,
             authority_pem: self.gatekeeper()?.authority.certificate_pem(),
             ssh_host_key: crate::git::keys::fingerprint(host_key.public_key()),
             has_backup_store: state.backup_store().is_some(),

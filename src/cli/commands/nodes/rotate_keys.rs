@@ -47,6 +47,10 @@ pub async fn run(args: RotateKeysArguments, client: Client) -> anyhow::Result<()
         ));
     }
 
+    if args.detach && !view.outdated_tokens.is_empty() {
+        out.note(format!("warning: {}", describe_outdated_tokens(&view)));
+    }
+
     let follows = !args.status && !args.detach;
     if follows {
         view = follow(view, args.timeout, &client, &out).await?;
@@ -149,6 +153,9 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
     if !view.unrenewable_logins.is_empty() {
         item(format!("these logins need a new token: {}", view.unrenewable_logins.join(", ")))?;
     }
+    if !view.outdated_tokens.is_empty() {
+        item(describe_outdated_tokens(view))?;
+    }
     if !view.revoked_tokens.is_empty() {
         item(format!("join tokens were revoked: {}", view.revoked_tokens.join(", ")))?;
     }
@@ -179,6 +186,11 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn describe_outdated_tokens(view: &KeyRotationView) -> String {
+    let ids = view.outdated_tokens.join(", ");
+    format!("replace these tokens, which are five rotations old and can no longer log in: {ids}")
+}
+
 fn to_json(view: &KeyRotationView) -> serde_json::Value {
     let time = |at_ms: u64| (at_ms > 0).then(|| units::rfc3339(at_ms));
     let phase = match view.phase() {
@@ -196,6 +208,7 @@ fn to_json(view: &KeyRotationView) -> serde_json::Value {
         "waiting": view.waiting,
         "revoked_tokens": view.revoked_tokens,
         "unrenewable_logins": view.unrenewable_logins,
+        "outdated_tokens": view.outdated_tokens,
         "authority_pem": view.authority_pem,
         "ssh_host_key": view.ssh_host_key,
     })
