@@ -33,6 +33,8 @@ pub struct RenameArguments {
 pub async fn rename(args: RenameArguments, client: Client) -> anyhow::Result<()> {
     let (out, old, new) = (Out::new(args.output), &args.old, &args.new);
     let message = RenameAppRequest { tenant: String::new(), app: old.clone(), name: new.clone() };
+    // The rename explains a missing app better than this read does.
+    let before = read_status(old, &client).await;
     let reply = client.edits().await?.rename(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(from_status)?.into_inner();
 
@@ -44,8 +46,11 @@ pub async fn rename(args: RenameArguments, client: Client) -> anyhow::Result<()>
     ));
     let status = match args.detach {
         true => read_status(new, &client).await?,
-        false => until_restarted(new, &client).await?,
+        false => until_restarted(new, &before.unwrap_or_default(), &client).await?,
     };
+    if !args.detach && status.processes.iter().any(|it| it.ready + it.completed < it.wanted) {
+        out.note(format!("some instances of {new} still have no node: see `nodectl why {new}`"));
+    }
 
     if out.is_json() {
         return out.json(&views::Change { target: new.clone(), changed: reply.changed, index: reply.index });
@@ -53,7 +58,8 @@ pub async fn rename(args: RenameArguments, client: Client) -> anyhow::Result<()>
     status.urls.iter().try_for_each(|url| out.line(url))
 }
 
-async fn until_restarted(app: &str, client: &Client) -> anyhow::Result<AppStatus> {
+/// Does not wait for the instances that had no node `before` the rename.
+async fn until_restarted(app: &str, before: &AppStatus, client: &Client) -> anyhow::Result<AppStatus> {
     let (mut fewest, mut since) = (usize::MAX, Instant::now());
     loop {
         let status = read_status(app, client).await?;
@@ -63,7 +69,8 @@ async fn until_restarted(app: &str, client: &Client) -> anyhow::Result<AppStatus
             status.instances.iter().filter(|it| it.desired() == Desired::Run && is_wanted(&it.process));
         let (outdated, current): (Vec<_>, Vec<_>) = running.partition(|it| it.generation < generation);
 
-        let is_ready = status.processes.iter().all(|it| it.ready >= it.wanted);
+        let is_ready =
+            status.processes.iter().all(|it| it.ready + unplaced(before, &it.process) >= it.wanted);
         if outdated.is_empty() && is_ready {
             return Ok(status);
         }
@@ -80,6 +87,12 @@ async fn until_restarted(app: &str, client: &Client) -> anyhow::Result<AppStatus
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn unplaced(status: &AppStatus, process: &str) -> u32 {
+    let wanted = status.processes.iter().find(|it| it.process == process).map_or(0, |it| it.wanted);
+    let placed = status.instances.iter().filter(|it| it.process == process && it.desired() == Desired::Run);
+    wanted.saturating_sub(placed.count() as u32)
 }
 
 async fn read_status(app: &str, client: &Client) -> anyhow::Result<AppStatus> {
