@@ -5,8 +5,10 @@ use super::member::{MemberFlags, quoted};
 use super::ssh::{Destination, Reply, Session, SshArguments};
 use crate::commands::nodes::service::{UNIT_PATH, data_dir_of};
 use anyhow::{Context, bail};
+use nodectl_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::net::IpAddr;
 
 const INSTALLED: &str = "/usr/local/bin/nodectl";
 /// Beside its destination, so that it is installed by a rename, and `/tmp` may forbid programs.
@@ -14,6 +16,8 @@ const STAGED: &str = "/usr/local/bin/.nodectl.$$";
 
 /// Prints the lines that [`Facts::parse`] reads. The unit's command follows them.
 const INSPECT: &str = r#"echo "system $(uname -s) $(uname -m)"
+echo "hostname $(uname -n)"
+echo addresses $(hostname -I 2>/dev/null) $(ip -o addr show scope global 2>/dev/null | awk '{ sub("/.*", "", $4); print $4 }')
 if [ -d /run/systemd/system ]; then echo systemd; fi
 for file in /usr/local/bin/nodectl /usr/bin/nodectl; do
     if [ -x $file ]; then echo "installed $file $(sha256sum <$file | cut -d' ' -f1) $($file --version | cut -d' ' -f2)"; fi
@@ -45,6 +49,8 @@ pub fn step(
 struct Facts {
     system: String,
     machine: String,
+    hostname: String,
+    addresses: Vec<IpAddr>,
     has_systemd: bool,
     installed: Vec<Installed>,
     /// The `ExecStart=` line of the service.
@@ -65,6 +71,10 @@ impl Facts {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["system", system, machine] => {
                     (facts.system, facts.machine) = (system.into(), machine.into())
+                }
+                ["hostname", name] => facts.hostname = name.into(),
+                ["addresses", ref addresses @ ..] => {
+                    facts.addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
                 }
                 ["systemd"] => facts.has_systemd = true,
                 ["installed", path, sha256, version] => {
@@ -185,8 +195,8 @@ impl Machine {
         );
 
         match self.session.check(&script).await?.as_str() {
-            "" if self.facts.unit.is_none() => Ok(()),
-            "" | "alone" => bail!(
+            "" => Ok(()),
+            "alone" => bail!(
                 "it has a standalone node, as from `nodectl dev`, in {dir}: delete that with \
                  `sudo nodectl service uninstall --delete-data` there"
             ),
@@ -197,8 +207,18 @@ impl Machine {
         }
     }
 
+    /// A unit whose data directory was wiped does not count.
     pub fn has_service(&self) -> bool {
-        self.facts.unit.is_some()
+        self.facts.unit.is_some() && self.node.is_some()
+    }
+
+    /// The name of its node, unless `--name` gives another.
+    pub fn default_name(&self) -> String {
+        NodeName::label_of_host(&self.facts.hostname)
+    }
+
+    pub fn has_address(&self, address: IpAddr) -> bool {
+        self.facts.addresses.contains(&address)
     }
 
     /// Fails unless the machine can take a node with one of `binaries`.
@@ -213,6 +233,12 @@ impl Machine {
         flags: &MemberFlags,
     ) -> Result<Vec<String>, StepError> {
         let (destination, session) = (&self.destination, &mut self.session);
+        if self.facts.unit.is_some() {
+            // The service of a wiped node keeps restarting, and its proxy may still hold the ports.
+            let script = "systemctl stop nodectl\nsystemctl stop nodectl-workloads || true";
+            session.check(script).await.map_err(step(destination, "service"))?;
+        }
+
         let binary = match self.facts.source(binaries).map_err(step(destination, "inspect"))? {
             Source::Copy(binary) => binary,
             Source::Installed(path) => {

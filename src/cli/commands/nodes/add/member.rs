@@ -92,6 +92,10 @@ impl MemberFlags {
         self.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR)
     }
 
+    pub fn name_of(&self, machine: usize) -> Option<&String> {
+        self.name.get(machine)
+    }
+
     pub fn token_kind(&self) -> TokenKind {
         if self.worker { TokenKind::Worker } else { TokenKind::Server }
     }

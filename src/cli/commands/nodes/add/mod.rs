@@ -12,6 +12,7 @@ mod cloud_init;
 mod cluster;
 mod machine;
 mod member;
+mod predecessor;
 mod ssh;
 
 use super::enrol::Timing;
@@ -47,6 +48,9 @@ pub struct AddArguments {
     ssh: SshArguments,
     #[command(flatten)]
     member: MemberFlags,
+    /// Replace a node of the same name that is down, even if it had volumes or another address
+    #[arg(long, conflicts_with = "cloud_init")]
+    replace: bool,
     /// Network timing profile of a new cluster: lan (round trips up to 100 ms) or wan
     #[arg(long, value_enum, default_value_t = Timing::Lan)]
     timing: Timing,
@@ -311,12 +315,19 @@ impl Run<'_> {
 
         let (host, flags) = (machine.destination.clone(), &self.args.member);
         self.out.note(format!("{}: joining", host.text));
+        let name = flags.name_of(position).cloned().unwrap_or_else(|| machine.default_name());
+        let replaces = predecessor::should_replace(&self.client, machine, &name, self.args.replace).await;
+        let mut join_flags = flags.of_join(position);
+        if replaces.map_err(step(&host, "join"))? {
+            self.out.note(format!("{}: replacing the former node {name}", host.text));
+            join_flags.extend(["--replace".to_owned(), "--yes".to_owned()]);
+        }
+
         let created =
             cluster::create_join_token(&self.client, flags.token_kind(), Some(TOKEN_LIFETIME_S), 1).await;
         let (token, server) = created.map_err(step(&host, "token"))?;
 
-        let remarks =
-            machine.join(&server, &token, &flags.of_join(position)).await.map_err(step(&host, "join"))?;
+        let remarks = machine.join(&server, &token, &join_flags).await.map_err(step(&host, "join"))?;
         warn(&host, &remarks);
         self.record(machine, "joined").await
     }
