@@ -67,7 +67,7 @@ impl Lab {
     pub fn boot(&self, number: u8) -> Host<'_> {
         let mut command = Command::new("unshare");
         command.args(["--net", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-        command.args(["sh", "-c", "echo booted; sleep 900 & wait"]);
+        command.args(["sh", "-c", "echo booted; sleep 3600 & wait"]);
 
         let mut parent = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("unshare runs");
         std::io::Read::read_exact(parent.stdout.as_mut().expect("piped"), &mut [0; 7]).expect("it boots");

@@ -11,6 +11,7 @@ mod interruptions;
 mod joins;
 mod keys;
 pub mod lab;
+mod machines;
 mod monitoring;
 mod networks;
 mod outages;
