@@ -9,6 +9,7 @@ use crate::app::secret::{Sealed, SecretValue, VALUE_BYTES_MAX};
 use crate::apply::Effects;
 use crate::command::{Rejection, Reply};
 use crate::event::Notice;
+use crate::operation;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use serde::Serialize;
@@ -177,10 +178,10 @@ impl ClusterState {
 
         let secret_bytes =
             secret.as_ref().map_or(0, |secret| secret.text.bytes.len().saturating_sub(TAG_BYTES));
-        if value.len().max(secret_bytes) > VALUE_BYTES_MAX {
-            return Err(Rejection::Invalid(format!(
-                "{key} is too large: the limit is {VALUE_BYTES_MAX} bytes"
-            )));
+        let is_operation = key.starts_with(operation::ACTIVE) || key.starts_with(operation::FINISHED);
+        let bytes_max = if is_operation { operation::RECORD_BYTES_MAX } else { VALUE_BYTES_MAX };
+        if value.len().max(secret_bytes) > bytes_max {
+            return Err(Rejection::Invalid(format!("{key} is too large: the limit is {bytes_max} bytes")));
         }
         if self.settings.len() >= SETTINGS_MAX && !self.settings.contains_key(key) {
             return Err(Rejection::Invalid(format!(

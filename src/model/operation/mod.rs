@@ -30,7 +30,10 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-// These keep a record within the size limit of a setting.
+/// Twice the limit of other settings, because a record lists all services of a project.
+pub const RECORD_BYTES_MAX: usize = 128 << 10;
+
+// These keep a record within that limit.
 const NOTES_MAX: usize = 40;
 const NOTE_BYTES_MAX: usize = 300;
 const ERROR_BYTES_MAX: usize = 2000;

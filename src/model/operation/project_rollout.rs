@@ -23,21 +23,30 @@ pub struct ProjectRollout {
 pub struct Service {
     pub name: String,
     pub app: AppName,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub waits_for: Vec<String>,
     /// Those of `waits_for` that need only have started.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub waits_for_start: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub peers: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub is_one_shot: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub has_one_attempt: bool,
     /// It had a ready instance before the deploy.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub was_up: bool,
     pub state: State,
     /// Its new instance has had its [`HEAD_START`], although it may not be ready.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub is_running: bool,
     /// Its rollout is the app's first with at least this id. Stored before the deploy, which a new leader
     /// therefore does not repeat.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub first_deployment: Option<u64>,
     /// The reason that its deploy was refused.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub error: String,
 }
 
@@ -138,4 +147,9 @@ pub fn next_to_start(services: &[Service]) -> Option<usize> {
     let is_idle = services.iter().all(|service| service.state != State::Started);
     let first = services.iter().position(|service| service.state == State::Pending && can_start(service));
     first.or_else(|| services.iter().position(|service| is_idle && service.state == State::Postponed))
+}
+
+/// The record is written several times for each service, so it leaves out the defaults.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

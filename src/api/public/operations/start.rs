@@ -10,7 +10,7 @@ use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
-use nodectl_model::operation::{Author, Operation, Plan, START_KEY};
+use nodectl_model::operation::{Author, Operation, Plan, RECORD_BYTES_MAX, START_KEY};
 use nodectl_proto::v1;
 use tonic::Status;
 use zeroize::Zeroizing;
@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: u32 = 20;
 /// For each tenant, and for the cluster.
 const ACTIVE_MAX: usize = 32;
 /// The plan's share of a record. Notes and errors take the rest.
-const PLAN_BYTES_MAX: usize = 40_000;
+const PLAN_BYTES_MAX: usize = RECORD_BYTES_MAX - 25_000;
 /// A record grows by up to two rollouts for each app.
 const BYTES_PER_APP: usize = 250;
 

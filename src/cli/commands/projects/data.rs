@@ -4,7 +4,7 @@
 //! instances. The volume exists only after a complete copy; an interrupted deploy therefore copies again.
 
 use super::manage;
-use super::step::{Step, rollout_of};
+use super::step::{State, Step, rollout_of};
 use crate::client::Client;
 use crate::commands::deployments::deploy_watch::{Ending, follow_among_others};
 use crate::confirm;
@@ -64,13 +64,20 @@ fn check(dir: &Path) -> Result<(), Failure> {
     }
 }
 
+/// Fills the volumes of all steps, so that the rollouts need nothing from this machine. Marks a step that fails.
+pub async fn fill_all(steps: &mut [Step], client: &Client, out: &Out) -> anyhow::Result<()> {
+    let mut filled = BTreeSet::new();
+    for step in steps {
+        if let Err(error) = fill(step, &mut filled, client, out).await {
+            step.state = State::Failed;
+            return Err(error.context(step.app.name.clone()));
+        }
+    }
+    Ok(())
+}
+
 /// Fills the step's volumes, except those of the directories in `filled`, which another service shares.
-pub async fn fill(
-    step: &Step,
-    filled: &mut BTreeSet<PathBuf>,
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<()> {
+async fn fill(step: &Step, filled: &mut BTreeSet<PathBuf>, client: &Client, out: &Out) -> anyhow::Result<()> {
     let missing: Vec<Data> =
         step.app.data.iter().filter(|data| filled.insert(data.dir.clone())).cloned().collect();
     if missing.is_empty() {

@@ -1,7 +1,7 @@
 //! Submits a planned project to the leader, and shows the rollouts that it starts.
 
 use super::step::{State, Step, rollout_of};
-use super::{manage, rollout};
+use super::{data, manage, rollout};
 use crate::client::operation::{self, Follower};
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy;
@@ -71,6 +71,11 @@ pub async fn run(
     if steps.iter().all(|step| step.state == State::Unchanged) {
         return Ok(ExitCode::SUCCESS);
     }
+    if steps.iter().any(|step| !step.app.data.is_empty())
+        && let Err(exit) = copy_data(steps, client, out).await
+    {
+        return Ok(exit);
+    }
     let Some(started) = submit(project, steps, detaches, client).await? else {
         return Ok(rollout::run(steps, detaches, client, out).await);
     };
@@ -101,16 +106,28 @@ pub async fn run(
     Ok(follower.check_done().map_or_else(|error| failure::report(&error.into()), |()| ExitCode::SUCCESS))
 }
 
-/// `None` if this process must take the steps: the cluster cannot, or they copy data from this machine.
+/// After a failure or Ctrl-C, no service is deployed.
+async fn copy_data(steps: &mut [Step], client: &Client, out: &Out) -> Result<(), ExitCode> {
+    let exit = tokio::select! {
+        result = Box::pin(data::fill_all(steps, client, out)) => match result {
+            Ok(()) => return Ok(()),
+            Err(error) => failure::report(&error),
+        },
+        _ = tokio::signal::ctrl_c() => ExitCode::from(INTERRUPTED),
+    };
+    for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
+        step.state = State::Skipped;
+    }
+    Err(exit)
+}
+
+/// `None` if this process must take the steps, because the cluster cannot.
 async fn submit(
     project: &str,
     steps: &[Step],
     detach: bool,
     client: &Client,
 ) -> anyhow::Result<Option<Operation>> {
-    if steps.iter().any(|step| !step.app.data.is_empty()) {
-        return Ok(None);
-    }
     let services = steps.iter().map(Step::to_wire).collect::<anyhow::Result<_>>()?;
     let message =
         v1::ProjectRolloutRequest { tenant: String::new(), project: project.to_owned(), services, detach };

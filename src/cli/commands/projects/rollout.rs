@@ -1,8 +1,8 @@
-//! Deploys the services of a project from this process: before feature level 5, and when a first deploy copies data
-//! from this machine between the rollouts. `operation.rs` is the usual path.
+//! Deploys the services of a project from this process: before feature level 5, and when the project is too large for
+//! an operation. `operation.rs` is the usual path.
 
+use super::manage;
 use super::step::{State, Step};
-use super::{data, manage};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy_watch::{Ending, INTERRUPTED, follow_among_others};
@@ -11,7 +11,6 @@ use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::operation::project_rollout::{HEAD_START, Service, may_need_others, next_to_start};
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -51,19 +50,15 @@ pub fn repeat_one_shots(steps: &mut [Step]) {
 }
 
 async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out) {
-    let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut running = FuturesUnordered::new();
     let mut starting = FuturesUnordered::new();
     loop {
         while let Some(index) = next_to_start(&services(steps)) {
             let (step, may_retry) = (&steps[index], may_need_others(&services(steps), index));
             let is_awaited = steps.iter().any(|other| other.app.waits_for_start.contains(&step.app.service));
             let is_awaited = is_awaited && !step.app.is_one_shot;
-            let started = async {
-                data::fill(step, &mut filled, client, out).await?;
-                step.start(client, out).await
-            };
 
-            match started.await {
+            match step.start(client, out).await {
                 Ok(rollout) => {
                     steps[index].state = State::Started;
                     if is_awaited {
