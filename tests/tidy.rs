@@ -40,7 +40,7 @@ const ACTING: [&str; 4] = ["api", "controller", "forge", "node"];
 const CONNECTING: [&str; 4] = ["http_client", "TcpStream", "UdpSocket", "lettre"];
 /// Their modules that open connections, each with the reason that a rehearsal changes nothing through it. See
 /// `model::cluster::gate` before adding one.
-const BEHIND_THE_GATE: [(&str, &str); 11] = [
+const BEHIND_THE_GATE: [(&str, &str); 12] = [
     ("forge/client", "its loop does not run, and its requests check the gate"),
     ("forge/git", "it only fetches and serves"),
     ("api/oidc", "it only signs users in"),
@@ -49,6 +49,7 @@ const BEHIND_THE_GATE: [(&str, &str); 11] = [
     ("controller/alert", "each delivery checks the gate"),
     ("controller/dns", "its loop does not run, and its requests check the gate"),
     ("node/devcluster", "it stays on this machine"),
+    ("node/health/address", "it sends nothing"),
     ("node/logs", "the vault withholds the sinks' endpoints"),
     ("node/setup/enrol", "it sends nothing"),
     ("node/storage/jobs", "the store is read-only"),

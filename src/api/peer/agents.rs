@@ -186,6 +186,7 @@ impl v1::agents_server::Agents for Api {
             (Kind::ContainerNetwork, report.network_finding),
             (Kind::MemoryPressure, report.memory_finding),
             (Kind::PortUnavailable, report.port_finding),
+            (Kind::AddressChanged, report.address_finding),
         ];
         findings.extend(newer.into_iter().filter(|(_, text)| !text.is_empty()));
 

@@ -44,6 +44,7 @@ pub enum Kind {
     AddressUnavailable,
     LinkBlocked,
     NodeFlapping,
+    AddressChanged,
     PortUnavailable,
     ContainerNetwork,
     NoUserNamespaces,
@@ -96,6 +97,7 @@ impl Kind {
             Kind::BuildFailed,
             Kind::AddressUnavailable,
             Kind::NodeFlapping,
+            Kind::AddressChanged,
             Kind::PortUnavailable,
             Kind::MemoryPressure,
             Kind::ContainerNetwork,
@@ -115,6 +117,7 @@ impl Kind {
             Kind::AddressUnavailable => "address-unavailable",
             Kind::LinkBlocked => "link-blocked",
             Kind::NodeFlapping => "node-flapping",
+            Kind::AddressChanged => "address-changed",
             Kind::PortUnavailable => "port-unavailable",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
@@ -169,6 +172,9 @@ impl Kind {
             Kind::NodeFlapping => {
                 "check its network link and its load; `nodectl node drain` moves its instances away meanwhile"
             }
+            Kind::AddressChanged => {
+                "stop the node, run `nodectl node address --advertise NEW_IP` on it, start it, and update your DNS records"
+            }
             Kind::PortUnavailable => "stop the program that uses the port, and the node takes it over",
             Kind::ContainerNetwork => {
                 "correct the host's firewall or forwarding; `nodectl doctor` on that node checks them"
@@ -222,7 +228,7 @@ impl Kind {
         match self {
             Kind::ContainerNetwork => feature_level >= LEVEL_3,
             Kind::MemoryPressure => feature_level >= LEVEL_4,
-            Kind::PortUnavailable => feature_level >= LEVEL_5,
+            Kind::AddressChanged | Kind::PortUnavailable => feature_level >= LEVEL_5,
             _ => true,
         }
     }
@@ -231,7 +237,7 @@ impl Kind {
     fn observer(self) -> Option<Observer> {
         match self {
             Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
-            Kind::PortUnavailable => Some(Observer::Node),
+            Kind::AddressChanged | Kind::PortUnavailable => Some(Observer::Node),
             Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure | Kind::MemoryPressure => {
                 Some(Observer::Node)
             }

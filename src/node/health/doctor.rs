@@ -94,6 +94,12 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
         checks.push(Check { is_failure: check.is_failure && !https.is_default(), ..check });
     }
     checks.extend(super::neighbours::web_ports(ports.last().copied().into_iter().chain(https_address)));
+    if let Some(own) = &settings
+        && let Some(text) = super::address::finding(&options.data_dir, own.advertise.ip())
+    {
+        let fix = nodectl_model::cluster::condition::Kind::AddressChanged.fix();
+        checks.push(Check::new("address", format!("the node {text}")).warn_if(true, fix));
+    }
     let mut servers: Vec<Vec<String>> =
         settings.iter().flat_map(|own| own.servers.values().cloned()).collect();
     servers.push(options.server.iter().map(ToString::to_string).collect());

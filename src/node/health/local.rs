@@ -10,6 +10,7 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_runtime::Runtime;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,8 @@ pub(crate) struct Monitor {
     runtime: Runtime,
     findings: Findings,
     network: HostNetwork,
+    /// `None` on a standalone node.
+    advertised: Option<IpAddr>,
     ingress: tokio::sync::watch::Receiver<nodectl_api::IngressStatus>,
     endpoints: Endpoints,
     pressure: super::pressure::DiskPressure,
@@ -43,7 +46,12 @@ fn kernel_findings(runtime: &Runtime) -> Findings {
 }
 
 impl Monitor {
-    pub fn new(host: &LocalHost, runtime: &Runtime, network: HostNetwork) -> Self {
+    pub fn new(
+        host: &LocalHost,
+        runtime: &Runtime,
+        network: HostNetwork,
+        advertised: Option<IpAddr>,
+    ) -> Self {
         Self {
             node: host.node,
             state_source: host.state_source.clone(),
@@ -51,6 +59,7 @@ impl Monitor {
             runtime: runtime.clone(),
             findings: kernel_findings(runtime),
             network,
+            advertised,
             ingress: host.ingress.clone(),
             endpoints: Endpoints::default(),
             pressure: super::pressure::DiskPressure::new(host.containers.volumes().clone()),
@@ -63,6 +72,7 @@ impl Monitor {
         let mut is_complete = true;
         loop {
             self.check_memory();
+            self.check_address();
             let is_low = self.check_disk();
             if !is_low && let Err(error) = crate::setup::reserve::replenish(&self.data_dir) {
                 tracing::debug!(%error, "could not reserve disk space");
@@ -108,6 +118,20 @@ impl Monitor {
                 tracing::debug!(%error, "could not check this node's addresses");
                 false
             }
+        }
+    }
+
+    fn check_address(&mut self) {
+        let Some(advertised) = self.advertised else { return };
+        super::address::remember(&self.data_dir, advertised);
+
+        let was_lost = self.findings.remove(&Kind::AddressChanged).is_some();
+        if let Some(text) = super::address::finding(&self.data_dir, advertised) {
+            // Without its address, a server may be unable to store the finding.
+            if !was_lost {
+                tracing::warn!("this node {text}: {}", Kind::AddressChanged.fix());
+            }
+            self.findings.insert(Kind::AddressChanged, text);
         }
     }
 

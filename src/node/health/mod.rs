@@ -1,6 +1,7 @@
 //! The loops that observe a node's health and store it as findings (`model::cluster::condition`),
 //! and `nodectl doctor`, which checks a machine on request.
 
+mod address;
 pub mod doctor;
 mod journal;
 mod link_managers;
@@ -22,10 +23,11 @@ pub(crate) fn spawn(
     network: HostNetwork,
     cluster: Option<&Cluster>,
 ) {
+    let advertised = cluster.map(|cluster| cluster.settings().advertise.ip());
     tasks.spawn_until_shutdown(
         "host checks",
         Policy::Essential,
-        local::Monitor::new(host, runtime, network).run(),
+        local::Monitor::new(host, runtime, network, advertised).run(),
     );
     if cluster.is_none() {
         return;

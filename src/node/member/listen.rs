@@ -8,8 +8,18 @@ use nodectl_model::ingress::options::IngressOption;
 use nodectl_pki::Role;
 use nodectl_pki::mesh::{self, Caller, Entry};
 use std::sync::Arc;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
+
+const BACKLOG: u32 = 1024;
+
+fn bind_both_families(port: u16) -> std::io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((std::net::Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG)
+}
 
 impl Cluster {
     /// Binds the mesh listener. Callers that are not in the cluster state are refused on accept.
@@ -20,6 +30,13 @@ impl Cluster {
     pub async fn listen(&self) -> anyhow::Result<TcpListener> {
         self.check_no_duplicate(&self.dir).await?;
         let address = self.settings().listen;
+        if address.ip().is_unspecified() {
+            match bind_both_families(address.port()) {
+                Ok(listener) => return Ok(listener),
+                Err(error) => tracing::debug!(%error, "could not listen on both IPv4 and IPv6"),
+            }
+        }
+
         TcpListener::bind(address).await.with_context(|| {
             format!(
                 "could not listen on {address} for the other nodes: choose another with \

@@ -235,6 +235,7 @@ impl Link {
             let message = v1::ReportFindingsRequest {
                 network_finding: findings.remove(&Kind::ContainerNetwork).unwrap_or_default(),
                 memory_finding: findings.remove(&Kind::MemoryPressure).unwrap_or_default(),
+                address_finding: findings.remove(&Kind::AddressChanged).unwrap_or_default(),
                 port_finding: findings.remove(&Kind::PortUnavailable).unwrap_or_default(),
                 findings: findings_to_wire(&findings),
                 endpoints: endpoints_to_wire(endpoints),

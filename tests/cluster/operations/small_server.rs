@@ -146,3 +146,26 @@ fn server_with_only_ipv6_finds_its_address() {
         host.stop();
     });
 }
+
+#[test]
+fn api_listens_on_both_families_and_a_changed_address_is_reported() {
+    with_lab(|lab| {
+        let mut host = lab.boot(1);
+        host.shell("echo 1 >/proc/sys/net/ipv6/bindv6only");
+        host.start("init");
+        host.shell("bash -c ': </dev/tcp/::1/7400 && : </dev/tcp/10.77.0.1/7400'");
+        host.stop();
+
+        host.shell("ip -4 addr flush dev eth0; ip addr add 10.77.0.9/24 dev eth0");
+        host.start("node run");
+        host.wait_for("cluster show", "advertises 10.77.0.1, but its host no longer has that address");
+        host.stop();
+        assert_contains(&host.ok("node doctor --data-dir d1"), "node address --advertise");
+
+        // As behind NAT: the host has never had this address.
+        host.ok("node address --data-dir d1 --advertise 10.77.0.254");
+        host.start("node run");
+        host.wait_for("events", "address-changed is resolved");
+        host.stop();
+    });
+}
