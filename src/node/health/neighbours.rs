@@ -27,13 +27,21 @@ pub(super) fn network_checks() -> Vec<Check> {
 
 /// A warning if the host's firewall closes one of the listeners. [`network_checks`] reports unreadable rules.
 pub(super) fn web_ports(listeners: impl Iterator<Item = std::net::SocketAddr>) -> Option<Check> {
-    let ports: Vec<u16> = listeners.filter(|it| !it.ip().is_loopback()).map(|it| it.port()).collect();
-    let blocked = network::blocked_ports(&ports).ok().filter(|blocked| !blocked.is_empty())?;
-    let listed = Vec::from_iter(blocked.iter().map(|port| format!("port {port}"))).join(" and ");
-    Some(Check::new("inbound", format!("the host's firewall closes {listed} to clients")).warn_if(
-        true,
-        "run `ufw allow PORT/tcp`, or `iptables -I INPUT -p tcp --dport PORT -j ACCEPT` and save the rules",
-    ))
+    let mut closed = Vec::new();
+    let mut fixes = Vec::new();
+    for port in listeners.filter(|it| !it.ip().is_loopback()).map(|it| it.port()) {
+        if let Ok(Some(advice)) = network::closed_port_advice(port) {
+            closed.push(format!("port {port}"));
+            fixes.push(advice);
+        }
+    }
+
+    let detail =
+        format!("the host's firewall closes {} to clients: {}", closed.join(" and "), fixes.join("; "));
+    (!closed.is_empty()).then(|| {
+        Check::new("inbound", detail)
+            .warn_if(true, "follow that advice, unless this node should serve no visitors")
+    })
 }
 
 pub(super) fn software_checks() -> [Check; 3] {

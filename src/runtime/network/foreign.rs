@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use super::netlink::Socket;
 use super::nft::{self, HookedChain, hooked_chains};
+use super::ruleset::{self, Connection};
 
 /// A problem outside the node's tables that will block containers, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,14 +57,21 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
     let hooked = hooked_chains(&mut socket)?;
 
     let mut closed = Vec::new();
-    for chain in hooked.iter().filter(|chain| chain.drops_by_default) {
+    for chain in hooked.iter().filter(|chain| chain.drops_by_default || chain.hook == HOOK_FORWARD) {
+        if chain.table.starts_with(OWN_TABLES) && !chain.drops_by_default {
+            continue;
+        }
+
         // A rule counts if it is in this chain, or in one that this chain may jump to.
         let is_other_hook = |name: &str| {
             name != chain.name && hooked.iter().any(|other| other.table == chain.table && other.name == name)
         };
         let rules = nft::rules(&mut socket, chain.family, &chain.table)?;
-        if !rules.iter().any(|rule| rule.mentions("ndctl") && !is_other_hook(&rule.chain)) {
-            closed.push(chain.clone());
+        let admits_containers =
+            rules.iter().any(|rule| rule.mentions("ndctl") && !is_other_hook(&rule.chain));
+        if !admits_containers && (chain.drops_by_default || (!rules.is_empty() && rejects_forwarding(chain)?))
+        {
+            closed.push(HookedChain { drops_by_default: true, ..chain.clone() });
         }
     }
 
@@ -71,7 +79,27 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
     Ok(warnings(&closed, bridge, is_read))
 }
 
-const HOOK_INPUT: u32 = 1;
+/// Whether a rule does what a policy of `drop` would. The node itself opens the chains of firewalld and iptables.
+fn rejects_forwarding(chain: &HookedChain) -> io::Result<bool> {
+    match native_family(chain).filter(|_| chain.table != "firewalld" && chain.name != "FORWARD") {
+        Some(family) => ruleset::blocks(chain, family, Connection { port: 443, is_from_container: true }),
+        None => Ok(false),
+    }
+}
+
+/// The name of the chain's family, if the chain is another program's and sees IPv4 packets.
+pub(super) fn native_family(chain: &HookedChain) -> Option<&'static str> {
+    match chain.family {
+        _ if chain.table.starts_with(OWN_TABLES) => None,
+        FAMILY_INET => Some("inet"),
+        FAMILY_IPV4 => Some("ip"),
+        _ => None,
+    }
+}
+
+/// The prefix of the tables of all nodes on this host.
+const OWN_TABLES: &str = "nodectl";
+pub(super) const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
 const FAMILY_INET: u8 = 1;
 const FAMILY_IPV4: u8 = 2;

@@ -1,33 +1,59 @@
-//! Finds the TCP ports that the host's iptables rules, including those of ufw, close to IPv4 clients.
+//! Finds the TCP ports that the host's firewall closes to IPv4 clients. This file evaluates the rules of iptables
+//! and ufw, and `ruleset` those of nftables and firewalld.
 //!
 //! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
 //! new connection from outside. A condition that is not understood counts in favour of an open port.
 
 use super::foreign;
+use super::netlink::Socket;
+use super::nft::hooked_chains;
+use super::ruleset::{self, Connection};
 use std::io;
 
 /// The kernel's own limit for nested chains.
-const JUMPS_MAX: u32 = 16;
+pub(super) const JUMPS_MAX: u32 = 16;
 /// Name prefixes of interfaces on which no public client arrives.
-const PRIVATE_INTERFACES: [&str; 6] = ["lo", "ndctl-", "docker", "virbr", "wg", "tailscale"];
+pub(super) const PRIVATE_INTERFACES: [&str; 6] = ["lo", "ndctl-", "docker", "virbr", "wg", "tailscale"];
 
-/// Returns those of `ports` that are closed.
+/// If `port` is closed, returns the advice for opening it.
 ///
 /// # Errors
 /// The rules cannot be read, which needs root.
-pub fn blocked_ports(ports: &[u16]) -> io::Result<Vec<u16>> {
-    let tables = foreign::readable_rules()?;
-    Ok(ports.iter().copied().filter(|port| tables.iter().any(|(_, rules)| blocks(rules, *port))).collect())
+pub fn closed_port_advice(port: u16) -> io::Result<Option<String>> {
+    if let Some((_, rules)) = foreign::readable_rules()?.iter().find(|(_, rules)| blocks(rules, port)) {
+        return Ok(Some(match rules.contains("-N ufw-user-input") {
+            true => format!("run `ufw allow {port}/tcp`"),
+            false => format!("run `iptables -I INPUT -p tcp --dport {port} -j ACCEPT` and save the rules"),
+        }));
+    }
+
+    for chain in hooked_chains(&mut Socket::netfilter()?)? {
+        if chain.hook == foreign::HOOK_INPUT
+            && let Some(family) = foreign::native_family(&chain)
+            && ruleset::blocks(&chain, family, Connection { port, is_from_container: false })?
+        {
+            return Ok(Some(match chain.table.as_str() {
+                "firewalld" => {
+                    format!("run `firewall-cmd --permanent --add-port={port}/tcp && firewall-cmd --reload`")
+                }
+                table => format!(
+                    "run `nft insert rule {family} {table} {} tcp dport {port} accept` and save the rules",
+                    chain.name
+                ),
+            }));
+        }
+    }
+    Ok(None)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Accept,
     Drop,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Applies {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Applies {
     No,
     Maybe,
     Yes,

@@ -39,6 +39,7 @@ mod nft;
 mod records;
 mod rule;
 mod rules;
+mod ruleset;
 mod slow;
 mod source_filter;
 mod subnet;
@@ -62,7 +63,7 @@ pub use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
 #[doc(hidden)]
-pub use inbound::blocked_ports;
+pub use inbound::closed_port_advice;
 use inside::Namespace;
 #[doc(hidden)]
 pub use inspect::{HostProblems, inspect_host};

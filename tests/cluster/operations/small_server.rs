@@ -169,3 +169,43 @@ fn api_listens_on_both_families_and_a_changed_address_is_reported() {
         host.stop();
     });
 }
+
+#[test]
+fn nftables_rules_that_close_ports_or_reject_forwarding_are_named() {
+    with_lab(|lab| {
+        let host = lab.boot(1);
+        let doctor = |hook: &str, policy: &str, rules: &str| {
+            let table = format!(
+                "table inet wall {{
+                     set web {{ type inet_service; flags interval; elements = {{ 22, 400-500 }}; }}
+                     chain zone {{ tcp dport 80 ct state {{ new, untracked }} accept; }}
+                     chain main {{
+                         type filter hook {hook} priority 0; policy {policy}
+                         ct state established,related accept; ct status dnat accept; iif lo accept
+                         meta l4proto {{ icmp, ipv6-icmp }} accept; udp dport 443 accept
+                         {rules}
+                     }}
+                 }}\n"
+            );
+            fs::write(lab.path("rules"), table).expect("written");
+            host.shell("nft flush ruleset; nft -f rules");
+            host.ok("node doctor --data-dir d1")
+        };
+
+        for (policy, rules, expected) in [
+            ("drop", "ip saddr 10.0.0.0/8 accept", [true, true]),
+            ("drop", "tcp dport @web counter accept", [true, false]),
+            ("drop", "ct state vmap { invalid : drop, new : jump zone }", [false, true]),
+            ("accept", "iifname eth0 jump zone; log reject", [false, true]),
+            ("accept", "tcp dport != 443 drop", [true, false]),
+            ("accept", "limit rate over 9/second drop; goto zone; counter drop", [false, false]),
+        ] {
+            let report = doctor("input", policy, rules);
+            let is_named = |port| report.contains(&format!("inet wall main tcp dport {port} accept"));
+            assert_eq!([80, 443].map(is_named), expected, "{rules}: {report}");
+        }
+
+        assert_contains(&doctor("forward", "accept", "reject"), "inet wall main iifname");
+        assert!(!doctor("forward", "accept", "iifname eth0 reject").contains("inet wall"));
+    });
+}
