@@ -174,6 +174,9 @@ impl Runtime {
             Some(exe) => exe,
             None => SealedExe::of_self().map_err(Error::Spawn)?,
         };
+        if let Err(error) = crate::host::apparmor::load() {
+            tracing::warn!(%error, "could not load the AppArmor profile, so the host's profiles apply in containers");
+        }
         let no_idmap = spawn::probe(&exe, &config.data_dir).await?;
         let ids = Pool::open(config.id_pool_dir.clone(), config.id_base, &config.tag)
             .map_err(io_error("create the directory", &config.id_pool_dir))?;

@@ -10,7 +10,7 @@ use super::enter::Target;
 use super::{ExecConfig, Say, Word, oom, pty};
 use crate::create::confine::{CapabilitySets, Confinement};
 use crate::create::spec;
-use crate::host::sys;
+use crate::host::{apparmor, sys};
 use crate::launch;
 use crate::rootfs::rootdir::Root;
 use crate::rootfs::users;
@@ -74,6 +74,7 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
     let score_error = |e: io::Error| format!("could not set the command's OOM score: {e}");
     let score = oom::Score::drop_protection().map_err(score_error)?;
     let _single_kills = (!order.is_probe).then(|| oom::SingleKills::begin(&container.cgroup));
+    apparmor::enter_on_exec().map_err(|e| format!("could not select the AppArmor profile: {e}"))?;
     target.enter()?;
 
     let private = container.id_base.is_some();

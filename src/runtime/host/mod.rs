@@ -1,5 +1,6 @@
 //! Host facilities: system calls, clocks, id ranges and the sealed binary.
 
+pub(super) mod apparmor;
 pub mod boottime;
 pub mod exe;
 mod exe_mount;

@@ -117,6 +117,7 @@ pub(super) fn make(
         watch: Some(shim),
         creator: None,
     };
+    crate::host::apparmor::enter_on_exec().map_err(io_error("select the AppArmor profile"))?;
     let pid = bundle::make(spec, bundle)?;
     if order.cgroup.layout == Layout::V1 {
         v1::leave(&order.cgroup);
