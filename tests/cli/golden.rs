@@ -20,7 +20,7 @@ pub struct Run {
 pub fn nodectl(dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nodectl"));
     command.args(args).current_dir(dir).env_clear().env("HOME", dir).env("XDG_DATA_HOME", dir.join("data"));
-    command.stdin(Stdio::null());
+    command.env("NODECTL_NO_REACHABILITY_CHECK", "1").stdin(Stdio::null());
     command
 }
 

@@ -16,6 +16,7 @@ mod monitoring;
 mod networks;
 mod outages;
 mod peers;
+mod reachability;
 mod reboots;
 mod rehearsals;
 mod rotation;

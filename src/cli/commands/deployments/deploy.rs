@@ -6,6 +6,7 @@ use super::deploy_request::request_of;
 use super::deploy_watch::{self, Rollout};
 use crate::client::{Client, request, request_within};
 use crate::commands::projects::{self, ComposeOptions};
+use crate::commands::routing::reachability::{self, Site};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, Tone, states};
 use crate::target::parse_app;
@@ -158,7 +159,16 @@ pub async fn run(
 
     // The plan's notes were already shown. New notes come from concurrent changes.
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
-    follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await
+    let sites = reply.urls.iter().filter_map(|url| Site::of_url(url)).collect();
+    let code =
+        follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt)
+            .await?;
+
+    // A server that deploys a push would see no firewall, and must not connect to hosts that a tenant chose.
+    if plan.compared_with.is_none() && code == ExitCode::SUCCESS && !args.detach && client.is_far()? {
+        reachability::check(&out, sites).await;
+    }
+    Ok(code)
 }
 
 /// A deploy of the same release keeps its instances. Restarts those that have failed and that their restart policy

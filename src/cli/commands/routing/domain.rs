@@ -1,5 +1,6 @@
 //! `nodectl domain`: an app's hosts, with their certificates and DNS records.
 
+use super::reachability::{self, Site};
 use crate::client::{Client, request, request_within};
 use crate::commands::apps::edit::EditArguments;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
@@ -9,6 +10,7 @@ use crate::target::parse_app;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{self, DomainRequest, ListDomainsRequest};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
@@ -99,7 +101,15 @@ pub async fn run(verb: DomainVerb, client: Client) -> anyhow::Result<ExitCode> {
                 (process.unwrap_or_default(), tls.unwrap_or_default(), Some(edit.options()));
             let message = DomainRequest { tenant: String::new(), app, hosts, process, tls, options };
             let mut edits = client.edits().await?;
-            edit.finish(&out, &client, edits.add_domain(request_within(message, DEPLOY_WITHIN))).await
+
+            let mut sites = BTreeSet::new();
+            let call = async {
+                let reply = edits.add_domain(request_within(message, DEPLOY_WITHIN)).await;
+                reply.inspect(|reply| sites = resolving_sites(&reply.get_ref().domains))
+            };
+            let code = edit.finish(&out, &client, call).await?;
+            reachability::check(&out, sites).await;
+            Ok(code)
         }
         DomainVerb::Rm(RemoveArguments { hosts, edit }) => {
             let (out, app) = edit.begin()?;
@@ -110,6 +120,12 @@ pub async fn run(verb: DomainVerb, client: Client) -> anyhow::Result<ExitCode> {
         }
         DomainVerb::Ls(args) => list(args, client).await.map(|()| ExitCode::SUCCESS),
     }
+}
+
+/// The server has already given advice about a name that does not resolve.
+fn resolving_sites(domains: &[v1::DomainView]) -> BTreeSet<Site> {
+    let resolving = domains.iter().filter(|domain| matches!(domain.dns.as_str(), "ok" | "elsewhere"));
+    resolving.filter_map(|domain| Site::of_url(&domain.url)).collect()
 }
 
 async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {

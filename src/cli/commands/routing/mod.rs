@@ -6,4 +6,5 @@ pub(crate) mod dns;
 pub(crate) mod domain;
 pub(crate) mod ingress;
 pub(crate) mod network;
+pub(crate) mod reachability;
 pub(crate) mod route;

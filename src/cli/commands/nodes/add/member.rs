@@ -3,6 +3,7 @@
 use crate::commands::nodes::enrol::parse_label;
 use crate::commands::nodes::keys::KeyCommandArguments;
 use crate::commands::nodes::service::DEFAULT_DATA_DIR;
+use crate::commands::routing::reachability::Site;
 use crate::failure::Failure;
 use clap::Args;
 use nodectl_model::ids::{NodeName, Zone};
@@ -94,6 +95,17 @@ impl MemberFlags {
 
     pub fn name_of(&self, machine: usize) -> Option<&String> {
         self.name.get(machine)
+    }
+
+    /// The web ports that listen on every address of the machine `host`.
+    pub(super) fn site(&self, host: String) -> Option<Site> {
+        let public_port = |address: SocketAddr| address.ip().is_unspecified().then_some(address.port());
+        let http_port = self.http.map_or(Some(80), public_port);
+        let https_port = match &self.https {
+            Some(address) => address.parse().ok().and_then(public_port),
+            None => (http_port == Some(80)).then_some(443),
+        };
+        (!self.witness).then_some(Site { host, http_port, https_port })
     }
 
     pub fn token_kind(&self) -> TokenKind {

@@ -17,6 +17,7 @@ mod ssh;
 
 use super::enrol::Timing;
 use crate::client::Client;
+use crate::commands::routing::reachability;
 use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments};
@@ -29,6 +30,7 @@ use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::v1;
 use serde::Serialize;
 use ssh::{Destination, SshArguments};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -114,8 +116,19 @@ pub async fn run(args: AddArguments, client: Client) -> anyhow::Result<()> {
         run.report.failures.extend(added.err());
     }
     join_all(machines.into_iter().map(Machine::close)).await;
+    check_web_ports(&args, &run.report, &out).await;
 
     finish(&run.report, &out)
+}
+
+async fn check_web_ports(args: &AddArguments, report: &Report, out: &Out) {
+    let mut sites = BTreeSet::new();
+    for host in &args.hosts {
+        if report.nodes.iter().any(|added| added.host == host.text) {
+            sites.extend(host.host_name(&args.ssh).await.and_then(|name| args.member.site(name)));
+        }
+    }
+    reachability::check(out, sites).await;
 }
 
 fn check(args: &AddArguments) -> Result<(), Failure> {
