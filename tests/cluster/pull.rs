@@ -243,3 +243,51 @@ fn old_pulled_images_give_way_and_a_rollback_pulls_them_by_digest() {
         wait_for_page("page3");
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_of_200_deploys_on_a_disk_for_20_images() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    on_own_network(|| {
+        // Each image takes 12 MB, packed and unpacked. The node itself takes the rest.
+        let disk = Disk::of_bytes(256 << 20);
+        let node = Node::start_at(disk.path().join("data"));
+        let registry = Registry::start([127, 0, 0, 1].into(), false);
+        node.ok(&["image", "load", &web_image(registry.dir.path(), "base:1", "base")]);
+        let source = tempfile::tempdir().unwrap();
+
+        for version in 1..=200 {
+            let page = format!("page{version}");
+            let script = format!("echo -n {page} >/www/index.html; exec httpd -f -p 8080 -h /www");
+            if version % 2 == 0 {
+                let dockerfile = format!(
+                    "FROM base:1\nRUN busybox head -c 6000000 /dev/urandom >/{page}\nSTOPSIGNAL SIGKILL\nCMD {script}\n"
+                );
+                std::fs::write(source.path().join("Dockerfile"), dockerfile).unwrap();
+                node.ok(&["deploy", source.path().to_str().unwrap(), "-a", "shop"]);
+            } else {
+                let random = Command::new("sh")
+                    .args(["-c", "head -c 4000000 /dev/urandom | base64"])
+                    .output()
+                    .unwrap();
+                let files = [("bin/code", text(&random.stdout))];
+                let archive = image::busybox_with_scripts(
+                    registry.dir.path(),
+                    "source:1",
+                    &["sh", "-c", &script],
+                    &files,
+                );
+                let name = format!("127.0.0.1:5000/shop:{version}");
+                let from = format!("docker-archive:{}", archive.display());
+                skopeo(&["copy", "--dest-tls-verify=false", &from, &format!("docker://{name}")]);
+                node.ok(&["deploy", "--image", &name]);
+            }
+            wait_for_page(&page);
+        }
+
+        node.ok(&["rollback", "shop", "v196"]);
+        wait_for_page("page196");
+    });
+}
