@@ -30,6 +30,7 @@ test-full:
     cargo build --locked --release
     tests/systemd/run target/release/nodectl
     tests/frameworks/main.py target/release/nodectl
+    tests/systemd/small-server target/release/nodectl
     tools/build-arm64
     tests/arm64/run target/aarch64-unknown-linux-gnu/debug/nodectl
     .ci/check-macos
