@@ -62,6 +62,7 @@ pub fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
 
 /// Refuses to return a preview to a release that has a withdrawn grant.
 pub fn check_release(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    state.read(&crate::records::PREVIEW, &setting_key(PREVIEWS, app))?;
     match confined(state, app, spec) {
         Some((_, lost)) => {
             Err(Fault::Conflict(format!("that release cannot run again: {}", lost.join("; "))))

@@ -201,7 +201,7 @@ fn check_name_is_free(state: &ClusterState, app: &AppKey, preview: &Preview) -> 
             return Ok(());
         }
         Some(_) => format!("another preview is named {app}: remove it with `nodectl preview rm {app}`"),
-        None if Preview::of(state, &parent).is_some() || state.database(&parent).is_some() => {
+        None if Preview::exists(state, &parent) || state.database(&parent).is_some() => {
             format!("{parent} is a preview or a database, so it cannot have previews")
         }
         None if state.app(app).is_some() || state.setting(&setting_key(CONNECTIONS, app)).is_some() => {

@@ -164,6 +164,16 @@ impl Preview {
         state.readable(&PREVIEW, &setting_key(PREVIEWS, app))
     }
 
+    /// Whether the app is a preview, even if its record is unreadable.
+    pub fn exists(state: &ClusterState, app: &AppKey) -> bool {
+        state.setting(&setting_key(PREVIEWS, app)).is_some()
+    }
+
+    /// Whether a preview of the tenant has an unreadable record, and so an unknown parent.
+    pub fn any_unreadable(state: &ClusterState, tenant: &TenantName) -> bool {
+        state.require_readable(&PREVIEW.keys, &format!("{PREVIEWS}{tenant}/")).is_err()
+    }
+
     pub fn all(state: &ClusterState) -> impl Iterator<Item = (AppKey, Self)> {
         state
             .settings_under(PREVIEWS)

@@ -19,6 +19,9 @@ impl Archiver {
         let access = Access::open(&self.store.view().state, &self.vault)?;
         let mut paths = catalogue::paths(&access, &*self.runner, ROOT).await?;
         let state = self.store.view().state;
+        if state.has_unreadable_tenant() {
+            return Ok(());
+        }
         paths.retain(|path| state.archive_owner(path).is_none());
 
         let gone = state.settings_under(ORPHANS).filter(|(known, _)| !paths.iter().any(|path| path == known));

@@ -19,7 +19,7 @@ pub(super) fn clean_up(state: &ClusterState, store: &Store, path: &str, now_ms: 
     if repository.count == 0 {
         return state.repository_removal(path);
     }
-    if repository.orphaned_at_ms.is_some() {
+    if repository.orphaned_at_ms.is_some() || state.has_unreadable_tenant() {
         return Vec::new();
     }
 
@@ -43,6 +43,7 @@ pub(super) fn due(state: &ClusterState, store: &Store, now_ms: u64) -> Vec<(Stri
         let has_expired = repository.orphaned_at_ms.is_some()
             && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         (has_expired || is_unlisted(repository))
+            && !state.has_unreadable_tenant()
             && repository
                 .upkeep_failure
                 .as_ref()

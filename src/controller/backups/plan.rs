@@ -290,6 +290,7 @@ impl Planner<'_> {
         let is_due = self.store.is_on && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         // An outdated catalogue may name a newest backup that the store no longer has.
         if !is_due
+            || !self.state.is_lineage_readable()
             || repository.listed_in != self.epoch
             || !self.may_retry(repository.upkeep_failure.as_ref())
         {

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::records::DNS_NAME;
+use nodectl_model::cluster::records::{DNS_NAME, DNS_PROVIDER};
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::records::{NAMES, NameRecord, name_key};
@@ -36,6 +36,10 @@ pub(super) async fn run(raft: &Handle, vault: &Vault) {
     loop {
         clock::tick(POLL_INTERVAL).await;
         let state = raft.view().state;
+        // An unreadable provider is not a removed one, whose names are forgotten.
+        if state.read(&DNS_PROVIDER, PROVIDER).is_err() {
+            continue;
+        }
         let provider = state.dns_provider().filter(|provider| provider.keeps_addresses);
 
         // These records stay in their zones, which are no longer the cluster's to change.

@@ -103,6 +103,12 @@ impl ClusterState {
         Lineage { owner: self.backup_store().map(|store| store.owner).unwrap_or_default(), ..stored }
     }
 
+    /// Without the lineage, the backups from before a restore look foreign, and lose their protection.
+    #[doc(hidden)]
+    pub fn is_lineage_readable(&self) -> bool {
+        self.read(&BACKUP_LINEAGE, LINEAGE_KEY).is_ok()
+    }
+
     /// The time at which a volume last started empty under a name that had backups. Those from before it hold
     /// the data of another volume, such as that of a removed app.
     pub fn empty_start_ms(&self, key: &VolumeKey) -> Option<u64> {

@@ -4,6 +4,7 @@
 #[doc(hidden)]
 pub mod absence;
 pub mod condition;
+mod deciding_records;
 mod deploy_failures;
 #[doc(hidden)]
 pub mod endpoints;

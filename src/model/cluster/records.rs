@@ -4,10 +4,10 @@
 //!
 //! - A *kept* record holds something that a user gave, or that cannot be observed again. While it is
 //!   unreadable, it is not overwritten, its limits count as the strictest, and `cluster status` names it.
-//!   It can still be removed.
+//!   `cluster record rm` removes it.
 //! - Any other record holds progress or an observation. Its loop starts again, and replaces it.
 //!
-//! Other crates declare their types in the same way; `api` has the list of all kept ones, in `conditions.rs`.
+//! Other crates declare their types in the same way; `api` has the list of all kept ones, in its `records.rs`.
 //! [`ClusterState::check_records`] knows only those of this crate, so other code must call
 //! [`ClusterState::read`] before it changes a record.
 
@@ -71,6 +71,7 @@ records! {
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
         pub STACK: stack::Stack = stack::RECORDS;
+        pub TASK: task::Task = task::KEY_PREFIX;
         pub TENANT: tenant::Tenant = tenant::PREFIX;
     }
     replaceable {
@@ -96,7 +97,6 @@ records! {
         pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;
         pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED;
         pub(super) SERVICE_HEALTH: services::Record = services::RECORDS;
-        pub TASK: task::Task = task::KEY_PREFIX;
         pub(crate) UNNAMED_IMAGE: tenant::images::Unnamed = tenant::images::UNNAMED;
         pub UPTEST: uptest::UptestRun = uptest::KEY_PREFIX;
         pub(crate) VOLUME_SIZE: tenant::volumes::Measurement = tenant::volumes::MEASUREMENTS;
@@ -125,8 +125,13 @@ pub struct Unreadable {
 }
 
 impl Unreadable {
-    pub const FIX: &str = "upgrade this server if a newer version wrote it; otherwise remove the object \
-        that the record describes and add it again, or restore the cluster from a backup";
+    pub const FIX: &str = "upgrade this server if a newer version wrote it; otherwise an administrator \
+        can find it with `nodectl cluster record ls` and remove it";
+
+    /// Hides the rest of a key in `area`, which may name another tenant.
+    pub(super) fn concealed(self, area: &str) -> Self {
+        Self { key: format!("{area}*"), ..self }
+    }
 
     fn new(key: &str, error: &serde_json::Error) -> Self {
         Self { key: key.to_owned(), column: error.column() }
@@ -203,11 +208,21 @@ impl ClusterState {
             .collect()
     }
 
+    /// Call before a decision that needs every record of a type whose key starts with `prefix`.
+    ///
+    /// # Errors
+    /// Names the first unreadable one.
+    pub fn require_readable(&self, keys: &Keys, prefix: &str) -> Result<(), Unreadable> {
+        self.unreadable_records(&[keys], prefix).into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// A command may replace an unreadable record only if it also removes it explicitly.
     fn check_overwrites(&self, changes: &[SettingChange]) -> Result<(), Unreadable> {
         for SettingChange { key, op, .. } in changes {
             if let SettingOp::Set { value, .. } = op
                 && let Some(old) = self.setting(key).filter(|old| old.value != *value)
                 && let Some(unreadable) = KEPT.iter().find_map(|keys| keys.problem(key, old))
+                && !changes.iter().any(|other| other.key == *key && matches!(other.op, SettingOp::Remove))
             {
                 return Err(unreadable);
             }
@@ -219,8 +234,9 @@ impl ClusterState {
     /// disagree on what is readable.
     ///
     /// # Errors
-    /// The action would replace an unreadable record, or needs the quota in one.
+    /// The action would replace an unreadable record, or depends on one.
     pub fn check_records(&self, action: &Action) -> Result<(), Unreadable> {
+        self.check_deciding_records(action)?;
         match action {
             Action::ChangeSettings(changes) | Action::Record { changes, .. } => {
                 self.check_overwrites(changes)

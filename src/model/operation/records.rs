@@ -3,7 +3,7 @@
 
 use super::{Operation, Plan, Status, Step};
 use crate::ClusterState;
-use crate::cluster::records::{OPERATION, Record};
+use crate::cluster::records::{OPERATION, Record, Unreadable};
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, NodeName, TenantName};
 use crate::time::Timestamp;
@@ -81,6 +81,13 @@ impl ClusterState {
         let mut all = self.settings_under(ACTIVE).chain(self.settings_under(FINISHED));
         let (_, setting) = all.find(|(key, _)| key.rsplit('/').next() == Some(id))?;
         Some(Operation { version: setting.version, ..setting.readable(&OPERATION)? })
+    }
+
+    /// # Errors
+    /// An active operation of the tenant, or of the cluster for `None`, is unreadable. It may hold any subject.
+    pub fn require_readable_operations(&self, tenant: Option<&TenantName>) -> Result<(), Unreadable> {
+        let owner = tenant.map_or("_cluster", TenantName::as_str);
+        self.require_readable(&OPERATION.keys, &format!("{ACTIVE}{owner}/"))
     }
 
     pub fn operation_on_app(&self, key: &AppKey) -> Option<Operation> {

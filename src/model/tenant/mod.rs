@@ -57,6 +57,12 @@ impl ClusterState {
         self.read(&TENANT, &format!("{PREFIX}{name}"))
     }
 
+    /// Such a tenant's creation time may be unknown, so that its backups look like those of a removed tenant.
+    #[doc(hidden)]
+    pub fn has_unreadable_tenant(&self) -> bool {
+        self.require_readable(&TENANT.keys, PREFIX).is_err()
+    }
+
     /// The tenant's record, or an empty one. While it is unreadable, the tenant may use nothing more.
     #[doc(hidden)]
     pub fn tenant(&self, name: &TenantName) -> Tenant {

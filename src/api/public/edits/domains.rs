@@ -81,7 +81,7 @@ pub(super) fn is_restricted(spec: &AppSpec) -> bool {
 impl Api {
     pub(super) async fn add_domains(&self, request: v1::DomainRequest) -> Result<v1::EditReply, Fault> {
         let key = app_key(&request.tenant, &request.app)?;
-        if nodectl_forge::records::Preview::of(&self.store.view().state, &key).is_some() {
+        if nodectl_forge::records::Preview::exists(&self.store.view().state, &key) {
             return Err(Fault::Conflict(format!("{key} is a preview, which has only its own host")));
         }
         let hosts = read_hosts(&request.hosts)?;

@@ -102,7 +102,7 @@ impl Api {
 
 fn check_connectable(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
     crate::public::forge::check_controls_previews(state, app)?;
-    if Preview::of(state, app).is_some() || state.database(app).is_some() {
+    if Preview::exists(state, app) || state.database(app).is_some() {
         return Err(Fault::Conflict(format!("{app} is a preview or a database: connect another app")));
     }
 

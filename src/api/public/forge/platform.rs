@@ -60,7 +60,8 @@ pub(crate) fn confinement<'a>(
 /// Refuses a caller that may not remove previews, for a call that would change or end those of `app`.
 pub(crate) fn check_controls_previews(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
     let has_previews = Connection::of(state, app).is_some_and(|it| it.previews.is_some())
-        || !Preview::of_pull_requests(state, app).is_empty();
+        || !Preview::of_pull_requests(state, app).is_empty()
+        || Preview::any_unreadable(state, &app.tenant);
     if !has_previews || auth::has_role(&app.tenant, None, Role::Deployer) {
         return Ok(());
     }
@@ -71,7 +72,7 @@ pub(crate) fn check_controls_previews(state: &ClusterState, app: &AppKey) -> Res
 
 /// As [`check_controls_previews`], for the removal of `app`.
 pub(crate) fn check_removable(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
-    if Preview::of_pull_requests(state, app).is_empty() {
+    if Preview::of_pull_requests(state, app).is_empty() && !Preview::any_unreadable(state, &app.tenant) {
         Ok(())
     } else {
         check_controls_previews(state, app)

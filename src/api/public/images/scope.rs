@@ -103,7 +103,7 @@ impl ImageScope {
     /// the preview's removal deletes it, and `:latest` may be a user's.
     pub fn site_name(&self, state: &ClusterState, written: &str) -> String {
         let app = AppName::new(written).ok().map(|app| AppKey { tenant: self.tenant.clone(), app });
-        match app.and_then(|app| Preview::of(state, &app)) {
+        match app.filter(|app| Preview::exists(state, app)) {
             Some(_) => format!("{written}:nodectl-build"),
             None => written.to_owned(),
         }

@@ -62,6 +62,7 @@ impl Performer for Api {
 
 /// Refuses a change to an app or a database that an operation is changing.
 pub(crate) fn check_idle(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+    state.require_readable_operations(Some(&key.tenant))?;
     check_not_held_by(state.operation_on_app(key))
 }
 

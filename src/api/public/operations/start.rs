@@ -49,6 +49,7 @@ impl Api {
         tenant: Option<&TenantName>,
         plan: &Plan,
     ) -> Result<Option<v1::Operation>, Fault> {
+        state.require_readable_operations(tenant)?;
         let new = self.new_operation(state, tenant, plan)?;
         let Some(active) = state.active_operations().find(|active| active.conflicts_with(&new)) else {
             return Ok(None);
