@@ -41,7 +41,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "GitDeploys" | "Repositories" | "Previews" => operators,
         "DatabaseRoles" | "JobControl" => operators,
         "Projects" | "Templates" => operators,
-        "Stacks" => operators,
+        "Stacks" | "UnreadableRecords" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" | "Reboots" => {
             [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()

@@ -97,6 +97,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Tenants",
                     "nodectl.v1.Tokens",
                     "nodectl.v1.Tunnels",
+                    "nodectl.v1.UnreadableRecords",
                     "nodectl.v1.Upgrades",
                     "nodectl.v1.Uptests",
                     "nodectl.v1.Usage",

@@ -59,3 +59,37 @@ async fn an_unreadable_sink_address_or_stack_can_be_removed() {
     let state = world.store.state();
     assert_eq!(keys.map(|key| state.setting(key).is_some()), [false, false, false, true]);
 }
+
+#[tokio::test]
+async fn only_unreadable_records_are_shown_and_removed() {
+    let world = world_with(&["scheduler/rebalance"]).await;
+    let readable = SettingChange::set("alert/destinations", "[]");
+    world.store.apply("test", Action::ChangeSettings(vec![readable])).expect("stored");
+    let mut records = v1::unreadable_records_client::UnreadableRecordsClient::new(world.channel.clone());
+    let named = |key: &str| v1::UnreadableRecordRequest { key: key.into() };
+
+    let list = records.list(v1::ListUnreadableRecordsRequest {}).await.expect("listed").into_inner();
+    assert_eq!((list.total, list.records[0].key.as_str()), (1, "scheduler/rebalance"));
+    assert_eq!(records.get(named("scheduler/rebalance")).await.expect("shown").get_ref().value(), "?");
+
+    for key in ["alert/destinations", "scheduler/", ""] {
+        assert_eq!(records.remove(named(key)).await.expect_err("refused").code(), Code::NotFound);
+    }
+    records.remove(named("scheduler/rebalance")).await.expect("removed");
+    assert!(world.store.state().setting("scheduler/rebalance").is_none());
+    assert!(world.store.state().setting("alert/destinations").is_some());
+}
+
+#[tokio::test]
+async fn tenant_keeps_its_creation_time_when_its_unreadable_record_is_removed() {
+    let world = World::new().await;
+    let broken = SettingChange::set("tenant/red", r#"{"created_at_ms":7,"quota":"?"}"#);
+    world.store.apply("test", Action::ChangeSettings(vec![broken])).expect("stored");
+
+    let mut records = v1::unreadable_records_client::UnreadableRecordsClient::new(world.channel.clone());
+    records.remove(v1::UnreadableRecordRequest { key: "tenant/red".into() }).await.expect("removed");
+
+    let red = nodectl_model::ids::TenantName::new("red").expect("a name");
+    let tenant = world.store.state().tenant_record(&red).expect("readable").expect("kept");
+    assert_eq!(tenant.created_at_ms, Some(7));
+}

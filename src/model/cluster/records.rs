@@ -319,6 +319,8 @@ mod tests {
         assert!(!is_allowed(SettingChange::set("backup/store", "{}")));
         assert!(is_allowed(SettingChange::remove("backup/store")));
         assert!(is_allowed(SettingChange::set("dns/delivery", "{}")));
+        let reset = vec![SettingChange::remove("tenant/red"), SettingChange::set("tenant/red", "{}")];
+        assert_eq!(state.check_records(&Action::ChangeSettings(reset)), Ok(()));
 
         let set_quota = TenantChange::SetQuota { tenant: name("red"), quota: Quota::default() };
         assert_eq!(state.check_records(&Action::ChangeTenant(set_quota)).unwrap_err().key, "tenant/red");

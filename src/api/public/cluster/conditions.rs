@@ -151,18 +151,7 @@ pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
 /// The unreadable records of all crates. Reading them all is too slow for the alert loop, so only
 /// `cluster status` has this condition.
 pub(crate) fn unreadable_records(state: &ClusterState) -> impl Iterator<Item = v1::ClusterCondition> {
-    let kept = [
-        nodectl_model::cluster::records::KEPT,
-        nodectl_scheduler::rebalance::KEPT,
-        nodectl_images::registry::catalog::KEPT,
-        nodectl_controller::alert::records::KEPT,
-        nodectl_forge::records::KEPT,
-        crate::public::git::keys::KEPT,
-        crate::public::logs::settings::KEPT,
-        crate::public::logs::sinks::KEPT,
-        crate::public::registry::upstreams::KEPT,
-    ];
-    let unreadable = state.unreadable_records(&kept.concat(), "").into_iter().take(UNREADABLE_SHOWN_MAX);
+    let unreadable = super::records::unreadable(state, "").into_iter().take(UNREADABLE_SHOWN_MAX);
     unreadable.map(|record| v1::ClusterCondition {
         kind: "record-unreadable".into(),
         severity: "critical".into(),

@@ -11,5 +11,6 @@ pub mod metrics;
 pub(crate) mod nodes;
 mod priorities;
 pub mod rebalance;
+mod records;
 pub(crate) mod simulate;
 mod store_backup;

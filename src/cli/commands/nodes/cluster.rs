@@ -28,6 +28,9 @@ pub enum ClusterVerb {
         Run it after removing a server, whose disk has both keys. It waits for every node, and revokes join tokens."
     )]
     RotateKeys(super::rotate_keys::RotateKeysArguments),
+    /// Show and remove stored records that cannot be read
+    #[command(subcommand)]
+    Record(super::records::RecordVerb),
 }
 
 #[derive(Args, Debug)]

@@ -17,6 +17,7 @@ mod login_oidc;
 pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod reboot;
+pub(crate) mod records;
 mod restart;
 pub(crate) mod restore;
 pub(crate) mod rotate_keys;
