@@ -78,25 +78,16 @@ pub(super) fn rollout(status: &v1::AppStatus) -> Option<&v1::Deployment> {
     status.deployment.as_ref().filter(|deployment| deployment.status() == DeploymentStatus::Running)
 }
 
-pub(super) fn app(status: &v1::AppStatus) -> State {
-    let (ready, wanted) = counts(status);
-    let has_failed = status.deployment.as_ref().is_some_and(|it| it.status() == DeploymentStatus::Failed);
-    match &status.app {
-        Some(app) if app.removing => (Tone::Stopped, "removing"),
-        Some(app) if app.stopped => (Tone::Stopped, "stopped"),
-        _ if rollout(status).is_some() => (Tone::Changing, "deploying"),
-        _ if status.release.is_none() && has_failed => (Tone::Failed, "failed"),
-        _ if status.release.is_none() => (Tone::Stopped, "no release"),
-        _ if status.processes.is_empty() => (Tone::Ready, "jobs only"),
-        _ if wanted == 0 && status.processes.iter().any(|it| it.count_from == "autoscale") => {
-            (Tone::Stopped, "asleep")
-        }
-        _ if wanted == 0 && status.processes.iter().any(|it| it.completed > 0) => (Tone::Ready, "completed"),
-        _ if wanted == 0 => (Tone::Stopped, "scaled to 0"),
-        _ if ready == 0 => (Tone::Failed, "down"),
-        _ if ready < wanted => (Tone::Degraded, "degraded"),
-        _ => (Tone::Ready, "running"),
-    }
+pub(super) fn app(status: &v1::AppStatus) -> (Tone, &str) {
+    let word = status.state_word();
+    let tone = match word {
+        "running" | "completed" | "jobs only" => Tone::Ready,
+        "deploying" => Tone::Changing,
+        "degraded" => Tone::Degraded,
+        "failed" | "down" => Tone::Failed,
+        _ => Tone::Stopped,
+    };
+    (tone, word)
 }
 
 /// An instance on a node that is down keeps its last report, which must not show as ready.
@@ -169,6 +160,9 @@ pub(super) fn mark_down(status: &mut v1::StatusReply, ids: &BTreeSet<&str>) {
             if let Some(process) = app.processes.iter_mut().find(|it| it.process == lost.process) {
                 process.ready = process.ready.saturating_sub(1);
             }
+        }
+        if matches!(app.state_word(), "running" | "degraded") {
+            app.update_state();
         }
     }
 }

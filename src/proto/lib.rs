@@ -1,5 +1,6 @@
 //! The wire types that `build.rs` generates from `proto/`, and their mapping to the model.
 
+mod app_state;
 pub mod backup;
 pub mod convert; // model values <-> messages
 #[doc(hidden)]

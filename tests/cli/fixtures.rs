@@ -122,6 +122,7 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
         project: None,
         has_hidden_project_apps: false,
         is_database: false,
+        state: String::new(),
         warnings: Vec::new(),
         edits: Vec::new(),
         source: None,

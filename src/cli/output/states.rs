@@ -134,55 +134,18 @@ pub fn exit_text(exit: &Exit) -> String {
     }
 }
 
-pub fn has_only_jobs(status: &v1::AppStatus) -> bool {
-    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
-    status.processes.is_empty() && spec.is_some_and(|spec| !spec.jobs.is_empty())
-}
-
-/// Whether the app consists of a process with `once`.
-pub fn runs_only_once(status: &v1::AppStatus) -> bool {
-    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
-    spec.is_some_and(|spec| !spec.processes.is_empty() && spec.processes.values().all(|process| process.once))
-}
-
 /// An app's state, for display.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
-    let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
-    let wanted: u32 = status.processes.iter().map(|it| it.wanted.saturating_sub(it.completed)).sum();
-
-    let ready: u32 = status.processes.iter().map(|process| process.ready).sum();
-    let deployment = status.deployment.as_ref();
-    let deploys = deployment.filter(|deployment| deployment.status == v1::DeploymentStatus::Running as i32);
-    if app.removing {
-        ("removing".to_owned(), Tone::Dim)
-    } else if app.stopped {
-        ("stopped".to_owned(), Tone::Dim)
-    } else if let Some(deployment) = deploys {
-        (format!("deploying v{}", deployment.release), Tone::Warn)
-    } else if status.release.is_none() {
-        // The first release has not become ready, so there is none to run.
-        let failed = deployment.is_some_and(|d| d.status == v1::DeploymentStatus::Failed as i32);
-        let (text, tone) = if failed { ("failed", Tone::Bad) } else { ("no release", Tone::Dim) };
-        (text.to_owned(), tone)
-    } else if wanted == 0 && status.processes.iter().any(|process| process.count_from == "autoscale") {
-        ("asleep".to_owned(), Tone::Dim)
-    } else if has_only_jobs(status) {
-        ("jobs only".to_owned(), Tone::Good)
-    } else if runs_only_once(status) {
-        match deployment.is_some_and(|last| last.status == v1::DeploymentStatus::Done as i32) {
-            true => ("completed".to_owned(), Tone::Good),
-            false => ("failed".to_owned(), Tone::Bad),
-        }
-    } else if wanted == 0 && status.processes.iter().any(|process| process.completed > 0) {
-        ("completed".to_owned(), Tone::Good)
-    } else if wanted == 0 {
-        ("scaled to 0".to_owned(), Tone::Dim)
-    } else if ready == 0 {
-        ("down".to_owned(), Tone::Bad)
-    } else if ready < wanted {
-        ("degraded".to_owned(), Tone::Warn)
-    } else {
-        ("running".to_owned(), Tone::Good)
+    let word = status.state_word();
+    let tone = match word {
+        "running" | "completed" | "jobs only" => Tone::Good,
+        "failed" | "down" => Tone::Bad,
+        "removing" | "stopped" | "no release" | "asleep" | "scaled to 0" => Tone::Dim,
+        _ => Tone::Warn,
+    };
+    match &status.deployment {
+        Some(deployment) if word == "deploying" => (format!("deploying v{}", deployment.release), tone),
+        _ => (word.to_owned(), tone),
     }
 }
 

@@ -37,7 +37,8 @@ pub(crate) fn app_status(
     let is_fetched =
         last.and_then(|it| it.spec.metadata.source.as_ref()).is_some_and(|it| !it.url.is_empty());
     let last = if is_fetched { last } else { state.base_release(app) };
-    v1::AppStatus {
+    let mut status = v1::AppStatus {
+        state: String::new(),
         omitted_fields: Vec::new(),
         edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
@@ -53,7 +54,9 @@ pub(crate) fn app_status(
         has_hidden_project_apps: has_hidden_project_apps(state, app),
         problems,
         instances: instances.into_iter().map(|it| instance(state, it)).collect(),
-    }
+    };
+    status.update_state();
+    status
 }
 
 fn has_hidden_project_apps(state: &ClusterState, app: &App) -> bool {

@@ -72,6 +72,7 @@ impl Query {
                 let mut status = show::app_status(state, app, &ingress, wanted);
                 if let Some(process) = &only.process {
                     status.processes.retain(|p| p.process == process.as_str());
+                    status.update_state();
                 }
                 reply.nodes = nodes_of(state, &status.instances);
                 reply.apps.push(status);

@@ -191,7 +191,7 @@ fn status(out: &Out, name: &str, apps: &[&v1::AppStatus], nodes: &[v1::Node]) ->
             app_of(status).into(),
             release_text(status).into(),
             Cell::toned(state, tone),
-            if states::runs_only_once(status) { String::new() } else { ready_text(&status.processes) }.into(),
+            if status.runs_only_once() { String::new() } else { ready_text(&status.processes) }.into(),
             status.urls.join(" ").into(),
         ]);
     }
