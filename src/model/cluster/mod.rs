@@ -20,6 +20,7 @@ pub mod key_rotation;
 mod key_wrapping;
 pub mod members;
 pub mod node;
+mod ownership;
 pub mod quarantine;
 #[doc(hidden)]
 pub mod records;

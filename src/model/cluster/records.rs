@@ -146,6 +146,10 @@ impl From<Unreadable> for Rejection {
 
 impl<T: DeserializeOwned> Record<T> {
     pub const fn new(prefix: &'static str) -> Self {
+        assert!(
+            super::ownership::is_declared(prefix),
+            "declare the record's owner in model/cluster/ownership.rs"
+        );
         Self { keys: Keys { prefix, filter: |_| true, check: check::<T> }, parse: parse::<T> }
     }
 

@@ -1,48 +1,14 @@
 //! Removes a tenant with everything that it owns, so that a later tenant of the same name inherits
 //! nothing.
 
-use super::PREFIX;
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::records::Record;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
-use crate::dependencies::requests;
 use crate::event::EventKind;
 use crate::ids::{AppKey, TenantName};
-use crate::task::{State, job};
-
-/// The settings areas whose keys are `AREA/TENANT` or start with `AREA/TENANT/`.
-const AREAS: &[&str] = &[
-    PREFIX,
-    super::images::UNNAMED,
-    super::volumes::MEASUREMENTS,
-    super::self_service::ALERT_RECEIVERS,
-    job::STATE_PREFIX,
-    job::ACTIVE_PREFIX,
-    job::HISTORY_PREFIX,
-    job::HEALTH_PREFIX,
-    crate::operation::ACTIVE,
-    crate::operation::FINISHED,
-    crate::operation::DATA,
-    crate::forge::CONNECTIONS,
-    crate::forge::PROGRESS,
-    crate::forge::PREVIEWS,
-    crate::forge::ENDED_PREVIEWS,
-    crate::app::priority::LIMITS,
-    requests::REQUESTS,
-    requests::RECENT,
-    crate::app::membership::FORMER_PROJECTS,
-    crate::backup::DIRECTORIES,
-    "oci/",
-    crate::stack::TENANT_RECORDS,
-    crate::stack::TENANT_SCRIPTS,
-    "registry/tenant-login/",
-    "ingress/ssh-key/tenant/",
-    crate::sign_in::ROLES,
-    "ingress/cert/tenant/",
-    crate::ingress::on_demand::ALLOWANCES,
-];
+use crate::task::State;
 
 const SILENCES: &str = "alert/silence/";
 
@@ -87,14 +53,10 @@ impl ClusterState {
 
     /// The changes that delete every setting of a tenant.
     pub(super) fn tenant_setting_removals(&self, name: &TenantName) -> Vec<SettingChange> {
-        let mut removals = Vec::new();
-        for area in AREAS {
-            let start = format!("{area}{name}");
-            let owned =
-                self.settings_under(&start).filter(|(rest, _)| rest.is_empty() || rest.starts_with('/'));
-            removals.extend(owned.map(|(rest, _)| SettingChange::remove(format!("{start}{rest}"))));
-        }
+        let mut removals: Vec<SettingChange> =
+            self.keys_owned_by(name).into_iter().map(SettingChange::remove).collect();
 
+        // These records name the tenant in their value, or as the second party in their key.
         let tasks = self.task_records_of(name).into_iter().map(|(key, _)| key);
         removals.extend(tasks.chain(self.network_settings_of(name)).map(SettingChange::remove));
         removals.extend(self.request_settings_to(name).into_iter().map(SettingChange::remove));

@@ -11,31 +11,18 @@ mod checks;
 
 use super::Effects;
 use crate::app::config::ConfigKey;
-use crate::app::secret::build_secrets_key;
 use crate::app::trash::DeletedVolume;
 use crate::app::volume::VolumeRecord;
-use crate::app::{App, Deployment, Release, drill, files};
+use crate::app::{App, Deployment, Release, files};
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
-use crate::forge::{CONNECTIONS, PROGRESS};
 use crate::ids::{AppKey, AppName};
-use crate::ingress::SSH_KEYS;
-use crate::ingress::certificates::{CERTIFICATES, ORDERS};
 use crate::instance::Instance;
 use crate::state::ClusterState;
-use crate::task::job::{HEALTH_PREFIX, HISTORY_PREFIX, STATE_PREFIX};
-use crate::tenant::network::allowance_prefix;
 use crate::tenant::rights::Grant;
-use crate::tenant::volumes::MEASUREMENTS;
 use imbl::OrdMap;
 use std::sync::Arc;
-
-/// The settings areas whose keys are `AREA/TENANT/APP`, or start with that and a slash.
-const AREAS_BY_APP: [&str; 7] =
-    [CONNECTIONS, PROGRESS, STATE_PREFIX, HISTORY_PREFIX, HEALTH_PREFIX, MEASUREMENTS, drill::KEY_PREFIX];
-/// The settings areas whose JSON values have a `tenant`, and name an app as `app` or `owner`.
-const AREAS_NAMING_APPS: [&str; 5] = [CERTIFICATES, ORDERS, "alert/silence/", "logs/sink/", "task/"];
 
 impl ClusterState {
     /// `settings` are applied after the move. They encrypt the secrets of moved settings for their new keys.
@@ -156,62 +143,6 @@ impl ClusterState {
         self.change_settings(&changes).map(drop)
     }
 
-    /// Moved settings keep their versions: a new version of a repository's connection would deploy its branch again.
-    fn move_settings(
-        &mut self,
-        old: &AppKey,
-        new: &AppKey,
-        changes: &[SettingChange],
-    ) -> Result<(), Rejection> {
-        for (from, to) in setting_roots(old).into_iter().zip(setting_roots(new)) {
-            // A removed app may have left some.
-            for rest in self.settings_at(&to) {
-                self.settings.remove(&format!("{to}{rest}"));
-            }
-            for rest in self.settings_at(&from) {
-                let key = format!("{to}{rest}");
-                let Some(setting) = self.settings.remove(&format!("{from}{rest}")) else { continue };
-                if setting.secret.is_some() && changes.iter().all(|change| change.key != key) {
-                    return Err(Rejection::Conflict(format!(
-                        "app {old} was changed concurrently: try again"
-                    )));
-                }
-                self.settings.insert(key, setting);
-            }
-        }
-
-        let of_tenant = format!("\"tenant\":\"{}\"", old.tenant);
-        for area in AREAS_NAMING_APPS {
-            self.rename_in_values(area, &of_tenant, &old.app, &new.app);
-        }
-        self.rename_in_values(&format!("{SSH_KEYS}tenant/{}/", old.tenant), "", &old.app, &new.app);
-        self.change_settings(changes).map(drop)
-    }
-
-    /// The keys of `root` and of the settings below it, without `root`.
-    fn settings_at(&self, root: &str) -> Vec<String> {
-        let keys = self.settings_under(root).map(|(rest, _)| rest);
-        keys.filter(|rest| rest.is_empty() || rest.starts_with('/')).map(str::to_owned).collect()
-    }
-
-    /// Changes the text of the values that contain `mark`, because other crates own their types, and a JSON value
-    /// cannot hold their 128-bit ids. Quotes within strings are escaped, so only whole fields match.
-    fn rename_in_values(&mut self, area: &str, mark: &str, old: &AppName, new: &AppName) {
-        let field = |key: &str, app: &AppName| format!("\"{key}\":\"{app}\"");
-        let marked = self.settings_under(area).filter(|(_, setting)| setting.value.contains(mark));
-        let changed = marked.filter_map(|(rest, setting)| {
-            let value = setting.value.replace(&field("app", old), &field("app", new));
-            let value = value.replace(&field("owner", old), &field("owner", new));
-            (value != setting.value).then(|| (format!("{area}{rest}"), value))
-        });
-
-        for (key, value) in changed.collect::<Vec<_>>() {
-            if let Some(setting) = self.settings.get_mut(&key).map(Arc::make_mut) {
-                (setting.value, setting.version) = (value, self.index.max(setting.version + 1));
-            }
-        }
-    }
-
     /// The logins and tokens that are limited to the app follow it.
     fn move_grants(&mut self, old: &AppKey, new: &AppKey) {
         let is_of_app = |grant: &Grant| grant.tenant == old.tenant && grant.app.as_ref() == Some(&old.app);
@@ -232,13 +163,6 @@ impl ClusterState {
             }
         }
     }
-}
-
-/// The keys at and below which all settings belong to the app.
-fn setting_roots(app: &AppKey) -> Vec<String> {
-    let allowances = allowance_prefix(app).trim_end_matches('/').to_owned();
-    let others = [build_secrets_key(app), allowances, format!("logs/app/{}", app.dotted())];
-    AREAS_BY_APP.iter().map(|area| format!("{area}{}/{}", app.tenant, app.app)).chain(others).collect()
 }
 
 /// Removes and returns the entries whose keys are chosen.
