@@ -28,6 +28,16 @@ pub fn spawn<T: Send + 'static>(
     tokio::spawn(work)
 }
 
+/// Runs `work` on a blocking thread. If it panics or the runtime stops, `interrupted` makes the error.
+pub async fn blocking<T: Send + 'static, E: Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+    interrupted: fn(String) -> E,
+) -> Result<T, E> {
+    // Boxed for the same reason as in `spawn`.
+    let work: Box<dyn FnOnce() -> Result<T, E> + Send> = Box::new(work);
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(interrupted(error.to_string())))
+}
+
 /// Does `work`, and says that `description` is waited for if it takes long.
 pub async fn waited_for<T>(description: &str, work: impl Future<Output = T>) -> T {
     notify_if_slow(LONG, work, || eprintln!("still waiting for {description}")).await

@@ -9,6 +9,10 @@ pub mod boot;
 pub mod chunks;
 pub mod clock;
 #[doc(hidden)]
+pub mod durable;
+#[doc(hidden)]
+pub mod errors;
+#[doc(hidden)]
 pub mod fair_queue;
 #[doc(hidden)]
 pub mod files;

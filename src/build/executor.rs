@@ -23,8 +23,7 @@ pub use fail;
 impl Failure {
     /// Joins the messages of an error and its causes.
     pub fn of(error: &dyn std::error::Error) -> Self {
-        let causes = std::iter::successors(Some(error), |error| (*error).source());
-        Self(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+        Self(nodectl_base::errors::chain(error))
     }
 
     /// Prefixes the message with a location, such as a file and line.

@@ -4,12 +4,12 @@
 
 use super::wrapping::{self, KeyringKey, PrivateFiles, Unlocked, Wrapping};
 use super::{Authority, Credentials, Error, KeySet, ServerKeys};
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use zeroize::Zeroizing;
@@ -392,15 +392,11 @@ impl Keyring {
 
     fn write_file(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         let (path, temporary) = (self.dir.join(name), self.dir.join(format!("{name}.tmp")));
-        let write = || -> io::Result<()> {
-            let mut file =
-                OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.dir)?.sync_all()
-        };
-        write().map_err(|source| Error::Io { doing: "write", path: path.clone(), source })
+        durable::replace(&path, &temporary, 0o600, bytes).map_err(|source| Error::Io {
+            doing: "write",
+            path: path.clone(),
+            source,
+        })
     }
 }
 

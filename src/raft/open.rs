@@ -27,6 +27,7 @@ use super::types::TypeConfig;
 use super::watermark::Watermark;
 use super::writer;
 use futures_util::future::BoxFuture;
+use nodectl_base::durable;
 use nodectl_proto::v1;
 use openraft::SnapshotPolicy;
 use std::collections::BTreeMap;
@@ -216,12 +217,7 @@ fn write_version(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let temporary = dir.join("version.new");
-    std::fs::write(&temporary, text)?;
-    File::open(&temporary)?.sync_all()?;
-    std::fs::rename(&temporary, &path)?;
-
-    File::open(dir)?.sync_all()
+    durable::replace(&path, &dir.join("version.new"), 0o666, text.as_bytes())
 }
 
 /// Creates the watermark atomically and after the log, so its presence implies a complete store.
@@ -237,8 +233,7 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark
 
     let temporary = dir.join("mark.new");
     let mark = Watermark::create(&temporary, &identity.store_id)?;
-    std::fs::rename(&temporary, dir.join("mark"))?;
-    File::open(dir)?.sync_all()?;
+    durable::rename(&temporary, dir.join("mark"))?;
 
     Ok(mark)
 }

@@ -15,6 +15,7 @@ use super::types::{
     stored_membership_to_wire,
 };
 use bytes::{Bytes, BytesMut};
+use nodectl_base::durable;
 use nodectl_model::ClusterState;
 use nodectl_model::audit::AuditEntry;
 use nodectl_model::event::{Event, EventRing};
@@ -82,8 +83,7 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
     let path = dir.join(&name);
     let temporary = dir.join(format!("{name}.new"));
     let written = write_beside(&temporary, applied).and_then(|written| {
-        std::fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()?;
+        durable::rename(&temporary, &path)?;
         Ok(written)
     });
     if written.is_err() {

@@ -207,8 +207,7 @@ impl Call<'_> {
 pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Fault> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Fault::Internal(format!("the image store failed: {error}")))?.map_err(Into::into)
+    nodectl_base::background::blocking(|| work().map_err(Into::into), Fault::Internal).await
 }
 
 fn unsupported() -> Error {

@@ -121,5 +121,5 @@ impl Runner {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::of(&error))?
+    nodectl_base::background::blocking(work, Failure).await
 }

@@ -246,10 +246,7 @@ async fn send(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, nodectl_images::Error> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done.map_err(|error| status(&error)),
-        Err(error) => Err(Status::internal(format!("the image store failed: {error}"))),
-    }
+    nodectl_base::background::blocking(|| work().map_err(|error| status(&error)), Status::internal).await
 }
 
 fn status(error: &nodectl_images::Error) -> Status {

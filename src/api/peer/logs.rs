@@ -220,10 +220,7 @@ pub(crate) fn sink_statuses(archive: &Archive) -> Vec<v1::LogSinkStatus> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, nodectl_logs::Error> + Send + 'static,
 ) -> Result<T, Fault> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result.map_err(to_fault),
-        Err(error) => Err(Fault::Internal(format!("the log archive failed: {error}"))),
-    }
+    nodectl_base::background::blocking(|| work().map_err(to_fault), Fault::Internal).await
 }
 
 pub(crate) fn to_fault(error: nodectl_logs::Error) -> Fault {

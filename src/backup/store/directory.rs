@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use crate::key::random;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use nodectl_base::durable;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
@@ -67,8 +68,7 @@ impl Directory {
         writer.flush()?;
         file.sync_all()?;
 
-        fs::rename(temporary, path)?;
-        File::open(directory)?.sync_all()
+        durable::rename(temporary, path)
     }
 }
 

@@ -6,6 +6,7 @@ use crate::error::{Error, Result};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use md5::{Digest, Md5};
+use nodectl_base::errors;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
@@ -121,7 +122,7 @@ impl Bucket {
     ) -> Result<Option<T>> {
         let store = self.url.clone();
         let outcome = self.runtime.block_on(async { tokio::time::timeout(limit, call).await });
-        let outcome = outcome.map(|response| response.map_err(|error| chain(&error)));
+        let outcome = outcome.map(|response| response.map_err(|error| errors::messages(&error)));
         if !matches!(&outcome, Ok(Err(causes)) if status(&causes.join(": ")).is_none()) {
             self.retries.note_connection();
         }
@@ -291,10 +292,6 @@ fn bucket_endpoint(settings: &S3Settings, bucket: &str, region: &str) -> Result<
     host.and_then(|host| url.set_host(Some(&host)).ok())
         .ok_or("an endpoint at an IP address needs path style")?;
     Ok(url.as_str().trim_end_matches('/').to_owned())
-}
-
-fn chain(error: &(dyn std::error::Error + 'static)) -> Vec<String> {
-    std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string).collect()
 }
 
 fn no_bucket(store: String) -> Error {

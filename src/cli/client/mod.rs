@@ -16,6 +16,7 @@ pub use channel::Channel;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use login::{Contexts, Login};
+use nodectl_base::errors::root_cause;
 use nodectl_pki::{Credentials, mesh};
 use nodectl_proto::v1::access_client::AccessClient;
 use nodectl_proto::v1::apps_client::AppsClient;
@@ -373,12 +374,4 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
         _ => tonic::Code::Unavailable,
     })
     .into()
-}
-
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    cause.to_string()
 }

@@ -3,6 +3,7 @@
 
 use crate::store::StoreError;
 use instant_acme::Problem;
+use nodectl_base::errors::chain;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -34,10 +35,7 @@ pub(super) enum Error {
 impl From<instant_acme::Error> for Error {
     fn from(error: instant_acme::Error) -> Self {
         let instant_acme::Error::Api(problem) = error else {
-            let causes =
-                std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-            let causes: Vec<String> = causes.map(ToString::to_string).collect();
-            return Self::Unavailable(format!("the request to the CA failed: {}", causes.join(": ")));
+            return Self::Unavailable(format!("the request to the CA failed: {}", chain(&error)));
         };
 
         let detail = describe(&problem);

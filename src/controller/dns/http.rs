@@ -78,8 +78,7 @@ fn failure(server: &str, error: reqwest::Error) -> Error {
     }
 
     let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    let cause = nodectl_base::errors::root_cause(&error);
     let hint =
         if tls::is_untrusted(&cause) { "; to trust this certificate or its CA, use --ca FILE" } else { "" };
     Error::new(format!("could not reach {server}: {cause}{hint}"))

@@ -185,12 +185,7 @@ fn explanation(body: &[u8]) -> String {
 }
 
 pub(super) fn transport_error(error: reqwest::Error) -> Error {
-    let mut cause: &dyn std::error::Error = &error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-
-    let reason = cause.to_string();
+    let reason = nodectl_base::errors::root_cause(&error);
     Error::Unreachable(if tls::is_untrusted(&reason) {
         "its certificate is not trusted; name its CA with --ca-file".to_owned()
     } else {

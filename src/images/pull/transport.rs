@@ -110,8 +110,7 @@ pub(super) fn backoff(attempt: u32) -> Duration {
 /// The causes of a failed request, without its URL: those of blob storage carry signatures.
 pub(super) fn cause(error: reqwest::Error) -> String {
     let error = error.without_url();
-    let chain = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-    let mut causes: Vec<String> = chain.map(ToString::to_string).collect();
+    let mut causes = nodectl_base::errors::messages(&error).split_off(1);
     causes.retain(|cause| !cause.starts_with("client error"));
     causes.dedup();
     if causes.is_empty() { error.to_string() } else { causes.join(": ") }

@@ -76,7 +76,6 @@ async fn post(
 fn describe(error: reqwest::Error) -> Failure {
     let stage = if error.is_connect() { "could not connect" } else { "the request failed" };
     let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    let cause = nodectl_base::errors::root_cause(&error);
     failure(stage, &cause)
 }

@@ -71,5 +71,5 @@ impl Wiring for Bridge {
 
 /// An error with its causes, in one line.
 pub fn chain(error: impl std::error::Error + Send + Sync + 'static) -> String {
-    format!("{:#}", anyhow::Error::new(error))
+    nodectl_base::errors::chain(&error)
 }

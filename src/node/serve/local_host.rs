@@ -115,10 +115,7 @@ fn of_the_upload(mut error: nodectl_images::Error) -> nodectl_images::Error {
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, nodectl_images::Error> + Send + 'static,
 ) -> Result<T, HostError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result.map_err(HostError::from),
-        Err(error) => Err(HostError::Failed(format!("the image store failed: {error}"))),
-    }
+    nodectl_base::background::blocking(|| work().map_err(HostError::from), HostError::Failed).await
 }
 
 fn loaded(imported: nodectl_images::Imported, host: &LocalHost) -> Loaded {

@@ -1,6 +1,6 @@
 //! The data directory: node identity, format version and exclusive lock.
 
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use nodectl_model::ids::NodeId;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -216,12 +216,8 @@ fn read_identity(path: &Path, text: &str) -> Result<NodeId, Error> {
 }
 
 fn write_identity(dir: &Path, format: &str, node: NodeId) -> io::Result<()> {
-    let temporary = dir.join("identity.tmp");
-    let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-    write!(file, "{format}\nnode {node}\n")?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join("identity"))?;
-    File::open(dir)?.sync_all()
+    let text = format!("{format}\nnode {node}\n");
+    durable::replace(&dir.join("identity"), &dir.join("identity.tmp"), 0o600, text.as_bytes())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::settings::Settings;
 use crate::keys::{self, NewWrapping};
 use crate::storage::transfer;
 use anyhow::{Context, bail};
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use nodectl_controller::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
@@ -201,8 +201,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let store = stopped.store();
     let swap = || -> std::io::Result<()> {
         fs::rename(&store, &aside)?;
-        fs::rename(&fresh, &store)?;
-        File::open(&stopped.dir.path)?.sync_all()
+        durable::rename(&fresh, &store)
     };
     swap().context("could not move the new store into place")?;
     stopped.settings.founder = false;
@@ -223,7 +222,7 @@ const FRESH: &str = "raft.new";
 pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
     let fresh = store.with_file_name(FRESH);
     if !store.exists() && fresh.join("mark").exists() {
-        fs::rename(&fresh, store).context("could not move the new store into place")?;
+        durable::rename(&fresh, store).context("could not move the new store into place")?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! may edit it while the node is stopped.
 
 use anyhow::bail;
+use nodectl_base::durable;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::cluster::node::Node;
@@ -10,10 +11,8 @@ use nodectl_model::ids::{NodeId, NodeName, RaftId, Zone};
 use nodectl_runtime::network::Addressing;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::Write;
+use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -136,15 +135,11 @@ impl Settings {
         let (path, temporary) = (dir.join(FILE), dir.join("node.toml.new"));
         let text = toml::to_string(self)
             .map_err(|error| Error::Damaged { path: path.clone(), problem: error.to_string() })?;
-        let write = || -> std::io::Result<()> {
-            let mut file =
-                OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(|source| Error::Io { doing: "write", path: path.clone(), source })
+        durable::replace(&path, &temporary, 0o600, text.as_bytes()).map_err(|source| Error::Io {
+            doing: "write",
+            path: path.clone(),
+            source,
+        })
     }
 
     pub fn timing(&self) -> Timing {

@@ -2,7 +2,7 @@
 //! keeps the last few.
 
 use nodectl_api::write_backup_with;
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use nodectl_model::time::Timestamp;
 use nodectl_pki::SharedKeys;
 use nodectl_proto::backup::{SUFFIX, Sealed};
@@ -99,8 +99,7 @@ fn keep_once(
             let mut out = BufWriter::new(file);
             write(&mut out)?;
             out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(dir)?.sync_all()
+            durable::rename(&temporary, &path)
         });
         if let Err(error) = written {
             // On a full disk, the partial file is using the remaining space.

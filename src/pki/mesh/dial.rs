@@ -4,6 +4,7 @@ use super::tunnel::{ANY_SERVER, THIS_NODE};
 use crate::{Error, Expect, Pinned, Role, Rotating, client_config, joining_config, reason};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper_util::rt::TokioIo;
+use nodectl_base::errors::root_cause;
 use nodectl_model::ids::NodeId;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -237,7 +238,7 @@ async fn channel_over(
             }
         }))
         .await
-        .map_err(|error| Error::Refused(cause(&error)))
+        .map_err(|error| Error::Refused(root_cause(&error)))
 }
 
 /// A connection to a server of the cluster that `pin` (of a token) names.
@@ -261,7 +262,7 @@ pub async fn try_dial_pinned(
         match race(&[address.to_owned()], Arc::new(config), ANY_SERVER, Duration::from_secs(10)).await {
             Ok(stream) => stream,
             Err(error) => {
-                let message = format!("could not reach a server at {address}: {}", cause(&error));
+                let message = format!("could not reach a server at {address}: {}", root_cause(&error));
                 return match error.kind() {
                     io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput => Err(Error::Refused(message)),
                     kind => Ok(Err(io::Error::new(kind, message))),
@@ -276,16 +277,8 @@ pub async fn try_dial_pinned(
             async move { stream }
         }))
         .await
-        .map_err(|error| io::Error::other(format!("could not talk to {address}: {}", cause(&error))));
+        .map_err(|error| io::Error::other(format!("could not talk to {address}: {}", root_cause(&error))));
     Ok(channel.map(|channel| (channel, pinned)))
-}
-
-fn cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
-    }
-    deepest.to_string()
 }
 
 /// Returns the first connection that completes a TLS handshake.

@@ -8,11 +8,12 @@ use super::raw::Raw;
 use crate::http::body::{Outgoing, Source};
 use crate::http::pages::Problem;
 use crate::upstream::backend::{Backend, Lease};
-use crate::upstream::exchange::{By, Failure, UpstreamRequest, UpstreamResponse, error_chain, in_time};
+use crate::upstream::exchange::{By, Failure, UpstreamRequest, UpstreamResponse, in_time};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use nodectl_base::errors;
 use nodectl_model::ids::ViewVersion;
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -94,7 +95,7 @@ pub async fn attempt(
         Some(Err(error)) => {
             upstream_request.record_cause(format!(
                 "the request to the instance's node failed: {}",
-                error_chain(error.error())
+                errors::chain(error.error())
             ));
             Err(broken(peer, &stream, error))
         }

@@ -11,13 +11,13 @@ use crate::routing::compress::Gzip;
 use crate::stats::{ServiceCounters, count};
 use crate::tick;
 use crate::upstream::backend::Lease;
-use crate::upstream::exchange::error_chain;
 use crate::upstream::idle_timeout::IdleTimeout;
 use crate::upstream::{h2c, http1};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use nodectl_base::errors;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -417,7 +417,7 @@ impl Download {
 
     pub fn record_error(&mut self, error: &dyn std::error::Error) {
         self.active
-            .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", error_chain(error))));
+            .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", errors::chain(error))));
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {

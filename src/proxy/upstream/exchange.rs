@@ -21,6 +21,7 @@ use crate::worker::Worker;
 use crate::{tick, upstream};
 use futures_util::future::{self, Either};
 use http::{HeaderMap, Method, Response, Uri};
+use nodectl_base::errors;
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -374,7 +375,7 @@ async fn send_local(
         Some(Err(error)) => error,
     };
 
-    request.record_cause(error_chain(&error));
+    request.record_cause(errors::chain(&error));
     Err(match error {
         http1::Error::Upload(_) => Failure::Final(Problem::Unreachable),
         // The app refused the request line and closed the connection, so it has not processed the request.
@@ -411,12 +412,6 @@ pub fn connect_failed(
     worker.refused(backend, || cause.clone());
     request.record_cause(cause);
     Failure::Refused
-}
-
-/// Returns an error and its sources on one line.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
-    let sources = std::iter::successors(error.source(), |source| (*source).source());
-    sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
 }
 
 /// Returns the result of `sent`, or `None` after `timeout`. Upload progress restarts the timeout.

@@ -7,14 +7,13 @@ use crate::http::pages::Problem;
 use crate::stats::count;
 use crate::tick;
 use crate::upstream::backend::{Backend, Lease};
-use crate::upstream::exchange::{
-    By, Failure, UpstreamRequest, UpstreamResponse, connect_failed, error_chain, in_time,
-};
+use crate::upstream::exchange::{By, Failure, UpstreamRequest, UpstreamResponse, connect_failed, in_time};
 use crate::worker::Worker;
 use http::header::{CONNECTION, HOST};
 use http::{Request, Uri, Version};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
+use nodectl_base::errors;
 use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::io;
@@ -148,7 +147,7 @@ pub async fn attempt(
     };
 
     let hint = if connection.has_answered.get() { "" } else { " (does the app speak h2c?)" };
-    upstream_request.record_cause(format!("HTTP/2 request failed: {}{hint}", error_chain(error.error())));
+    upstream_request.record_cause(format!("HTTP/2 request failed: {}{hint}", errors::chain(error.error())));
     let is_unsent = error.take_message().is_some();
     let cause = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
 

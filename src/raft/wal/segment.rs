@@ -14,7 +14,7 @@
 use super::group::Key;
 use crate::envelope::Fault;
 use bytes::Bytes;
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -95,8 +95,7 @@ pub(super) fn create(
         && std::fs::rename(&spare, &temporary).is_ok();
 
     let made = fill(&temporary, reused, number, follows, length, identity).and_then(|segment| {
-        std::fs::rename(&temporary, &place)?;
-        File::open(dir)?.sync_all()?;
+        durable::rename(&temporary, &place)?;
         Ok(segment)
     });
     if made.is_err() {

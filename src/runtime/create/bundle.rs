@@ -17,6 +17,7 @@ use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::error::LibcontainerError;
 use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
+use nodectl_base::errors::chain;
 use oci_spec::runtime::Spec;
 use std::convert::Infallible;
 use std::ffi::CString;
@@ -75,8 +76,8 @@ impl Creator {
     /// Installs a seccomp filter that notifies an agent, whose address only the creator knows. The creator
     /// fetches the descriptor by number, since any call but write(2) may already block on the agent.
     fn listen(&self, filters: &Filters) -> io::Result<()> {
-        let listener = seccomp::install_listening(filters)
-            .map_err(|error| io::Error::other(crate::shim::chain(&error)))?;
+        let listener =
+            seccomp::install_listening(filters).map_err(|error| io::Error::other(chain(&error)))?;
         rustix::io::write(&*self.0, &listener.as_raw_fd().to_ne_bytes())?;
         match rustix::io::read(&*self.0, &mut [0; 1])? {
             0 => Err(io::Error::other("the agent of linux.seccomp was not reached")),
@@ -101,7 +102,7 @@ impl Error {
     /// prepare rootfs").
     fn explained(self, capture: &ErrorCapture) -> Self {
         let Error::Libcontainer(error) = &self else { return self };
-        let reason = crate::shim::chain(error);
+        let reason = chain(error);
         match capture.first().filter(|first| !already_mentions(&reason, first)) {
             Some(first) => Error::Explained(format!("{reason}: {first}")),
             None => self,
@@ -285,7 +286,7 @@ impl Confined {
             return Ok(());
         }
 
-        self.confinement.filter().map_err(|error| io::Error::other(crate::shim::chain(&error)))
+        self.confinement.filter().map_err(|error| io::Error::other(chain(&error)))
     }
 
     fn die_with_maker(&self) -> io::Result<()> {

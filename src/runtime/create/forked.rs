@@ -4,8 +4,8 @@
 //! a child of this process (`as_sibling`), so it outlives the forked one and can be waited for.
 
 use crate::host::sys;
-use crate::shim::chain;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nodectl_base::errors::chain;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 

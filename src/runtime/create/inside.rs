@@ -12,6 +12,7 @@ use crate::rootfs::masks::Masks;
 use crate::rootfs::mount_identity::Placed;
 use crate::rootfs::rootdir::Root;
 use crate::rootfs::{staging, volume_content};
+use nodectl_base::errors::chain;
 use oci_spec::runtime::{Hook, Spec};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
@@ -95,7 +96,7 @@ fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
 
 fn make_dir(path: &Path) -> io::Result<()> {
     let made = Root::open(Path::new("/"), 0).and_then(|root| root.ensure_dir(&path.to_string_lossy()));
-    made.map_err(|error| io::Error::other(crate::shim::chain(&error)))
+    made.map_err(|error| io::Error::other(chain(&error)))
 }
 
 /// The remaining setup steps for one mount.
@@ -216,7 +217,7 @@ impl Inside {
         let mut state = state.clone();
         // The hooks run in the container's namespaces, so pass the pid as seen from inside.
         state["pid"] = std::process::id().into();
-        hooks::run(start, &state).map_err(|error| io::Error::other(crate::shim::chain(&error)))
+        hooks::run(start, &state).map_err(|error| io::Error::other(chain(&error)))
     }
 }
 

@@ -51,6 +51,7 @@ mod shared;
 #[cfg(test)]
 mod tests;
 
+use nodectl_base::errors::chain;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -472,11 +473,4 @@ async fn blocking<T: Send + 'static>(
         .map_err(kernel("start a thread for the network"))?;
     let lost = |_| io::Error::other("the thread that worked on it panicked");
     receiver.await.map_err(lost).map_err(kernel("work on the network"))?
-}
-
-fn chain(error: &Error) -> String {
-    match std::error::Error::source(error) {
-        Some(source) => format!("{error}: {source}"),
-        None => error.to_string(),
-    }
 }

@@ -27,6 +27,7 @@ use crate::rootfs::rootdir::{self, Root};
 use crate::seccomp::Filters;
 use crate::seccomp::profile;
 use nix::sys::resource::{getrlimit, setrlimit};
+use nodectl_base::errors::chain;
 use oci_spec::runtime::{
     Linux, LinuxDeviceCgroup, LinuxDeviceType, LinuxIdMapping, LinuxNamespaceType, Spec,
 };
@@ -408,7 +409,7 @@ fn make(
         creator: Some(creator),
     };
 
-    bundle::make(spec, bundle).map_err(|error| Error::Making(crate::shim::chain(&error)))
+    bundle::make(spec, bundle).map_err(|error| Error::Making(chain(&error)))
 }
 
 /// Cleans up after a failed create: removes the processes, cgroups and directory, and runs the poststop hooks
@@ -427,7 +428,7 @@ fn undo(container: &Container, others: &[i32], log: &Log) {
 
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
-    hooks::run_all(&poststop, &state, |error| log.warn(&crate::shim::chain(error)));
+    hooks::run_all(&poststop, &state, |error| log.warn(&chain(error)));
     let _ = fs::remove_dir_all(&container.dir);
 }
 
@@ -477,10 +478,10 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
     let refused = |reason| {
         Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {reason}"))
     };
-    guard().map_err(|error| refused(crate::shim::chain(&error)))?;
+    guard().map_err(|error| refused(chain(&error)))?;
 
     let detour = |error| {
-        let reason = crate::shim::chain(&error);
+        let reason = chain(&error);
         Error::Refused(match &error {
             rootdir::Error::MountPoint { path, leads_to } => match leads_to.as_str() {
                 "/" => format!("{path} is on the top of rootfs: {reason}"),
@@ -535,7 +536,7 @@ fn new_user_namespace(spec: &Spec) -> Result<Option<OwnedFd>, Error> {
 
     let (uids, gids) = mappings(linux)?;
     let made = rootdir::user_namespace_of(&uids, &gids, host_uid(spec, 0));
-    made.map(Some).map_err(|error| Error::Making(crate::shim::chain(&error)))
+    made.map(Some).map_err(|error| Error::Making(chain(&error)))
 }
 
 /// As the kernel takes them: lines of the first id inside, the first outside, and how many.

@@ -12,6 +12,7 @@ use crate::exec::enter::enter_mounts;
 use crate::host::sys;
 use crate::rootfs::rootdir::Root;
 use crate::rootfs::staging::mount_over;
+use nodectl_base::errors::chain;
 use oci_spec::runtime::{Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
@@ -181,7 +182,7 @@ fn folder(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     }
     let path = Path::new(DEV).join(path);
     let text = path.to_str().ok_or_else(|| io::Error::other("its name is not UTF-8"))?;
-    root.ensure_dir(text).map_err(|error| io::Error::other(crate::shim::chain(&error)))?;
+    root.ensure_dir(text).map_err(|error| io::Error::other(chain(&error)))?;
     root.folder(text)?.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

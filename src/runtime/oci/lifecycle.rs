@@ -13,12 +13,12 @@ use crate::cgroup::CgroupPath;
 use crate::create::bundle;
 use crate::create::hooks;
 use crate::host::sys;
-use crate::shim::chain;
 use libcgroups::common::{
     AnyCgroupManager, CgroupConfig, CgroupManager, ControllerOpt, FreezerState, create_cgroup_manager,
 };
 use libcontainer::notify_socket::NotifySocket;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nodectl_base::errors::chain;
 use oci_spec::runtime::LinuxResources;
 use serde_json::{Value, json};
 use std::fs::{self, File, OpenOptions};

@@ -33,10 +33,10 @@ mod terminal;
 
 use crate::create::hooks;
 use crate::host::{exe, sys};
-use crate::shim::chain;
 use args::{Arguments, Verb};
 use clap::Parser;
 use log::Log;
+use nodectl_base::errors::chain;
 use oci_spec::runtime::Hook;
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};

@@ -75,7 +75,9 @@ impl Created {
     /// Lets the container execute its app.
     pub(super) fn start(&self) -> Result<(), String> {
         let socket = bundle::start_socket(&self.stage.path(STATE), APP);
-        NotifySocket::new(socket).notify_container_start().map_err(|error| super::chain(&error))
+        NotifySocket::new(socket)
+            .notify_container_start()
+            .map_err(|error| nodectl_base::errors::chain(&error))
     }
 }
 

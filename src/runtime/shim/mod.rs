@@ -25,6 +25,7 @@ use crate::exit::Exit;
 use crate::host::sys;
 use crate::launch::ContainerConfig;
 use crate::shim::protocol::{Answer, Reply};
+use nodectl_base::errors::chain;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -58,23 +59,6 @@ pub fn main(argv: &[std::ffi::OsString]) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-/// An error and its causes on one line.
-#[doc(hidden)]
-pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(source) = cause {
-        let source_text = source.to_string();
-        if !text.contains(&source_text) {
-            text.push_str(": ");
-            text.push_str(&source_text);
-        }
-        cause = source.source();
-    }
-
-    text
 }
 
 fn run(dir: &Path) -> io::Result<()> {

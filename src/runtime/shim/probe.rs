@@ -18,7 +18,7 @@ pub(super) fn main(dir: &Path) -> ExitCode {
 }
 
 fn try_probe(dir: &Path) -> Result<(), String> {
-    let text = |error: rootdir::Error| super::chain(&error);
+    let text = |error: rootdir::Error| nodectl_base::errors::chain(&error);
     rootdir::leave_host_mounts().map_err(|e| format!("no-overlay: {}", text(e)))?;
 
     let lower = vec![dir.join("lower")];

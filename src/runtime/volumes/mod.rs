@@ -26,13 +26,14 @@ pub use {ledger::Presence, space::DiskSpace, staging::Scratch, trash::TrashEntry
 
 use crate::rootfs::mounts::{CONTENT, SHARED};
 use crate::rootfs::remove::remove_all;
+use nodectl_base::durable;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -267,12 +268,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 /// Replaces a file atomically and durably.
 fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    File::open(path.parent().expect("a file has a directory"))?.sync_all()
+    durable::replace(path, &path.with_extension("new"), 0o666, &serde_json::to_vec(value)?)
 }
 
 /// The names of the subdirectories of `dir`; empty if it does not exist.

@@ -9,6 +9,7 @@
 //! so that another attempt can continue it.
 
 use super::{CONTENT, DiskSpace, Volumes, folders, remove_all};
+use nodectl_base::durable;
 use nodectl_base::tree::Reserve;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use std::fs::{self, File};
@@ -205,8 +206,7 @@ impl Volumes {
         }
 
         let (dir, area) = (self.folder(&record.key), self.staging_area(&record.key));
-        fs::rename(self.staged(record), dir.join(CONTENT))?;
-        File::open(dir)?.sync_all()?;
+        durable::rename(self.staged(record), dir.join(CONTENT))?;
 
         let is_older = |name: &&String| {
             name.trim_end_matches(".partial").parse().is_ok_and(|ms: u64| ms < record.created_at.unix_ms)

@@ -304,6 +304,5 @@ fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, Fault> {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
     let owner = crate::auth::current().map_or_else(|| Owner::named(""), |call| (&call.tenant).into());
     let permit = READERS.acquire(owner).await;
-    let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
-    result.map_err(|error| Fault::Internal(error.to_string()))
+    nodectl_base::background::blocking(move || Ok((work(), permit).0), Fault::Internal).await
 }

@@ -106,8 +106,7 @@ fn describe(error: reqwest::Error) -> String {
     }
     let stage = if error.is_connect() { "could not connect" } else { "the request failed" };
     let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    format!("{stage}: {}", causes.last().map(ToString::to_string).unwrap_or_default())
+    format!("{stage}: {}", nodectl_base::errors::root_cause(&error))
 }
 
 #[cfg(test)]

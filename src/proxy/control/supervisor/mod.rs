@@ -364,5 +364,5 @@ fn start_or_adopt(config: &Config, program: &str) -> Result<(ProxyProcess, Socke
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Ended))
+    nodectl_base::background::blocking(work, |_| Error::Ended).await
 }
