@@ -7,20 +7,15 @@
 
 mod app;
 mod base_images;
-mod canonical;
 mod confine;
 mod development;
 mod directory;
-mod env_file;
 mod health;
 mod hooks;
-mod indentation;
-mod interpolate;
 mod keys;
 mod lifetime;
 mod limits;
 mod load;
-mod merge;
 mod names;
 mod nested;
 mod network;
@@ -29,12 +24,12 @@ mod secrets;
 mod service;
 mod source;
 mod storage;
+mod syntax;
 pub mod template;
 #[cfg(test)]
 mod tests;
 mod values;
 mod volumes;
-mod yaml;
 
 pub use app::{App, Data, Secret};
 pub use names::is_secret_of;
@@ -43,6 +38,7 @@ pub use source::{Options, Source, is_compose_file};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use syntax::{canonical, env_file, interpolate, merge, yaml};
 use yaml::entries;
 
 /// A file is unreadable or invalid. The message names it, or the key.
