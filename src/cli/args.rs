@@ -66,8 +66,8 @@ pub enum Verb {
     /// Inject faults into a `nodectl dev --nodes` cluster
     #[command(
         subcommand,
-        after_help = "Examples:\n  nodectl chaos kill leader\n  nodectl chaos partition zone-a\n  \
-        nodectl chaos partition node-1 from node-2 --one-way\n  nodectl chaos heal\n\n\
+        after_help = "Examples:\n  nodectl cluster chaos kill leader\n  nodectl cluster chaos partition zone-a\n  \
+        nodectl cluster chaos partition node-1 from node-2 --one-way\n  nodectl cluster chaos heal\n\n\
         Targets: a node (node-1), a zone (zone-a), or leader."
     )]
     Chaos(ChaosVerb),
@@ -78,7 +78,7 @@ pub enum Verb {
     #[command(after_help = "Example:\n  nodectl join 10.0.0.1 --token nodectl1-server-… --zone b")]
     Join(JoinArguments),
     /// Drain a node and remove it from the cluster
-    #[command(after_help = "Example:\n  nodectl leave")]
+    #[command(after_help = "Example:\n  nodectl node leave")]
     Leave(LeaveArguments),
     /// Log in to a cluster from this machine
     #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
@@ -88,31 +88,33 @@ pub enum Verb {
     /// Back up the cluster and its data, and restore volumes
     #[command(
         subcommand,
-        after_help = "Examples:\n  nodectl backups set --store s3://acme-backups/prod\n  nodectl backups status"
+        after_help = "Examples:\n  nodectl backups set --store s3://acme-backups/prod\n  nodectl backups show"
     )]
     Backups(super::commands::backups::Verb),
     /// Write an encrypted backup of the cluster's state and keys
-    #[command(after_help = "Examples:\n  nodectl backup shop-2026-11.nodectl-backup\n  \
-        nodectl backup - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backup --new-key")]
+    #[command(after_help = "Examples:\n  nodectl backups export shop-2026-11.nodectl-backup\n  \
+        nodectl backups export - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backups export --new-key")]
     Backup(super::commands::nodes::backup::BackupArguments),
     /// Restore a cluster from a backup and run this machine as its only node
     #[command(
-        after_help = "Examples:\n  nodectl restore today.nodectl-backup --zone a --recovery-key-file key.txt\n  \
-        nodectl restore --from s3://acme-backups/prod --credentials keys.env --recovery-key-file key.txt"
+        after_help = "Examples:\n  nodectl cluster restore today.nodectl-backup --zone a --recovery-key-file key.txt\n  \
+        nodectl cluster restore --from s3://acme-backups/prod --credentials keys.env --recovery-key-file key.txt"
     )]
     Restore(super::commands::nodes::restore::RestoreArguments),
     /// Recover from quorum loss using one stopped server (dry run without --yes)
-    #[command(after_help = "Examples:\n  nodectl recover          preview recovery from this server\n  \
-     nodectl recover --yes    make it the only server")]
+    #[command(
+        after_help = "Examples:\n  nodectl cluster recover          preview recovery from this server\n  \
+     nodectl cluster recover --yes    make it the only server"
+    )]
     Recover(super::commands::nodes::backup::RecoverArguments),
     /// Check whether this machine can run a node
     #[command(
-        after_help = "Examples:\n  nodectl doctor\n  nodectl doctor 10.0.0.1    also check that this server is reachable"
+        after_help = "Examples:\n  nodectl node doctor\n  nodectl node doctor 10.0.0.1    also check that this server is reachable"
     )]
     Doctor(super::commands::nodes::doctor::DoctorArguments),
     /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
     #[command(
-        after_help = "Examples:\n  nodectl upgrade ./nodectl\n  nodectl upgrade ./nodectl --node node-4"
+        after_help = "Examples:\n  nodectl cluster upgrade ./nodectl\n  nodectl cluster upgrade ./nodectl --node node-4"
     )]
     Upgrade(super::commands::nodes::upgrade::UpgradeArguments),
     /// Manage join, login and metrics tokens
@@ -174,20 +176,20 @@ pub enum Verb {
     )]
     Rollback(super::commands::deployments::releases::RollbackArguments),
     /// Cancel a rollout and return to the previous release
-    #[command(after_help = "Example:\n  nodectl abort shop")]
+    #[command(after_help = "Example:\n  nodectl rollout abort shop")]
     Abort(TargetOnly),
     /// Promote a canary or blue-green release to receive all traffic
     #[command(
         long_about = "Promote a canary or blue-green release to receive all traffic as soon as its \
          instances are ready, skipping the rest of the canary analysis.",
-        after_help = "Example:\n  nodectl promote shop"
+        after_help = "Example:\n  nodectl rollout promote shop"
     )]
     Promote(TargetOnly),
     /// Pause a rollout and its deadline
-    #[command(after_help = "Example:\n  nodectl pause shop")]
+    #[command(after_help = "Example:\n  nodectl rollout pause shop")]
     Pause(TargetOnly),
     /// Resume a paused rollout
-    #[command(after_help = "Example:\n  nodectl resume shop")]
+    #[command(after_help = "Example:\n  nodectl rollout resume shop")]
     Resume(TargetOnly),
     /// Show or set the traffic split between releases
     #[command(
@@ -195,8 +197,8 @@ pub enum Verb {
          increases once it has enough ready instances. The split lasts until the next deploy or \
          rollback, or until one release has all traffic. During a canary deployment, this sets the \
          canary's weight.",
-        after_help = "Examples:\n  nodectl traffic                    show the current split\n  \
-         nodectl traffic v12=90 v13=10\n  nodectl traffic v13=100 -a shop"
+        after_help = "Examples:\n  nodectl rollout traffic                    show the current split\n  \
+         nodectl rollout traffic v12=90 v13=10\n  nodectl rollout traffic v13=100 -a shop"
     )]
     Traffic(super::commands::deployments::traffic::TrafficArguments),
     /// Show the status of apps and instances
@@ -217,10 +219,10 @@ pub enum Verb {
          A time of day is in this machine's time zone, and a bare date is midnight UTC.")]
     Logs(LogsArguments),
     /// Ship logs to syslog, OTLP or Loki
-    #[command(subcommand, after_help = "Example:\n  nodectl log-sink ls")]
+    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-sink ls")]
     LogSink(super::commands::monitoring::log_sink::SinkVerb),
     /// Show or set how long logs are kept
-    #[command(subcommand, after_help = "Example:\n  nodectl log-retention set --age 14d")]
+    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-retention set --age 14d")]
     LogRetention(super::commands::monitoring::log_retention::RetentionVerb),
     /// Run a command inside an instance
     #[command(
@@ -236,8 +238,8 @@ pub enum Verb {
         long_about = "Forward local TCP ports to an instance, until Ctrl-C. The connections go through the API, \
          so the app needs no route, and may listen on localhost only. Each connection goes to an instance \
          that is running at that time.",
-        after_help = "Examples:\n  nodectl port-forward db 5432\n  nodectl port-forward shop/web.2 9000:8080\n  \
-        nodectl port-forward db :5432     choose a free local port"
+        after_help = "Examples:\n  nodectl app port-forward db 5432\n  nodectl app port-forward shop/web.2 9000:8080\n  \
+        nodectl app port-forward db :5432     choose a free local port"
     )]
     PortForward(super::commands::apps::port_forward::PortForwardArguments),
     /// Copy files to or from an instance
@@ -246,8 +248,8 @@ pub enum Verb {
          shell. An existing directory receives the source; any other destination is its new name. \
          DIR/. copies only the contents, and - is a tar archive on standard input or output.\n\nFiles \
          outside a volume are lost when the instance restarts.",
-        after_help = "Examples:\n  nodectl cp db:/data/dump.sql .\n  nodectl cp ./uploads shop/web.1:/data\n  \
-        nodectl cp shop:/data/. - | gzip > data.tar.gz"
+        after_help = "Examples:\n  nodectl app cp db:/data/dump.sql .\n  nodectl app cp ./uploads shop/web.1:/data\n  \
+        nodectl app cp shop:/data/. - | gzip > data.tar.gz"
     )]
     Cp(super::commands::apps::copy::CopyArguments),
     /// Run a one-off command with an app's image, config and secrets
@@ -257,7 +259,7 @@ pub enum Verb {
     )]
     Run(super::commands::apps::task::RunArguments),
     /// List, read and cancel one-off commands and builds
-    #[command(subcommand, after_help = "Example:\n  nodectl task ls")]
+    #[command(subcommand, after_help = "Example:\n  nodectl job task ls")]
     Task(super::commands::apps::task::TaskVerb),
     /// Manage scheduled jobs and one-off tasks
     #[command(
@@ -266,10 +268,10 @@ pub enum Verb {
     )]
     Job(super::commands::apps::job::JobVerb),
     /// Run an app's uptests against its instances now
-    #[command(after_help = "Example:\n  nodectl uptest shop")]
+    #[command(after_help = "Example:\n  nodectl app uptest shop")]
     Uptest(super::commands::apps::uptest::UptestArguments),
     /// Show live CPU, memory and request rates by app and node
-    #[command(after_help = "Example:\n  nodectl top")]
+    #[command(after_help = "Example:\n  nodectl app top")]
     Top(super::commands::monitoring::top::TopArguments),
     /// List and silence alerts, and configure their receivers
     #[command(subcommand, after_help = "Example:\n  nodectl alert ls")]
@@ -279,15 +281,15 @@ pub enum Verb {
     Dashboard(super::commands::monitoring::dashboard::DashboardArguments),
     /// Build an image with a Dockerfile or a buildpack
     #[command(
-        after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"
+        after_help = "Examples:\n  nodectl image build . -t shop:1.4\n  nodectl image build --target test --build-arg DEBUG=1"
     )]
     Build(super::commands::images::build::BuildArguments),
     /// Manage stacks, the base images that apps are built on
     #[command(
         subcommand,
-        after_help = "Examples:\n  nodectl stack create base --base debian:12 --script provision.sh\n  \
-        nodectl stack build base     run the script again on a fresh base\n  \
-        nodectl stack rebuild        rebuild the apps on outdated stacks"
+        after_help = "Examples:\n  nodectl image stack add base --base debian:12 --script provision.sh\n  \
+        nodectl image stack build base     run the script again on a fresh base\n  \
+        nodectl image stack rebuild        rebuild the apps on outdated stacks"
     )]
     Stack(super::commands::images::stack::StackVerb),
     /// Set the number of instances of a process
@@ -301,10 +303,10 @@ pub enum Verb {
     #[command(after_help = "Example:\n  nodectl restart shop/web")]
     Restart(TargetOnly),
     /// Stop all instances of an app without removing it
-    #[command(after_help = "Example:\n  nodectl stop shop")]
+    #[command(after_help = "Example:\n  nodectl app stop shop")]
     Stop(TargetOnly),
     /// Start a stopped app
-    #[command(after_help = "Example:\n  nodectl start shop")]
+    #[command(after_help = "Example:\n  nodectl app start shop")]
     Start(TargetOnly),
     /// List, change, stop, start and remove apps, and reach their files and ports
     #[command(subcommand)]
@@ -339,7 +341,7 @@ pub enum Verb {
     /// Create and manage Postgres and Valkey databases
     #[command(
         subcommand,
-        after_help = "Examples:\n  nodectl db create postgres main\n  nodectl db attach main -a shop"
+        after_help = "Examples:\n  nodectl db add postgres main\n  nodectl db attach main -a shop"
     )]
     Db(super::commands::databases::Verb),
     /// Deploy from GitHub, GitLab or Gitea on each push
@@ -370,17 +372,17 @@ pub enum Verb {
     Cluster(ClusterVerb),
     /// Simulate losing or adding nodes
     #[command(
-        after_help = "Examples:\n  nodectl simulate --lose node-3\n  nodectl simulate --lose zone-b\n  \
-        nodectl simulate --lose node-3 --add 2x8GB"
+        after_help = "Examples:\n  nodectl cluster simulate --lose node-3\n  nodectl cluster simulate --lose zone-b\n  \
+        nodectl cluster simulate --lose node-3 --add 2x8GB"
     )]
     Simulate(SimulateArguments),
     /// Even out stateless instances over zones and nodes
     #[command(
-        after_help = "Examples:\n  nodectl rebalance --dry-run\n  nodectl rebalance\n  nodectl rebalance --auto off"
+        after_help = "Examples:\n  nodectl cluster rebalance --dry-run\n  nodectl cluster rebalance\n  nodectl cluster rebalance --auto off"
     )]
     Rebalance(super::commands::nodes::rebalance::RebalanceArguments),
     /// Print a node's Prometheus metrics
-    #[command(after_help = "Examples:\n  nodectl metrics\n  nodectl metrics node-2")]
+    #[command(after_help = "Examples:\n  nodectl cluster metrics\n  nodectl cluster metrics node-2")]
     Metrics(MetricsArguments),
     /// Build, load and pull images; manage base images and registries
     #[command(subcommand)]
@@ -397,7 +399,7 @@ pub enum Verb {
     #[command(subcommand)]
     Import(super::commands::projects::import::ImportVerb),
     /// List, show, convert and remove Compose projects
-    #[command(subcommand, after_help = "Example:\n  nodectl project status shop")]
+    #[command(subcommand, after_help = "Example:\n  nodectl project show shop")]
     Project(super::commands::projects::manage::ProjectVerb),
     /// Add and search catalogues of ready-made apps
     #[command(

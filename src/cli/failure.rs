@@ -109,7 +109,7 @@ pub fn from_status(status: Status) -> anyhow::Error {
     let failure = match status.code() {
         Code::DeadlineExceeded | Code::Cancelled if message.is_empty() || message == "Timeout expired" => {
             Failure::new("timed out waiting for the node").kind(Code::DeadlineExceeded)
-                .hint("try again, or check that there is a leader with `nodectl cluster status`")
+                .hint("try again, or check that there is a leader with `nodectl cluster show`")
         }
         // The CLI always presents its login's certificate.
         Code::Unauthenticated if status.metadata().contains_key(UNAUTHENTICATED_KEY) => {

@@ -1,9 +1,8 @@
 //! The commands as users see them. `args.rs` declares each command once, in its released spelling; [`SPELLINGS`]
-//! moves it under a noun or gives it the usual verb. The help, the completions, the man pages and the commands that
-//! messages suggest all follow that table, and both spellings run the same code.
+//! moves it under a noun or gives it the usual verb. Both spellings run the same code. The CLI's own texts use the
+//! visible spelling, and [`respell`] translates the messages of nodes.
 
 use crate::args::Arguments;
-use clap::builder::{Resettable, StyledStr};
 use clap::{Command, CommandFactory};
 use std::ffi::OsString;
 
@@ -113,7 +112,7 @@ pub fn visible() -> Command {
         .version(env!("CARGO_PKG_VERSION"))
         .max_term_width(100)
         .args(all.get_arguments().cloned())
-        .subcommands(kept.cloned().map(respell_help))
+        .subcommands(kept.cloned())
 }
 
 /// Translates the words after `nodectl` to their declared spelling.
@@ -171,7 +170,6 @@ pub fn command_positions(words: &[OsString]) -> Vec<usize> {
 fn translate(words: &[OsString], rules: impl Iterator<Item = (&'static str, &'static str)>) -> Vec<OsString> {
     let (mut words, mut positions) = (words.to_vec(), command_positions(words));
     for (from, to) in rules {
-        // The cheap test comes first, because the help translates hundreds of examples.
         let noun = positions.first().map(|&first| words[first].as_encoded_bytes());
         if !noun.is_some_and(|noun| from.as_bytes().starts_with(noun)) {
             continue;
@@ -198,21 +196,6 @@ fn rename(command: Command, path: &[&str], name: &'static str) -> Command {
     }
 }
 
-fn respell_help(command: Command) -> Command {
-    fn new(text: Option<&StyledStr>) -> Resettable<StyledStr> {
-        text.map_or(Resettable::Reset, |text| Resettable::Value(respell(&text.to_string()).into()))
-    }
-    let (about, long_about, after) =
-        (new(command.get_about()), new(command.get_long_about()), new(command.get_after_help()));
-
-    command.about(about).long_about(long_about).after_help(after).mut_subcommands(respell_help).mut_args(
-        |arg| {
-            let (help, long_help) = (new(arg.get_help()), new(arg.get_long_help()));
-            arg.help(help).long_help(long_help)
-        },
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,6 +204,20 @@ mod tests {
     fn both_trees_are_valid() {
         declared().debug_assert();
         visible().debug_assert();
+    }
+
+    #[test]
+    fn help_is_written_in_the_visible_spelling() {
+        let root = visible();
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            let own = [command.get_about(), command.get_long_about(), command.get_after_help()];
+            let of_arguments = command.get_arguments().flat_map(|arg| [arg.get_help(), arg.get_long_help()]);
+            for text in own.into_iter().chain(of_arguments).flatten().map(ToString::to_string) {
+                assert_eq!(text, respell(&text));
+            }
+            commands.extend(command.get_subcommands());
+        }
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub async fn pause(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let reply = client.apps().await?.pause(request(message)).await.map_err(from_status)?.into_inner();
     if reply.changed && !out.is_json() {
         out.line(format!("paused the rollout of {target}"))?;
-        out.next(format!("nodectl resume {0}, or nodectl abort {0}", target.app));
+        out.next(format!("nodectl rollout resume {0}, or nodectl rollout abort {0}", target.app));
         return Ok(());
     }
     end(&out, &target, &reply, "pausing the rollout of", "is already paused")

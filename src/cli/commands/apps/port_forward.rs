@@ -90,7 +90,7 @@ fn read_operands(operands: &[String], app: Option<Target>) -> anyhow::Result<(Ta
     };
     if ports.is_empty() {
         return Err(Failure::usage("no port specified")
-            .hint(format!("nodectl port-forward {target} 8080"))
+            .hint(format!("nodectl app port-forward {target} 8080"))
             .into());
     }
     Ok((target, ports.iter().map(|text| parse_ports(text)).collect::<Result<_, _>>()?))

@@ -232,7 +232,7 @@ pub(crate) async fn finish(
 ) -> anyhow::Result<v1::Task> {
     let task = copy_output(events, stdout, <[u8]>::to_vec).await?;
     task.ok_or_else(|| {
-        Failure::new("the connection ended before the task did").hint("see `nodectl task ls`").into()
+        Failure::new("the connection ended before the task did").hint("see `nodectl job task ls`").into()
     })
 }
 
@@ -263,7 +263,7 @@ pub async fn manage(verb: TaskVerb, kind: &str, client: Client) -> anyhow::Resul
         &verb
         && !list(app.clone()).await?.iter().any(|task| task.id == *id)
     {
-        return Err(Failure::new(format!("{app} has no task {id}")).hint("see `nodectl task ls`").into());
+        return Err(Failure::new(format!("{app} has no task {id}")).hint("see `nodectl job task ls`").into());
     }
 
     match verb {

@@ -15,7 +15,7 @@ pub enum VolumeVerb {
     #[command(after_help = "Examples:\n  nodectl volume ls\n  nodectl volume ls shop")]
     Ls(VolumeLsArguments),
     /// Show a volume's details and disk usage
-    #[command(after_help = "Example:\n  nodectl volume inspect shop/data.1")]
+    #[command(after_help = "Example:\n  nodectl volume show shop/data.1")]
     Inspect(VolumeArguments),
     /// Delete an unused volume; it stays in the trash for a week, space permitting
     #[command(

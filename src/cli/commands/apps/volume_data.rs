@@ -31,7 +31,9 @@ pub enum VolumeDataVerb {
         force: bool,
     },
     /// Fill a volume that is not in use from a tar archive, which may be gzipped
-    #[command(after_help = "Example:\n  nodectl stop db && nodectl volume import db/data.1 data.tar --force")]
+    #[command(
+        after_help = "Example:\n  nodectl app stop db && nodectl volume import db/data.1 data.tar --force"
+    )]
     Import {
         #[command(flatten)]
         target: Target,
@@ -41,7 +43,7 @@ pub enum VolumeDataVerb {
     },
     /// Move a volume that is not in use to another node, with the other volumes of its instance
     #[command(
-        after_help = "Example:\n  nodectl stop db && nodectl volume move db/data.1 node-2 && nodectl start db"
+        after_help = "Example:\n  nodectl app stop db && nodectl volume move db/data.1 node-2 && nodectl app start db"
     )]
     Move {
         #[command(flatten)]
@@ -251,7 +253,7 @@ fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> any
 
     out.line(format!("volume {} is on {}", location.volume, location.node))?;
     out.next(format!(
-        "nodectl start {}, if it is stopped",
+        "nodectl app start {}, if it is stopped",
         location.volume.split('/').next().unwrap_or_default()
     ));
 

@@ -104,7 +104,7 @@ pub async fn undelete(args: VolumeUndeleteArguments, client: Client) -> anyhow::
     let reply = client.volume_lifecycle().await?.undelete(request_within(message, UNDELETE_WITHIN)).await;
 
     report(&out, &volume, reply.map_err(from_status)?.get_ref(), &format!("undeleted volume {volume}"))?;
-    out.next(format!("nodectl start {}, or deploy it again if it was removed", app_of(&volume)));
+    out.next(format!("nodectl app start {}, or deploy it again if it was removed", app_of(&volume)));
     Ok(())
 }
 

@@ -66,7 +66,7 @@ pub async fn list(args: ListFromArguments, client: &Client) -> anyhow::Result<()
     }
     if all().all(|series| series.backups.is_empty()) {
         out.line("no backups")?;
-        out.next(if reply.is_on { "nodectl backups status" } else { "nodectl backups set --store STORE" });
+        out.next(if reply.is_on { "nodectl backups show" } else { "nodectl backups set --store STORE" });
         return Ok(());
     }
 

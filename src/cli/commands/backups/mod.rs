@@ -28,7 +28,7 @@ pub enum Verb {
     )]
     Set(Box<store::SetArguments>),
     /// Show each volume's last backup, and what is failing
-    #[command(after_help = "Examples:\n  nodectl backups status\n  nodectl backups status shop")]
+    #[command(after_help = "Examples:\n  nodectl backups show\n  nodectl backups show shop")]
     Status(list::ListArguments),
     /// List backups
     #[command(alias = "list", after_help = "Examples:\n  nodectl backups ls\n  nodectl backups ls shop/data")]

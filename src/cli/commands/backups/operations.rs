@@ -186,7 +186,7 @@ async fn follow(
         let current = poll(client, &pending).await?;
         if current.len() < pending.len() {
             let failure = Failure::new("the cluster no longer knows this operation");
-            return Err(failure.hint("see `nodectl backups status` and `nodectl events`").into());
+            return Err(failure.hint("see `nodectl backups show` and `nodectl events`").into());
         }
 
         pending.clear();
@@ -230,7 +230,7 @@ async fn poll(client: &Client, pending: &[v1::BackupOperation]) -> anyhow::Resul
         };
         if since.elapsed() > OUTAGE_MAX {
             let failure = Failure::new(format!("could not learn the result: {error}"));
-            return Err(failure.hint("the work continues; see `nodectl backups status`").into());
+            return Err(failure.hint("the work continues; see `nodectl backups show`").into());
         }
         tokio::time::sleep(5 * POLL_INTERVAL).await;
     }

@@ -181,7 +181,7 @@ pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
             "the cluster had no recovery key; this one is shown only once, so store it outside the cluster",
         );
     }
-    out.next("nodectl backups status");
+    out.next("nodectl backups show");
     Ok(())
 }
 

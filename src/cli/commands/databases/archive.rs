@@ -183,7 +183,7 @@ async fn follow(
         let as_of = (reply.as_of_ms > 0).then(|| units::rfc3339(reply.as_of_ms));
         out.json(&CopyView { as_of, notes: reply.notes, database: status.into() })?;
     } else if args.detach {
-        out.next(format!("nodectl db status {name}"));
+        out.next(format!("nodectl db show {name}"));
     } else {
         out.line(format!("{name} is ready at {}:{}", status.host, status.port))?;
         out.next(format!("nodectl db connect {name}"));

@@ -222,7 +222,7 @@ async fn update(
                 "database {name} was not changed: {}",
                 plain(&last.last_failure)
             ))
-            .hint(format!("see `nodectl db status {name}` and `nodectl logs {name} --previous`"))
+            .hint(format!("see `nodectl db show {name}` and `nodectl logs {name} --previous`"))
             .into());
         }
         status = last;
@@ -258,7 +258,7 @@ fn finish(out: &Out, reply: DatabaseChangeReply, status: DatabaseStatus) -> anyh
     } else if status.state == "ready" {
         out.line(format!("{} is ready at {}:{}", status.name, status.host, status.port))
     } else {
-        out.next(format!("nodectl db status {}", status.name));
+        out.next(format!("nodectl db show {}", status.name));
         Ok(())
     }
 }
@@ -287,7 +287,7 @@ pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<Ex
     }
     if let Some(old) = reply.database.filter(|_| !args.purge && !reply.notes.is_empty()) {
         out.note(format!(
-            "to undo: nodectl volume undelete {name}/data && nodectl db create {} {name} --reuse-volumes --image {}",
+            "to undo: nodectl volume undelete {name}/data && nodectl db add {} {name} --reuse-volumes --image {}",
             old.engine,
             plain(&old.image)
         ));

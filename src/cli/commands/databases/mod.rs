@@ -33,15 +33,15 @@ use tonic::{Code, Status};
 #[derive(Subcommand, Debug)]
 pub enum Verb {
     /// Create a database, and wait until it is ready
-    #[command(after_help = "Examples:\n  nodectl db create postgres main\n  \
-        nodectl db create postgres main --members 3 --memory 2GB --image postgres:17\n  \
-        nodectl db create valkey cache")]
+    #[command(after_help = "Examples:\n  nodectl db add postgres main\n  \
+        nodectl db add postgres main --members 3 --memory 2GB --image postgres:17\n  \
+        nodectl db add valkey cache")]
     Create(change::CreateArguments),
     /// List databases
     #[command(after_help = "Example:\n  nodectl db ls -o json")]
     Ls(ReadArguments),
     /// Show a database's connections, size, members and backups
-    #[command(after_help = "Example:\n  nodectl db status main")]
+    #[command(after_help = "Example:\n  nodectl db show main")]
     Status(status::StatusArguments),
     /// Give an app the database's URL, and roll the app out
     #[command(
@@ -60,7 +60,9 @@ pub enum Verb {
     )]
     Connect(session::ConnectArguments),
     /// Print the URL that apps connect with, including the password
-    #[command(after_help = "Example:\n  nodectl db url main --host 127.0.0.1     for `nodectl port-forward`")]
+    #[command(
+        after_help = "Example:\n  nodectl db url main --host 127.0.0.1     for `nodectl app port-forward`"
+    )]
     Url(session::UrlArguments),
     /// Replace the password that apps use, and roll them out without downtime
     #[command(
@@ -196,7 +198,9 @@ async fn follow_apps(out: &Out, client: &Client, apps: &[RolledApp]) -> anyhow::
     let is_stopped =
         |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if Reason::AppStopped.is_in(reason));
     for RolledApp { app, .. } in apps.iter().filter(is_stopped) {
-        out.note(format!("warning: {app} cannot connect after `nodectl start`, until it is deployed again"));
+        out.note(format!(
+            "warning: {app} cannot connect after `nodectl app start`, until it is deployed again"
+        ));
     }
     Ok(code == ExitCode::SUCCESS)
 }

@@ -271,7 +271,7 @@ impl Primary {
             {
                 let message =
                     format!("database {name} has no primary ({}): {}", status.state, plain(&status.reason));
-                return Err(Failure::new(message).hint(format!("nodectl db status {name}")).into());
+                return Err(Failure::new(message).hint(format!("nodectl db show {name}")).into());
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }

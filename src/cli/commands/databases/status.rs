@@ -89,7 +89,7 @@ pub async fn list(args: ReadArguments, client: &Client) -> anyhow::Result<()> {
     }
     if databases.is_empty() {
         out.line("no databases")?;
-        out.next("nodectl db create postgres NAME");
+        out.next("nodectl db add postgres NAME");
         return Ok(());
     }
 

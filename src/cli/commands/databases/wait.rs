@@ -34,7 +34,7 @@ pub(super) async fn until(
     tokio::select! {
         status = poll(out, client, name, is_done) => status.map(Some),
         _ = tokio::signal::ctrl_c() => {
-            say(Tone::Warn, &format!("\nthis continues in the background: see `nodectl db status {name}`"));
+            say(Tone::Warn, &format!("\nthis continues in the background: see `nodectl db show {name}`"));
             Ok(None)
         }
     }

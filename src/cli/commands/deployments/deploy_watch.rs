@@ -52,7 +52,9 @@ pub async fn follow(
             );
             say(
                 Tone::Plain,
-                &format!("  follow it: nodectl status {app} --watch\n  cancel it: nodectl abort {app}"),
+                &format!(
+                    "  follow it: nodectl status {app} --watch\n  cancel it: nodectl rollout abort {app}"
+                ),
             );
             Ok(ExitCode::from(INTERRUPTED))
         }

@@ -27,8 +27,8 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(120);
 pub enum PreviewVerb {
     /// Deploy a directory, an image or a pull request as a preview, or update one
     #[command(
-        after_help = "Examples:\n  nodectl preview create new-checkout              this directory, as APP-new-checkout\n  \
-        nodectl preview create demo --image shop:1.5 -a shop --preview-ttl 2h\n  nodectl preview create --pr 12 -a shop"
+        after_help = "Examples:\n  nodectl preview add new-checkout              this directory, as APP-new-checkout\n  \
+        nodectl preview add demo --image shop:1.5 -a shop --preview-ttl 2h\n  nodectl preview add --pr 12 -a shop"
     )]
     Create(Box<CreateArguments>),
     /// Allow the preview of one commit of a pull request from a fork
@@ -124,7 +124,7 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
     if let Some(number) = args.pr {
         if args.preview != PreviewArguments::default() {
             return Err(Failure::usage(
-                "a pull request takes its --preview-… options from `nodectl repo connect`",
+                "a pull request takes its --preview-… options from `nodectl git repo add`",
             )
             .into());
         }

@@ -26,24 +26,24 @@ pub enum RepoVerb {
         long_about = "Deploy each push to a branch, and give each pull request a preview. The branch's newest \
          commit is deployed at once.\n\nIf the app is connected already, options and credentials that you leave \
          out are kept, but previews get only the config sets, secrets, dependencies and database that you name.",
-        after_help = "Examples:\n  nodectl repo connect https://github.com/acme/shop -a shop --token-stdin\n  \
-        nodectl repo connect git@github.com:acme/shop.git --branch main -a shop\n  \
-        nodectl repo connect https://gitlab.com/acme/all -a api --dir services/api --watch lib"
+        after_help = "Examples:\n  nodectl git repo add https://github.com/acme/shop -a shop --token-stdin\n  \
+        nodectl git repo add git@github.com:acme/shop.git --branch main -a shop\n  \
+        nodectl git repo add https://gitlab.com/acme/all -a api --dir services/api --watch lib"
     )]
     Connect(Box<ConnectArguments>),
     /// Change some options of a connection, and deploy the branch again
     #[command(
         long_about = "Change some options of a connection, keep all others, and deploy the branch again. A \
          repeatable option replaces its earlier values. Without options, it only repeats the deploy.",
-        after_help = "Examples:\n  nodectl repo set --token-stdin -a shop\n  nodectl repo set --branch stable\n  \
-        nodectl repo set --unset watch"
+        after_help = "Examples:\n  nodectl git repo set --token-stdin -a shop\n  nodectl git repo set --branch stable\n  \
+        nodectl git repo set --unset watch"
     )]
     Set(Box<SetArguments>),
     /// List the connected apps, with their newest commits
-    #[command(after_help = "Example:\n  nodectl repo ls")]
+    #[command(after_help = "Example:\n  nodectl git repo ls")]
     Ls(ListArguments),
     /// Stop deploying an app from its repository, and remove the previews of its pull requests
-    #[command(after_help = "Example:\n  nodectl repo disconnect -a shop")]
+    #[command(after_help = "Example:\n  nodectl git repo rm -a shop")]
     Disconnect {
         /// App name [default: the app in ./nodectl.toml]
         #[arg(value_name = "APP", value_parser = parse_app)]
@@ -311,7 +311,7 @@ fn show_connected(out: &Out, reply: v1::ConnectRepositoryReply) -> anyhow::Resul
              requests:\n  URL     {url}\n  secret  {secret}"
         ),
     })?;
-    out.next(format!("nodectl repo ls -a {}", repository.app));
+    out.next(format!("nodectl git repo ls -a {}", repository.app));
     Ok(())
 }
 

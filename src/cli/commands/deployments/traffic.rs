@@ -98,7 +98,7 @@ pub async fn run(args: TrafficArguments, client: Client) -> anyhow::Result<()> {
     }
 
     out.line(format!("splitting traffic for {app} {texts} once the instances are ready"))?;
-    out.next(format!("nodectl traffic -a {app}"));
+    out.next(format!("nodectl rollout traffic -a {app}"));
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  nodectl validate\n  nodectl validate deploy shop/nodectl.toml")]
+#[command(after_help = "Examples:\n  nodectl app validate\n  nodectl app validate deploy shop/nodectl.toml")]
 pub struct ValidateArguments {
     /// Manifests, Compose files, or directories as for `apply`
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath, default_value = ".")]

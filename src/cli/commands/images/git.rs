@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 pub enum KeyVerb {
     /// Allow SSH public keys to deploy with git push
     #[command(
-        after_help = "Examples:\n  nodectl key add ~/.ssh/id_ed25519.pub\n  nodectl key add ci.pub --app shop"
+        after_help = "Examples:\n  nodectl git key add ~/.ssh/id_ed25519.pub\n  nodectl git key add ci.pub --app shop"
     )]
     Add {
         /// Public keys, one per line; - reads standard input
@@ -33,10 +33,10 @@ pub enum KeyVerb {
         output: OutputArguments,
     },
     /// List the keys
-    #[command(after_help = "Example:\n  nodectl key ls")]
+    #[command(after_help = "Example:\n  nodectl git key ls")]
     Ls(OutputOnly),
     /// Remove a key
-    #[command(after_help = "Example:\n  nodectl key rm ada@laptop")]
+    #[command(after_help = "Example:\n  nodectl git key rm ada@laptop")]
     Rm {
         /// A fingerprint, or a name to remove all keys that have it
         key: String,
@@ -202,8 +202,10 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         out.note(format!("a push deploys the directory {subdirectory}"));
     }
     out.note(match (args.https, cluster.keys.is_empty()) {
-        (true, _) => "the password is a token from `nodectl token create --kind push`".to_owned(),
-        (false, true) => "no SSH key may push yet: run `nodectl key add ~/.ssh/id_ed25519.pub`".to_owned(),
+        (true, _) => "the password is a token from `nodectl user token add --kind push`".to_owned(),
+        (false, true) => {
+            "no SSH key may push yet: run `nodectl git key add ~/.ssh/id_ed25519.pub`".to_owned()
+        }
         (false, false) => format!("the host key is {}", cluster.host_key),
     });
     out.next(format!("git push {} main", args.remote));

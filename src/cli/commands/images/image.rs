@@ -42,7 +42,7 @@ pub enum ImageVerb {
     #[command(after_help = "Example:\n  nodectl image gc --dry-run")]
     Gc(ImageGcArguments),
     /// Show an image's details
-    #[command(after_help = "Example:\n  nodectl image inspect shop:1.4")]
+    #[command(after_help = "Example:\n  nodectl image show shop:1.4")]
     Inspect(ImageArguments),
 }
 

@@ -18,19 +18,21 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
 #[derive(Subcommand, Debug)]
 pub enum RegistryVerb {
     /// Store credentials for a registry, encrypted
-    #[command(after_help = "Examples:\n  nodectl registry login ghcr.io\n  \
-        echo \"$TOKEN\" | nodectl registry login ghcr.io -u ann --password-stdin\n  \
-        nodectl registry login 123456789012.dkr.ecr.us-east-1.amazonaws.com --credential-helper ecr-login")]
+    #[command(after_help = "Examples:\n  nodectl image registry login ghcr.io\n  \
+        echo \"$TOKEN\" | nodectl image registry login ghcr.io -u ann --password-stdin\n  \
+        nodectl image registry login 123456789012.dkr.ecr.us-east-1.amazonaws.com --credential-helper ecr-login")]
     Login(LoginArguments),
     /// Remove the credentials for a registry
-    #[command(after_help = "Example:\n  nodectl registry logout ghcr.io")]
+    #[command(after_help = "Example:\n  nodectl image registry logout ghcr.io")]
     Logout(HostArguments),
     /// Set a registry's mirrors or private CA, or allow plain HTTP
-    #[command(after_help = "Examples:\n  nodectl registry set docker.io --mirror mirror.example.com\n  \
-        nodectl registry set registry.example.com --ca ca.pem")]
+    #[command(
+        after_help = "Examples:\n  nodectl image registry set docker.io --mirror mirror.example.com\n  \
+        nodectl image registry set registry.example.com --ca ca.pem"
+    )]
     Set(SetArguments),
     /// List registries that have credentials or settings
-    #[command(after_help = "Example:\n  nodectl registry ls")]
+    #[command(after_help = "Example:\n  nodectl image registry ls")]
     Ls(OutputOnly),
 }
 
@@ -108,7 +110,8 @@ pub async fn run(verb: RegistryVerb, client: Client) -> anyhow::Result<()> {
 
 fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest> {
     let usage = |problem: &str| {
-        Failure::usage(problem).hint("echo \"$TOKEN\" | nodectl registry login HOST -u NAME --password-stdin")
+        Failure::usage(problem)
+            .hint("echo \"$TOKEN\" | nodectl image registry login HOST -u NAME --password-stdin")
     };
     if args.password.is_some() {
         return Err(usage("a password in an argument is visible to other users of this machine").into());

@@ -14,12 +14,12 @@ use serde_json::json;
 #[derive(Subcommand, Debug)]
 pub enum RetentionVerb {
     /// Show the limits in effect
-    #[command(after_help = "Example:\n  nodectl log-retention show -a shop")]
+    #[command(after_help = "Example:\n  nodectl cluster log-retention show -a shop")]
     Show(ShowArguments),
     /// Change limits; lines beyond them are deleted at once
     #[command(after_help = "A value of \"default\" removes the setting.\n\n\
-        Examples:\n  nodectl log-retention set --age 14d --node-size 10GB\n  \
-        nodectl log-retention set -a shop --age 30d --size 2GB")]
+        Examples:\n  nodectl cluster log-retention set --age 14d --node-size 10GB\n  \
+        nodectl cluster log-retention set -a shop --age 30d --size 2GB")]
     Set(SetArguments),
 }
 

@@ -27,16 +27,16 @@ pub enum SinkVerb {
         after_help = "A sink gets the logs of every tenant, unless -a or a tenant other than default is selected.\n\
         A URL or header of - is read from standard input, which keeps it out of the shell's history.\n\n\
         Examples:\n  \
-        nodectl log-sink add archive --syslog syslog+tls://logs.example.com:6514 --ca ca.pem\n  \
-        nodectl log-sink add otel --otlp http://collector.example.com:4318\n  \
-        nodectl log-sink add grafana --loki https://1234@logs.example.com --password-stdin"
+        nodectl cluster log-sink add archive --syslog syslog+tls://logs.example.com:6514 --ca ca.pem\n  \
+        nodectl cluster log-sink add otel --otlp http://collector.example.com:4318\n  \
+        nodectl cluster log-sink add grafana --loki https://1234@logs.example.com --password-stdin"
     )]
     Add(Box<AddArguments>),
     /// List sinks with their backlogs and errors
-    #[command(after_help = "Example:\n  nodectl log-sink ls")]
+    #[command(after_help = "Example:\n  nodectl cluster log-sink ls")]
     Ls(OutputOnly),
     /// Remove a sink; lines that are still waiting are not sent
-    #[command(after_help = "Example:\n  nodectl log-sink rm archive")]
+    #[command(after_help = "Example:\n  nodectl cluster log-sink rm archive")]
     Rm(RemoveArguments),
 }
 
@@ -78,7 +78,7 @@ pub struct AddArguments {
 
 #[derive(Args, Debug)]
 pub struct RemoveArguments {
-    /// The name shown by `nodectl log-sink ls`
+    /// The name shown by `nodectl cluster log-sink ls`
     name: String,
     #[command(flatten)]
     output: OutputArguments,
@@ -130,7 +130,7 @@ async fn add(args: AddArguments, logs: &mut Logs) -> anyhow::Result<()> {
             let error = plain(&status.error);
             say(Tone::Warn, &format!("warning: {} cannot deliver, and keeps trying: {error}", status.node));
         }
-        None => out.next("nodectl log-sink ls"),
+        None => out.next("nodectl cluster log-sink ls"),
     }
     Ok(())
 }
@@ -171,7 +171,7 @@ fn show_list(out: &Out, sinks: &[v1::LogSink]) -> anyhow::Result<()> {
         return out.json(&json!({"sinks": sinks.iter().map(to_json).collect::<Vec<_>>()}));
     }
     if sinks.is_empty() {
-        out.note("there are no log sinks: see `nodectl log-sink add --help`");
+        out.note("there are no log sinks: see `nodectl cluster log-sink add --help`");
         return Ok(());
     }
 

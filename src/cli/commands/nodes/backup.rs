@@ -197,7 +197,7 @@ fn print_summary(
         (true, true) => "it includes images and the data of volumes",
     });
     out.next(format!(
-        "to restore, run nodectl restore {} --recovery-key-file FILE on an empty machine",
+        "to restore, run nodectl cluster restore {} --recovery-key-file FILE on an empty machine",
         file.display()
     ));
     Ok(())
@@ -329,7 +329,7 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
          one with the highest term, then the highest index",
         );
         out.note("stop the other servers first, or they could regain quorum and run as a second cluster");
-        out.next(format!("nodectl recover --data-dir {} --yes", data_dir.display()));
+        out.next(format!("nodectl cluster recover --data-dir {} --yes", data_dir.display()));
     }
 
     Ok(())

@@ -25,7 +25,7 @@ pub enum ChaosVerb {
     /// Partition nodes from all others, or from those listed after `from`
     Partition(ChaosPartitionArguments),
     /// Add latency or packet loss to outgoing traffic
-    #[command(after_help = "Example:\n  nodectl chaos slow node-2 zone-c --delay 50ms --loss 5%")]
+    #[command(after_help = "Example:\n  nodectl cluster chaos slow node-2 zone-c --delay 50ms --loss 5%")]
     Slow(ChaosSlowArguments),
     /// Remove partitions, latency and packet loss
     Heal(ChaosHealArguments),

@@ -20,7 +20,7 @@ pub struct MetricsArguments {
 #[derive(Subcommand, Debug)]
 pub enum ClusterVerb {
     /// Show the leader, nodes and fault tolerance
-    #[command(after_help = "Example:\n  nodectl cluster status")]
+    #[command(after_help = "Example:\n  nodectl cluster show")]
     Status(OutputOnly),
     /// Replace the CA key and the cluster key, while apps keep serving
     #[command(
@@ -187,7 +187,7 @@ fn survives(out: &Out, description: &str, survival: &Survival) -> String {
                 format!("volumes pin {}{more} to {without}", short.pinned[0])
             }
             (0, 0) => format!(
-                "some instances on {without} could not be rescheduled: see `nodectl simulate --lose {without}`"
+                "some instances on {without} could not be rescheduled: see `nodectl cluster simulate --lose {without}`"
             ),
             (0, cpus) => format!("short {} cpu without {without}", units::cpus(cpus)),
             (bytes, _) => format!("short {} without {without}", units::bytes(bytes)),
@@ -231,7 +231,7 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
 
     if reply.without_quorum {
         let text = "the cluster would lose quorum: surviving instances keep running, but nothing is \
-         rescheduled until enough servers return or you run `nodectl recover`. After that:";
+         rescheduled until enough servers return or you run `nodectl cluster recover`. After that:";
         out.line(out.paint.paint(Tone::Bad, text))?;
     }
 

@@ -54,7 +54,7 @@ pub struct MemberArguments {
     /// Lifetime of node certificates; renewed after two thirds of it [default: 24h]
     #[arg(long, value_name = "DURATION")]
     pub certificate_life: Option<String>,
-    /// Enroll the node and exit; run it with `nodectl service install` or `nodectl node run`
+    /// Enroll the node and exit; run it with `nodectl node service install` or `nodectl node run`
     #[arg(long)]
     pub no_run: bool,
     /// Run the node as a systemd service, which survives logout and reboot
@@ -86,7 +86,7 @@ pub struct InitArguments {
     /// Write the recovery key to a new file instead of printing it
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: Option<PathBuf>,
-    /// Do not create tokens; use `nodectl token create` later
+    /// Do not create tokens; use `nodectl user token add` later
     #[arg(long)]
     pub no_tokens: bool,
 }

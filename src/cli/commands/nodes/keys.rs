@@ -32,7 +32,7 @@ fn parse_command(text: &str) -> Result<String, String> {
 #[derive(Subcommand, Debug)]
 pub enum KeysVerb {
     /// Show whether the keys are wrapped, and check that the key service unwraps them
-    #[command(after_help = "Example:\n  nodectl node keys status")]
+    #[command(after_help = "Example:\n  nodectl node keys show")]
     Status(LocalArguments),
     /// Wrap the stopped node's keys, change its key service, or without flags wrap them anew
     #[command(after_help = "Example:\n  nodectl node keys wrap \\\n    \

@@ -70,7 +70,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
         "logged in to cluster {}{saved}; commands now use this cluster{tenant}",
         &cluster[..8]
     ))?;
-    out.next("nodectl cluster status");
+    out.next("nodectl cluster show");
 
     Ok(())
 }
@@ -90,7 +90,7 @@ pub(super) async fn with_token(
                 kind => format!("joining a {kind}"),
             }
         ))
-        .hint("create an operator token on a server: nodectl token create --kind operator")
+        .hint("create an operator token on a server: nodectl user token add --kind operator")
         .into());
     }
 

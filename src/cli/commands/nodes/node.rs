@@ -326,7 +326,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         // With a login, any server may respond, so the responder need not be the local node.
         None if client.is_far()? => {
             return Err(Failure::usage("--node is required when logged in remotely")
-                .hint("nodectl leave --node NAME (see `nodectl node ls`)")
+                .hint("nodectl node leave --node NAME (see `nodectl node ls`)")
                 .into());
         }
         None => status.answered_by,

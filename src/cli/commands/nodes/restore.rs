@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// File from `nodectl backup`, or from `backups` in a server's data directory
+    /// File from `nodectl backups export`, or from `backups` in a server's data directory
     #[arg(value_hint = ValueHint::FilePath, required_unless_present = "from", conflicts_with = "StoreArguments")]
     pub file: Option<PathBuf>,
     /// Store of scheduled backups, as given to `nodectl backups set`: s3://BUCKET/PREFIX or a directory

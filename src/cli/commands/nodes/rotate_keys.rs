@@ -179,10 +179,10 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
         )?;
     }
     item("logins and tokens that were saved on that machine, and any access gained before now: check `nodectl \
-         audit`, `nodectl token ls` and `nodectl node ls`".into())?;
+         audit`, `nodectl user token ls` and `nodectl node ls`".into())?;
 
     out.note("earlier backups still restore, and bring the old keys back");
-    out.next(if view.has_backup_store { "nodectl backups run" } else { "nodectl backup FILE" });
+    out.next(if view.has_backup_store { "nodectl backups run" } else { "nodectl backups export FILE" });
     Ok(())
 }
 

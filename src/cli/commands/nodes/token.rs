@@ -14,9 +14,9 @@ use std::time::Duration;
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
     /// Create a token; it is shown only once
-    #[command(after_help = "Examples:\n  nodectl token create --kind worker --expires 1h --uses 3\n  \
-                            nodectl token create --kind push --role deployer --app shop\n  \
-                            nodectl token create --kind operator --app shop --expires 90d --login-expires 1h")]
+    #[command(after_help = "Examples:\n  nodectl user token add --kind worker --expires 1h --uses 3\n  \
+                            nodectl user token add --kind push --role deployer --app shop\n  \
+                            nodectl user token add --kind operator --app shop --expires 90d --login-expires 1h")]
     Create(TokenCreateArguments),
     /// List tokens and their use
     Ls(OutputOnly),
@@ -277,7 +277,8 @@ pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let id = args.token.parse::<nodectl_pki::Token>().map_or(args.token, |token| token.id);
     let known = tokens.list(request(v1::ListTokensRequest {})).await.map_err(from_status)?.into_inner();
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
-    let old = old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl token ls`")))?;
+    let old =
+        old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl user token ls`")))?;
     let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
 
     let uses = old.uses_left.map(|left| left + old.used);

@@ -74,7 +74,7 @@ pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyho
     let apps = manage::list_apps(&client).await.map(|reply| reply.apps).unwrap_or_default();
     show_summary(&out, &project, &steps, &apps)?;
     if code == ExitCode::SUCCESS {
-        out.next(format!("nodectl project status {}", project.name));
+        out.next(format!("nodectl project show {}", project.name));
     } else {
         out.note("the services that were deployed keep running; deploy again to continue");
     }

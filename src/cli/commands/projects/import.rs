@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 #[derive(Subcommand, Debug)]
 pub enum ImportVerb {
     /// Write SERVICE.nodectl.toml beside a Docker Compose file, for each of its services
-    #[command(after_help = "Example:\n  nodectl import compose compose.yaml")]
+    #[command(after_help = "Example:\n  nodectl project convert compose.yaml")]
     Compose(ComposeArguments),
 }
 

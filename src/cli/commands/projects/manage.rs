@@ -24,7 +24,7 @@ pub enum ProjectVerb {
     #[command(after_help = "Example:\n  nodectl project ls -o json")]
     Ls(OutputOnly),
     /// Show the services of a project
-    #[command(visible_alias = "ps", after_help = "Example:\n  nodectl project status shop")]
+    #[command(visible_alias = "ps", after_help = "Example:\n  nodectl project show shop")]
     Status(StatusArguments),
     /// Remove a project's apps, and wait until they are gone
     #[command(after_help = "Example:\n  nodectl project rm shop --volumes")]

@@ -42,7 +42,7 @@ pub fn show(out: &Out, project: &Project) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks a Compose file for `nodectl validate`.
+/// Checks a Compose file for `nodectl app validate`.
 pub fn validate(file: &Path, out: &Out) -> Vec<ManifestError> {
     let error = |key: &str, message: String| ManifestError {
         file: file.display().to_string(),

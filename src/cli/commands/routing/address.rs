@@ -12,15 +12,15 @@ use serde_json::{Value, json};
 pub enum AddressVerb {
     /// Add an address that one healthy node holds at a time
     #[command(after_help = "Examples:\n  \
-        nodectl address add 192.0.2.10/24\n  \
-        nodectl address add 2001:db8::10/64\n  \
-        nodectl address add 203.0.113.7/32 --interface eth0 --routed")]
+        nodectl ingress address add 192.0.2.10/24\n  \
+        nodectl ingress address add 2001:db8::10/64\n  \
+        nodectl ingress address add 203.0.113.7/32 --interface eth0 --routed")]
     Add(AddArguments),
     /// List floating addresses and their holders
-    #[command(after_help = "Example:\n  nodectl address ls")]
+    #[command(after_help = "Example:\n  nodectl ingress address ls")]
     Ls(OutputOnly),
     /// Remove a floating address
-    #[command(after_help = "Example:\n  nodectl address rm 192.0.2.10")]
+    #[command(after_help = "Example:\n  nodectl ingress address rm 192.0.2.10")]
     Rm(RemoveArguments),
 }
 
@@ -41,7 +41,7 @@ pub struct AddArguments {
 
 #[derive(Args, Debug)]
 pub struct RemoveArguments {
-    /// An address shown by `nodectl address ls`
+    /// An address shown by `nodectl ingress address ls`
     #[arg(value_name = "IP")]
     address: String,
     #[command(flatten)]
@@ -88,7 +88,7 @@ fn show_list(out: &Out, addresses: &[v1::FloatingAddress]) -> anyhow::Result<()>
         return out.json(&json!({"addresses": addresses.iter().map(to_json).collect::<Vec<_>>()}));
     }
     if addresses.is_empty() {
-        out.note("there are no floating addresses: see `nodectl address add --help`");
+        out.note("there are no floating addresses: see `nodectl ingress address add --help`");
         return Ok(());
     }
 

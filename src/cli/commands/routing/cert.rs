@@ -17,16 +17,16 @@ const FILE_BYTES_MAX: u64 = 256 * 1024;
 #[derive(Subcommand, Debug)]
 pub enum CertVerb {
     /// Upload a certificate, or replace the one of the same name
-    #[command(after_help = "Example:\n  nodectl cert add --cert fullchain.pem --key privkey.pem")]
+    #[command(after_help = "Example:\n  nodectl ingress cert add --cert fullchain.pem --key privkey.pem")]
     Add(AddArguments),
     /// List certificates, and hosts that are waiting for one
-    #[command(after_help = "Example:\n  nodectl cert ls")]
+    #[command(after_help = "Example:\n  nodectl ingress cert ls")]
     Ls(OutputOnly),
     /// Remove a certificate
-    #[command(after_help = "Example:\n  nodectl cert rm '*.example.com'")]
+    #[command(after_help = "Example:\n  nodectl ingress cert rm '*.example.com'")]
     Rm(NameArguments),
     /// Order an automatic certificate now, such as after fixing DNS
-    #[command(after_help = "Example:\n  nodectl cert renew shop.example.com")]
+    #[command(after_help = "Example:\n  nodectl ingress cert renew shop.example.com")]
     Renew(NameArguments),
 }
 
@@ -47,7 +47,7 @@ pub struct AddArguments {
 
 #[derive(Args, Debug)]
 pub struct NameArguments {
-    /// The name shown by `nodectl cert ls`
+    /// The name shown by `nodectl ingress cert ls`
     name: String,
     #[command(flatten)]
     output: OutputArguments,

@@ -175,7 +175,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
         .filter(|domain| !domain.advice.is_empty())
         .for_each(|domain| out.note(plain(&domain.advice)));
     if domains.iter().any(|domain| !matches!(domain.certificate.as_str(), "" | "valid")) {
-        out.next("nodectl cert ls");
+        out.next("nodectl ingress cert ls");
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ enum Problem {
     )]
     RedirectLoop(&'static str),
     #[error(
-        "{cdn} answers with status {status} instead of this cluster's response; check its origin address, the firewalls and `nodectl cert ls`"
+        "{cdn} answers with status {status} instead of this cluster's response; check its origin address, the firewalls and `nodectl ingress cert ls`"
     )]
     Origin { cdn: &'static str, status: u16 },
 }

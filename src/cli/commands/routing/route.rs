@@ -11,11 +11,14 @@ use serde_json::{Value, json};
 #[derive(Subcommand, Debug)]
 pub enum RouteVerb {
     /// List the routing rules in the order in which they are tried
-    #[command(alias = "list", after_help = "Examples:\n  nodectl route ls\n  nodectl route ls shop -o json")]
+    #[command(
+        alias = "list",
+        after_help = "Examples:\n  nodectl ingress route ls\n  nodectl ingress route ls shop -o json"
+    )]
     Ls(ListArguments),
     /// Show the rules tried for a URL, and the instances that would serve it
     #[command(
-        after_help = "Examples:\n  nodectl route explain https://shop.example.com/cart\n  nodectl route explain -X POST -H 'X-Beta: 1' shop.example.com/api"
+        after_help = "Examples:\n  nodectl ingress route explain https://shop.example.com/cart\n  nodectl ingress route explain -X POST -H 'X-Beta: 1' shop.example.com/api"
     )]
     Explain(ExplainArguments),
 }

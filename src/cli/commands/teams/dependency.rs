@@ -22,38 +22,38 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Subcommand, Debug)]
 pub enum DependencyVerb {
     /// List the requests that the tenant has made and received
-    #[command(after_help = "Example:\n  nodectl dependency ls")]
+    #[command(after_help = "Example:\n  nodectl network dependency ls")]
     Ls(ListArguments),
     /// Ask another tenant to let your app use one of its apps
     #[command(
-        after_help = "Examples:\n  nodectl dependency request billing/api -a shop --reason 'Card payments'\n  \
-        nodectl dependency request billing/api --environment staging --wait"
+        after_help = "Examples:\n  nodectl network dependency request billing/api -a shop --reason 'Card payments'\n  \
+        nodectl network dependency request billing/api --environment staging --wait"
     )]
     Request(RequestArguments),
     /// Take back a request, or give up an approval
-    #[command(after_help = "Example:\n  nodectl dependency withdraw billing/api -a shop")]
+    #[command(after_help = "Example:\n  nodectl network dependency withdraw billing/api -a shop")]
     Withdraw(Selection),
     /// Let another tenant's app connect to yours, optionally with values such as credentials
-    #[command(after_help = "Examples:\n  nodectl dependency approve store/shop -a api\n  \
-        nodectl dependency approve store/shop -a api TOKEN     prompts for the value\n  \
-        nodectl dependency approve store/shop -a api --environment production --from-file shop.env")]
+    #[command(after_help = "Examples:\n  nodectl network dependency approve store/shop -a api\n  \
+        nodectl network dependency approve store/shop -a api TOKEN     prompts for the value\n  \
+        nodectl network dependency approve store/shop -a api --environment production --from-file shop.env")]
     Approve(ValueArguments),
     /// Refuse a pending request
     #[command(
-        after_help = "Example:\n  nodectl dependency refuse store/shop -a api --reason 'Use billing/api-v2'"
+        after_help = "Example:\n  nodectl network dependency refuse store/shop -a api --reason 'Use billing/api-v2'"
     )]
     Refuse(AnswerArguments),
     /// End an approval, and close the connections that relied on it
-    #[command(after_help = "Example:\n  nodectl dependency revoke store/shop -a api")]
+    #[command(after_help = "Example:\n  nodectl network dependency revoke store/shop -a api")]
     Revoke(AnswerArguments),
     /// Set values of an approval, and roll them out to the other tenant's app
     #[command(
         group(ArgGroup::new("source").args(["names", "from_file"]).multiple(true).required(true)),
-        after_help = "Example:\n  pass show shop | nodectl dependency set store/shop -a api TOKEN"
+        after_help = "Example:\n  pass show shop | nodectl network dependency set store/shop -a api TOKEN"
     )]
     Set(ValueArguments),
     /// Remove values of an approval, and roll that out
-    #[command(after_help = "Example:\n  nodectl dependency unset store/shop -a api TOKEN")]
+    #[command(after_help = "Example:\n  nodectl network dependency unset store/shop -a api TOKEN")]
     Unset(UnsetArguments),
 }
 
@@ -322,7 +322,7 @@ async fn list(args: ListArguments, service: &mut Service) -> anyhow::Result<Exit
         out.json(&json!({ "dependencies": views.iter().map(to_json).collect::<Vec<_>>() }))?;
     } else if views.is_empty() {
         out.line("no dependency requests")?;
-        out.next("nodectl dependency request TENANT/APP");
+        out.next("nodectl network dependency request TENANT/APP");
     } else {
         out.table(&table(&views))?;
     }
@@ -332,7 +332,7 @@ async fn list(args: ListArguments, service: &mut Service) -> anyhow::Result<Exit
         let app = view.provider.rsplit('/').next().unwrap_or_default();
         let flag = if view.environment.is_empty() { "" } else { " --environment " };
         out.next(plain(&format!(
-            "nodectl dependency approve {} -a {app}{flag}{}",
+            "nodectl network dependency approve {} -a {app}{flag}{}",
             view.consumer, view.environment
         )));
     }

@@ -23,18 +23,18 @@ pub enum OidcVerb {
     Show(OutputOnly),
     /// Set the provider, or change some of its settings
     #[command(
-        after_help = "Examples:\n  nodectl oidc set --issuer https://id.example.com --client-id nodectl < secret\n  \
-        nodectl oidc set --groups-claim realm_access.roles --session 8h"
+        after_help = "Examples:\n  nodectl user oidc set --issuer https://id.example.com --client-id nodectl < secret\n  \
+        nodectl user oidc set --groups-claim realm_access.roles --session 8h"
     )]
     Set(Box<SetArguments>),
     /// Remove the provider, and end the sessions and logins of its users
     Rm(OutputOnly),
     /// Give a group a role in a tenant, or make its members administrators
-    #[command(after_help = "Examples:\n  nodectl oidc map developers billing --role deployer\n  \
-        nodectl oidc map platform --admin\n  nodectl oidc map email:ann@example.com default --role owner")]
+    #[command(after_help = "Examples:\n  nodectl user oidc map developers billing --role deployer\n  \
+        nodectl user oidc map platform --admin\n  nodectl user oidc map email:ann@example.com default --role owner")]
     Map(MapArguments),
     /// Take a role away from a group
-    #[command(after_help = "Example:\n  nodectl oidc unmap developers billing")]
+    #[command(after_help = "Example:\n  nodectl user oidc unmap developers billing")]
     Unmap(GroupArguments),
 }
 
@@ -253,9 +253,9 @@ fn show(out: &Out, settings: &v1::SignInSettings) -> anyhow::Result<()> {
     if settings.redirect_uri.is_empty() {
         out.next("nodectl ingress set --dashboard-host HOST");
     } else if settings.provider.is_none() {
-        out.next("nodectl oidc set --issuer URL --client-id ID");
+        out.next("nodectl user oidc set --issuer URL --client-id ID");
     } else if settings.mappings.is_empty() {
-        out.next("nodectl oidc map GROUP TENANT --role deployer");
+        out.next("nodectl user oidc map GROUP TENANT --role deployer");
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 #[derive(Subcommand, Debug)]
 pub enum TenantVerb {
     /// Create a tenant; with self-service, users can create their own
-    #[command(after_help = "Example:\n  nodectl tenant create billing --cpu 4 --memory 8GB --instances 20")]
+    #[command(after_help = "Example:\n  nodectl tenant add billing --cpu 4 --memory 8GB --instances 20")]
     Create(TenantQuotaArguments),
     /// List tenants, with their usage and quotas
     Ls(OutputOnly),

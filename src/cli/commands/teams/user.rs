@@ -16,7 +16,7 @@ pub enum UserVerb {
     /// Remove a user from the tenant; for an administrator without --tenant, the whole login
     Rm(UserArguments),
     /// Change a user's role in the tenant
-    #[command(after_help = "Example:\n  nodectl user set-role ann deployer")]
+    #[command(after_help = "Example:\n  nodectl user set ann deployer")]
     SetRole(SetRoleArguments),
     /// Show your name, roles and current tenant
     Whoami(OutputOnly),
@@ -123,7 +123,7 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     }
 
     out.line(format!("removed {} as {}", label(&user), roles(&user)))?;
-    out.note("tokens that the user holds or created stay valid: see `nodectl token ls`");
+    out.note("tokens that the user holds or created stay valid: see `nodectl user token ls`");
     Ok(())
 }
 

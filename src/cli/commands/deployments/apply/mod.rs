@@ -22,7 +22,7 @@ use step::{Action, Step};
 
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Examples:\n  nodectl apply deploy --dry-run\n  nodectl apply deploy --environment staging"
+    after_help = "Examples:\n  nodectl app apply deploy --dry-run\n  nodectl app apply deploy --environment staging"
 )]
 pub struct ApplyArguments {
     /// A directory with NAME.toml manifests, or with subdirectories that have a nodectl.toml

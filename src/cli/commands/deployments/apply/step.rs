@@ -189,7 +189,7 @@ impl Step {
         if self.action == Action::Stopped {
             let app = &self.plan.app;
             out.note(format!(
-                "warning: {app} is stopped, so it is not deployed; run `nodectl start {app}` and apply again, or `nodectl deploy` it"
+                "warning: {app} is stopped, so it is not deployed; run `nodectl app start {app}` and apply again, or `nodectl deploy` it"
             ));
         }
         Ok(())

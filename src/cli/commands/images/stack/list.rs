@@ -61,8 +61,7 @@ impl Selection {
         if let Some(missing) = self.app.iter().find(|name| !reply.apps.iter().any(|it| it.app == **name)) {
             let stack =
                 self.stack.as_ref().map_or_else(|| "a stack".to_owned(), |name| format!("stack {name}"));
-            let hint =
-                "`nodectl stack apps` lists those that are; deploy it with `FROM STACK` or `[build] stack`";
+            let hint = "`nodectl image stack apps` lists those that are; deploy it with `FROM STACK` or `[build] stack`";
             return Err(Failure::new(format!("there is no app {missing} that is built on {stack}"))
                 .hint(hint)
                 .into());
@@ -82,7 +81,7 @@ pub(super) async fn fetch(client: &Client, all_tenants: bool) -> anyhow::Result<
 }
 
 pub(super) fn no_stack(name: &str) -> Failure {
-    Failure::new(format!("there is no stack {name:?}")).hint("see `nodectl stack ls`")
+    Failure::new(format!("there is no stack {name:?}")).hint("see `nodectl image stack ls`")
 }
 
 pub(super) async fn stacks(args: ListArguments, client: &Client) -> anyhow::Result<()> {
@@ -94,7 +93,7 @@ pub(super) async fn stacks(args: ListArguments, client: &Client) -> anyhow::Resu
         return out.json(&json!({ "stacks": stacks, "apps": apps }));
     }
     if reply.stacks.is_empty() {
-        out.next("nodectl stack create NAME --base IMAGE --script FILE");
+        out.next("nodectl image stack add NAME --base IMAGE --script FILE");
         return out.line("no stacks");
     }
 
@@ -222,7 +221,10 @@ pub(super) async fn report_build(
     let (_, outdated) = count_apps(&fetch(client, all_tenants).await?, stack);
     if outdated > 0 {
         out.line(format!("outdated apps: {outdated}"))?;
-        out.next(format!("nodectl stack rebuild {name}{}", if all_tenants { " --all-tenants" } else { "" }));
+        out.next(format!(
+            "nodectl image stack rebuild {name}{}",
+            if all_tenants { " --all-tenants" } else { "" }
+        ));
     }
     Ok(())
 }
@@ -232,7 +234,7 @@ pub(super) fn note_unbuilt_changes(out: &Out, reply: &v1::ListStacksReply, selec
     for stack in reply.stacks.iter().filter(|stack| !stack.pending.is_empty()) {
         if selection.stack.as_ref().is_none_or(|name| *name == stack.name || *name == stack.base) {
             out.note(format!(
-                "warning: stack {} ({}) needs `nodectl stack build`: {}",
+                "warning: stack {} ({}) needs `nodectl image stack build`: {}",
                 stack.name,
                 scope(stack),
                 stack.pending
@@ -250,7 +252,11 @@ pub(super) fn note_other_tenants(out: &Out, reply: &v1::ListStacksReply) {
 fn suggest_rebuild(out: &Out, reply: &v1::ListStacksReply, all_tenants: bool) {
     note_other_tenants(out, reply);
     if reply.apps.iter().any(|app| app.is_outdated && app.obstacle.is_empty()) {
-        out.next(if all_tenants { "nodectl stack rebuild --all-tenants" } else { "nodectl stack rebuild" });
+        out.next(if all_tenants {
+            "nodectl image stack rebuild --all-tenants"
+        } else {
+            "nodectl image stack rebuild"
+        });
     }
 }
 

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 #[derive(Subcommand, Debug)]
 pub enum StackVerb {
     /// Create a stack and build its first version
-    #[command(after_help = "Example:\n  nodectl stack create base --base debian:12 --script provision.sh")]
+    #[command(after_help = "Example:\n  nodectl image stack add base --base debian:12 --script provision.sh")]
     Create {
         /// The name for `FROM` and `[build] stack`
         name: String,
@@ -33,7 +33,7 @@ pub enum StackVerb {
     },
     /// Build the next version: refresh the base and run the script again
     #[command(
-        after_help = "Examples:\n  nodectl stack build base\n  nodectl stack build base --base debian:13"
+        after_help = "Examples:\n  nodectl image stack build base\n  nodectl image stack build base --base debian:13"
     )]
     Build {
         #[command(flatten)]
@@ -50,8 +50,8 @@ pub enum StackVerb {
     Apps(list::AppsArguments),
     /// Rebuild the apps on outdated stacks from their kept sources, and roll them out
     #[command(
-        after_help = "Examples:\n  nodectl stack rebuild\n  nodectl stack rebuild base --all-tenants\n  \
-        nodectl stack rebuild -a shop"
+        after_help = "Examples:\n  nodectl image stack rebuild\n  nodectl image stack rebuild base --all-tenants\n  \
+        nodectl image stack rebuild -a shop"
     )]
     Rebuild(rebuild::RebuildArguments),
     /// Show a stack's definition and version
@@ -171,7 +171,7 @@ async fn define_and_build(
     let message = v1::BuildStackRequest { stack: Some(named.request()), no_pull: flags.no_pull, limits };
     let started = stacks.build(request(message)).await.map_err(from_status)?.into_inner();
     if flags.detach {
-        out.next(format!("nodectl stack logs -f {}", named.name));
+        out.next(format!("nodectl image stack logs -f {}", named.name));
         match out.is_json() {
             true => out.json(&task::to_json(&started))?,
             false => out.line(format!("building stack {}: build {}", named.name, started.id))?,
@@ -190,8 +190,10 @@ async fn define_and_build(
         };
         // The log has just ended with the cause.
         let message = format!("the build did not succeed ({}): {kept}", ended.state.replace('_', " "));
-        let hint =
-            format!("`nodectl stack build {}` tries again; --base and --script change the stack", named.name);
+        let hint = format!(
+            "`nodectl image stack build {}` tries again; --base and --script change the stack",
+            named.name
+        );
         return Err(Failure::new(message).hint(hint).into());
     }
 
@@ -225,7 +227,7 @@ async fn follow(client: &Client, started: &v1::Task) -> anyhow::Result<Option<v1
     match listed.tasks.into_iter().find(|task| task.id == started.id && task.state != "running") {
         Some(ended) => Ok(Some(ended)),
         None => Err(Failure::new("the connection ended before the build did")
-            .hint("see `nodectl stack ls`")
+            .hint("see `nodectl image stack ls`")
             .into()),
     }
 }

@@ -198,7 +198,7 @@ impl Machine {
             "" => Ok(()),
             "alone" => bail!(
                 "it has a standalone node, as from `nodectl dev`, in {dir}: delete that with \
-                 `sudo nodectl service uninstall --delete-data` there"
+                 `sudo nodectl node service uninstall --delete-data` there"
             ),
             id => {
                 self.node = Some(id.to_owned());
@@ -276,7 +276,7 @@ impl Machine {
         Ok(remarks.map(str::to_owned).collect())
     }
 
-    /// Makes sure that the service of an enrolled node runs. Its binary stays: that is for `nodectl upgrade`.
+    /// Makes sure that the service of an enrolled node runs. Its binary stays: that is for `nodectl cluster upgrade`.
     pub async fn start(&mut self) -> Result<(), StepError> {
         let mut script = "systemctl enable --now nodectl".to_owned();
         if !self.has_service() {

@@ -233,7 +233,7 @@ impl Run<'_> {
                 None => "it belongs to a cluster already: name it first to add the others to that cluster",
             };
             let error = anyhow::anyhow!(
-                "{advice}, or erase its node with `sudo nodectl service uninstall --delete-data` there"
+                "{advice}, or erase its node with `sudo nodectl node service uninstall --delete-data` there"
             );
             return Err(step(&machine.destination, "inspect")(error));
         }
@@ -353,7 +353,10 @@ impl Run<'_> {
         let (node, role) = self.member(machine).ok_or_else(unknown)?;
 
         if node.version != env!("CARGO_PKG_VERSION") {
-            warn(host, &[format!("it runs nodectl {}; `nodectl upgrade` changes that", node.version)]);
+            warn(
+                host,
+                &[format!("it runs nodectl {}; `nodectl cluster upgrade` changes that", node.version)],
+            );
         }
         let added = Added { host: host.text.clone(), name: node.name.clone(), role: role.to_owned(), result };
         if !self.out.is_json() {

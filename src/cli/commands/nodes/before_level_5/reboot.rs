@@ -188,7 +188,7 @@ impl Rollout<'_> {
             let cause = plain(&cause.to_string());
             if since.elapsed() > self.args.timeout {
                 let failure = Failure::new(format!("halted: {node} {problem}: {cause}"));
-                return Err(failure.hint("see `nodectl cluster status`").into());
+                return Err(failure.hint("see `nodectl cluster show`").into());
             }
 
             if cause != shown {

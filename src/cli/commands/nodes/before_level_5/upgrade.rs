@@ -47,7 +47,7 @@ pub async fn run(
 
 fn halted(node: &str, cause: &anyhow::Error) -> Failure {
     Failure::new(format!("upgrade halted before {node}: {cause}"))
-        .hint("see `nodectl cluster status`; running the command again skips the nodes that are done")
+        .hint("see `nodectl cluster show`; running the command again skips the nodes that are done")
 }
 
 /// Checks that the cluster can still spare a server, if one is among the `remaining` nodes.

@@ -18,7 +18,7 @@ pub fn check(data_dir: &Path) -> Result<(), Failure> {
     let own = format!("--data-dir {}\n", argument(data_dir)?);
     if std::fs::read_to_string(UNIT_PATH).is_ok_and(|installed| !installed.contains(&own)) {
         return Err(Failure::new(format!("{UNIT_PATH} already runs another node"))
-            .hint("run `nodectl service uninstall` first"));
+            .hint("run `nodectl node service uninstall` first"));
     }
     Ok(())
 }
@@ -38,7 +38,7 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
         let started = tokio::time::timeout(START_TIMEOUT, wait_until_up(&client, &options.data_dir)).await;
         let address = started.map_err(|_| {
             Failure::new("the service is installed, but the node did not come up")
-                .hint("see `journalctl -u nodectl` and `nodectl doctor`")
+                .hint("see `journalctl -u nodectl` and `nodectl node doctor`")
         })?;
         match address.filter(|_| shows_tokens) {
             Some(address) => {

@@ -23,14 +23,14 @@ pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/nodectl";
 pub enum ServiceVerb {
     /// Install a systemd unit for the node enrolled by `init --no-run` or `join --no-run`, or for a
     /// standalone node if there is none
-    #[command(after_help = "Examples:\n  nodectl service install --print     only show the unit\n  \
-     nodectl init --no-run && nodectl service install\n  \
-     nodectl service install --http 0.0.0.0:80    a standalone node")]
+    #[command(after_help = "Examples:\n  nodectl node service install --print     only show the unit\n  \
+     nodectl init --no-run && nodectl node service install\n  \
+     nodectl node service install --http 0.0.0.0:80    a standalone node")]
     Install(ServiceInstallArguments),
     /// Stop the node and its containers, and remove the service, bridge, firewall rules and cgroups
     #[command(
-        after_help = "Examples:\n  nodectl service uninstall                  keeps the data directory\n  \
-     nodectl service uninstall --delete-data    also deletes it, with all volumes"
+        after_help = "Examples:\n  nodectl node service uninstall                  keeps the data directory\n  \
+     nodectl node service uninstall --delete-data    also deletes it, with all volumes"
     )]
     Uninstall(uninstall::ServiceUninstallArguments),
 }
@@ -164,12 +164,12 @@ fn has_systemd() -> bool {
 fn check_machine() -> Result<(), Failure> {
     if !has_systemd() {
         return Err(Failure::new("cannot install the service: this machine does not use systemd").hint(
-            "run `nodectl dev` under your own supervisor; `nodectl service install --print` shows the unit",
+            "run `nodectl dev` under your own supervisor; `nodectl node service install --print` shows the unit",
         ));
     }
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(format!("only root may write {UNIT_PATH}"))
-            .hint("sudo nodectl service install; with --print it only shows the unit"));
+            .hint("sudo nodectl node service install; with --print it only shows the unit"));
     }
 
     Ok(())

@@ -33,7 +33,7 @@ pub fn run(args: ServiceUninstallArguments) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new("only root may uninstall the service")
-            .hint("sudo nodectl service uninstall")
+            .hint("sudo nodectl node service uninstall")
             .into());
     }
 

@@ -29,7 +29,7 @@ pub(crate) async fn wait_for_deregistration(node: &str, client: &Client) -> anyh
             Some(_) if began.elapsed() < DEREGISTRATION_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             first => {
                 let warning = first.map(|it| {
-                    plain(&format!("{it} still sends clients to {node}: see `nodectl dns status`"))
+                    plain(&format!("{it} still sends clients to {node}: see `nodectl ingress dns show`"))
                 });
                 print_warnings(warning.as_slice());
                 return Ok(Duration::from_millis(departure.linger_ms));

@@ -22,16 +22,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub enum DnsVerb {
     /// Choose the provider, for wildcard certificates and records that follow the healthy nodes
     #[command(
-        after_help = "Examples:\n  nodectl dns set rfc2136 --server ns1.example.com --secret-file tsig.key\n  \
-        nodectl dns set cloudflare --zone example.com < token\n  \
-        nodectl dns set webhook --url https://dns.example.com/nodectl"
+        after_help = "Examples:\n  nodectl ingress dns set rfc2136 --server ns1.example.com --secret-file tsig.key\n  \
+        nodectl ingress dns set cloudflare --zone example.com < token\n  \
+        nodectl ingress dns set webhook --url https://dns.example.com/nodectl"
     )]
     Set(Box<SetArguments>),
     /// Show the provider, its records and the nodes' public addresses
-    #[command(alias = "ls", after_help = "Example:\n  nodectl dns status")]
+    #[command(alias = "ls", after_help = "Example:\n  nodectl ingress dns show")]
     Status(OutputOnly),
     /// Forget the provider; its records stay in the zone
-    #[command(after_help = "Example:\n  nodectl dns unset")]
+    #[command(after_help = "Example:\n  nodectl ingress dns rm")]
     Unset(OutputOnly),
     /// Tell an outside load balancer which nodes take clients
     #[command(subcommand)]
@@ -41,10 +41,10 @@ pub enum DnsVerb {
 #[derive(Subcommand, Debug)]
 pub enum NotifyVerb {
     /// Send every change of the nodes and floating addresses to a webhook
-    #[command(after_help = "Example:\n  nodectl dns notify set https://lb.example.com/nodectl")]
+    #[command(after_help = "Example:\n  nodectl ingress dns notify set https://lb.example.com/nodectl")]
     Set(NotifyArguments),
     /// Stop sending changes
-    #[command(after_help = "Example:\n  nodectl dns notify unset")]
+    #[command(after_help = "Example:\n  nodectl ingress dns notify rm")]
     Unset(OutputOnly),
 }
 

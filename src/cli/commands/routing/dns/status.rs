@@ -39,7 +39,7 @@ pub(super) fn show(out: &Out, status: v1::DnsStatus, new_key: Option<String>) ->
         out.line(format!("signing key, shown only now: {key}"))?;
     }
     if status.provider.is_none() && status.notify.is_none() {
-        out.next("nodectl dns set --help");
+        out.next("nodectl ingress dns set --help");
         return Ok(());
     }
 
