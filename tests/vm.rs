@@ -35,6 +35,7 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
 
     let output = cargo
         .arg("test")
+        .args(config_arguments())
         .args(which)
         .args(["--no-run", "--message-format=json", "--manifest-path"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"))
@@ -47,6 +48,14 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
         is_ours.then(|| message["executable"].as_str().map(PathBuf::from)).flatten()
     });
     found.next_back().unwrap_or_else(|| panic!("no program: {}", String::from_utf8_lossy(&output.stderr)))
+}
+
+/// The `--config` arguments of the cargo that runs this test. Without them, another cargo would compile everything again.
+fn config_arguments() -> Vec<String> {
+    let path = format!("/proc/{}/cmdline", std::os::unix::process::parent_id());
+    let command_line = std::fs::read_to_string(path).expect("the parent is running");
+    let command_line = command_line.replace("--config\0", "--config=");
+    command_line.split('\0').filter(|argument| argument.starts_with("--config=")).map(str::to_owned).collect()
 }
 
 #[test]
