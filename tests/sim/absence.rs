@@ -59,7 +59,7 @@ fn early_replacement_keeps_every_invariant() {
     if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
         return;
     }
-    let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let count = crate::seed_count(DEFAULT_SEEDS);
     // Skip the large worlds, which are slow and show no more.
     let seeds: Vec<u64> = SEEDS.take(count as usize).filter(|seed| seed % 50 != 49).collect();
 

@@ -53,7 +53,7 @@ fn bad_nodes_and_uptests_keep_the_invariants_and_converge() {
         return;
     }
 
-    let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let count = crate::seed_count(DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failed = Vec::new();
     for seed in FIRST_SEED..FIRST_SEED + count {

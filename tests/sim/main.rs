@@ -46,8 +46,13 @@ use std::time::Instant;
 
 /// The seed count in CI: about 80 CPU-seconds, unoptimised.
 const CI_SEEDS: u64 = 200;
-/// The seed count of a plain `cargo test`.
-const QUICK_SEEDS: u64 = 8;
+/// The seed count of each test in a plain `cargo test`.
+const QUICK_SEEDS: u64 = 2;
+
+fn seed_count(in_ci: u64) -> u64 {
+    let default = if std::env::var_os("NODECTL_TESTS").is_some() { in_ci } else { QUICK_SEEDS };
+    number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(default)
+}
 
 fn kept_seeds() -> Vec<u64> {
     let lines = include_str!("seeds.txt").lines();
@@ -96,8 +101,7 @@ fn every_seed_keeps_the_invariants_and_converges() {
         return;
     }
 
-    let default_count = if std::env::var_os("NODECTL_TESTS").is_some() { CI_SEEDS } else { QUICK_SEEDS };
-    let count = number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(default_count);
+    let count = seed_count(CI_SEEDS);
     let first = number_from_environment("NODECTL_SIM_FIRST").unwrap_or(1);
     let begun = Instant::now();
     let mut coverage = Coverage::default();

@@ -309,7 +309,7 @@ fn changes_finish_while_a_minority_stays_down() {
     if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
         return;
     }
-    let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let count = crate::seed_count(DEFAULT_SEEDS);
     let seeds = SEEDS.into_iter().flat_map(|seeds| seeds.take(count as usize));
     // Skip the large worlds, which are slow and show no more.
     let seeds: Vec<u64> = seeds.filter(|seed| seed % 50 != 49).collect();
