@@ -3,11 +3,12 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::ProcessSpec;
-use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent, RESCHEDULE_DELAY};
 use nodectl_model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
 use nodectl_model::cluster::quarantine::Suspects;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId};
 use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::operation::{NodeRestart, Plan, Step};
 use nodectl_model::time::Timestamp;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -21,6 +22,8 @@ pub(super) struct Context<'a> {
     /// The number of further instances that may leave each draining node.
     leaves: RefCell<BTreeMap<NodeId, u32>>,
     suspects: OnceCell<Suspects>,
+    /// The cluster upgrade, while it restarts a node.
+    upgrade: OnceCell<Option<NodeRestart>>,
     slots: RefCell<BTreeMap<AppKey, BySlot>>,
 }
 
@@ -37,6 +40,7 @@ impl<'a> Context<'a> {
             lost: OnceCell::new(),
             leaves: RefCell::default(),
             suspects: OnceCell::new(),
+            upgrade: OnceCell::new(),
             slots: RefCell::default(),
         }
     }
@@ -93,7 +97,32 @@ impl<'a> Context<'a> {
             delay
         };
         let due = since.saturating_add(stretched);
-        if spec.placement.exclusive { due.max(since.saturating_add(EXCLUSIVE_DEADLINE)) } else { due }
+        // An exclusive process stops without its node process, so it does not wait for an upgrade.
+        if spec.placement.exclusive {
+            return due.max(since.saturating_add(EXCLUSIVE_DEADLINE));
+        }
+        self.upgrade_wait(node).map_or(due, |until| due.max(until))
+    }
+
+    /// The time until which to wait for a node that is restarting on another binary. Its containers keep running.
+    fn upgrade_wait(&self, node: &Node) -> Option<Timestamp> {
+        let upgrade = self.upgrade.get_or_init(|| {
+            self.state.active_operations().find_map(|operation| {
+                let is_restarting = operation.is_advancing() && operation.step() == Some(Step::Restart);
+                match operation.plan {
+                    Plan::NodeRestart(restart) if is_restarting && restart.sha256.is_some() => Some(restart),
+                    _ => None,
+                }
+            })
+        });
+        let upgrade = upgrade.as_ref()?;
+        if upgrade.node() != node.name.as_str() || node.is_gone() {
+            return None;
+        }
+
+        // The end of an operation does not wake the scheduler, so the wait is extended in short steps.
+        let deadline = node.down_since?.saturating_add(upgrade.timeout);
+        Some(deadline.min(self.now.saturating_add(RESCHEDULE_DELAY)))
     }
 
     /// How many more instances may be moved off a drained node now.
@@ -137,5 +166,73 @@ impl<'a> Context<'a> {
     /// Whether the node's drain deadline has passed.
     pub fn is_overdue(&self, node: &Node) -> bool {
         node.draining && node.drain_deadline.is_some_and(|deadline| deadline <= self.now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+    use nodectl_model::app::AppSpec;
+    use nodectl_model::cluster::features::LEVEL_5;
+    use nodectl_model::command::{Action, ChangeKind};
+    use nodectl_model::ids::ProcessName;
+    use nodectl_model::operation::{Author, Operation};
+    use nodectl_model::resources::Resources;
+    use nodectl_model::tenant::credential::Credential;
+    use nodectl_model::tenant::rights::Rights;
+
+    /// Two nodes with an instance each. Node 2 is down, and an operation on `subject` is at `step`.
+    fn restarting(subject: NodeId, sha256: Option<&str>, step: Step) -> World {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        world.add_node("node-1", "a", capacity);
+        world.add_node("node-2", "b", capacity);
+        world.state.feature_level = LEVEL_5;
+
+        let web = ProcessSpec { count: 2, ..ProcessSpec::default() };
+        let processes = [(ProcessName::new("web").unwrap(), web)].into();
+        world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+        for _ in 0..3 {
+            let plan = world.plan();
+            world.apply(&plan);
+            world.all_ready();
+            world.advance(Duration::from_secs(30));
+        }
+
+        let plan = Plan::NodeRestart(NodeRestart {
+            nodes: vec![world.state.nodes[&subject].name.clone()],
+            sha256: sha256.map(str::to_owned),
+            timeout: Duration::from_secs(900),
+            ..NodeRestart::default()
+        });
+        let author =
+            Author { name: "ann".into(), credential: Credential::Login(1), rights: Rights::Administrator };
+        let mut operation = Operation::new("ab".into(), None, plan, author, 1, world.now);
+        operation.position = operation.steps.iter().position(|other| *other == step).unwrap();
+        let changes = operation.write(&world.state);
+        world.act(Action::ChangeSettings(changes)).into_result().unwrap();
+        world.act(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down });
+        world
+    }
+
+    #[test]
+    fn instances_are_not_replaced_while_their_node_restarts_for_an_upgrade() {
+        for (case, subject, sha256, step, seconds, expected) in [
+            ("slow restart", 2, Some("ab"), Step::Restart, 11, false),
+            ("before the time limit", 2, Some("ab"), Step::Restart, 899, false),
+            ("at the time limit", 2, Some("ab"), Step::Restart, 900, true),
+            ("before the restart", 2, Some("ab"), Step::AwaitJobs, 11, true),
+            ("another node's turn", 1, Some("ab"), Step::Restart, 11, true),
+            ("reboot", 2, None, Step::Restart, 11, true),
+        ] {
+            let mut world = restarting(NodeId(subject), sha256, step);
+            world.advance(Duration::from_secs(seconds));
+
+            let plan = world.plan();
+            let is_replaced =
+                plan.changes.iter().any(|change| matches!(change.kind, ChangeKind::Place { .. }));
+            assert_eq!(is_replaced, expected, "{case}");
+        }
     }
 }
