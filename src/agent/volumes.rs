@@ -3,7 +3,7 @@
 //! A node deletes a volume only on evidence of its removal. Each directory records the log index at which its
 //! volume was created. If a view at least that new lists the volume neither as live nor as deleted, it was
 //! purged; an older view just predates it. A cluster restored from a backup is a new incarnation and may lack
-//! volumes created after the backup, so those are retained for a while, like deleted ones.
+//! volumes created after the backup, so those are retained until a person deletes them.
 //!
 //! A volume that held data and is absent is never created again: its instance stops and cannot start.
 
@@ -29,7 +29,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long to retain a volume that was deleted, or that a restored cluster does not know.
+/// How long to retain a volume that was deleted.
 pub const HELD_FOR: Duration = RETENTION;
 
 /// How often to look for missing volumes, check the trash and retry failed work.
@@ -300,7 +300,9 @@ impl Pass<'_> {
             return Ok(());
         }
 
-        let has_expired = entry.held_since.saturating_add(HELD_FOR) < self.now && !is_protected(claim, view);
+        // A restored cluster may not know the volume. The mark on the disk then decides.
+        let must_stay = if is_deleted(claim, view) { is_protected(claim, view) } else { entry.is_protected };
+        let has_expired = entry.held_since.saturating_add(HELD_FOR) < self.now && !must_stay;
         let reason = match fate(claim, self.volumes.node, view) {
             Fate::Delete => "it was purged",
             Fate::Vouch => return self.volumes.vouch_in_trash(entry, view.version.incarnation),
@@ -308,7 +310,7 @@ impl Pass<'_> {
             _ if is_expendable(claim, view) && needs_space() => "the disk is low on space",
             Fate::Keep | Fate::Hold => {
                 let _moving = lock_moves();
-                return self.volumes.set_protected(entry, !is_expendable(claim, view)).map(drop);
+                return self.volumes.set_protected(entry, must_stay).map(drop);
             }
         };
         tracing::info!(volume = %claim.key(), reason, "deleting a volume from the trash");

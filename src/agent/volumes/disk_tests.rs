@@ -210,6 +210,26 @@ fn protected_volume_outlasts_pressure_and_age_until_it_is_purged() {
     assert!(disk.trash().is_empty());
 }
 
+#[test]
+fn only_deleted_volumes_expire_after_a_cluster_restore() {
+    let mut disk = Disk::new();
+    let protected = record("protected", 5);
+    let deleted = record("deleted", 6);
+    let live = record("live", 7);
+    for record in [&protected, &deleted, &live] {
+        disk.write(record, "rows");
+    }
+    disk.pass(&view(1, &[&live], &[&protected, &deleted]));
+
+    for _ in 0..3 {
+        disk.now = disk.now.saturating_add(HELD_FOR);
+        disk.pass(&view(2, &[], &[]));
+        disk.now = disk.now.saturating_add(Duration::from_secs(1));
+    }
+
+    assert_eq!(disk.trash(), ["protected", "live"]);
+}
+
 /// `record` after its app was given the name `app` at log index `index`.
 fn renamed(record: &VolumeRecord, app: &str, index: u64) -> VolumeRecord {
     let mut record = record.clone();

@@ -212,7 +212,12 @@ impl ClusterState {
             let record = &deleted.record;
             if let Some(current) = self.volumes.get(&record.key).cloned() {
                 let outcome = if self.can_trash(&current) { "removed to the trash" } else { "removed" };
-                self.add_replaced_to_trash(fx, &current);
+                if deleted.is_protected {
+                    // Each has writes that the other lacks, so the one in the trash is protected after every swap.
+                    self.insert_into_trash(fx, &current, true);
+                } else {
+                    self.add_replaced_to_trash(fx, &current);
+                }
                 fx.touched.nodes.insert(current.node);
                 volume_event(fx, &current, outcome);
             }

@@ -242,3 +242,21 @@ fn move_with_one_outdated_copy_moves_no_volume() {
     cluster.change(VolumeChange::Move(copies)).unwrap();
     assert_eq!(cluster.state.volumes_on(NodeId(2)).count(), 2);
 }
+
+#[test]
+fn swapping_with_a_protected_volume_protects_the_one_in_the_trash() {
+    let mut cluster = Cluster::with_two_nodes(5);
+    let record = VolumeRecord { node: NodeId(2), ..cluster.create() };
+    cluster.apply(Action::SetNodeStatus { node: NODE, status: NodeStatus::Down }).unwrap();
+    cluster.change(VolumeChange::Restore(vec![record])).unwrap();
+    cluster.apply(Action::SetNodeStatus { node: NODE, status: NodeStatus::Up }).unwrap();
+
+    for node in [NodeId(2), NODE] {
+        cluster.undelete(None, true).unwrap();
+
+        let next_year = cluster.state.now.saturating_add(RETENTION * 52);
+        let kept: Vec<_> =
+            cluster.state.deleted_volumes(next_year).map(|deleted| deleted.record.node).collect();
+        assert_eq!(kept, [node]);
+    }
+}
