@@ -112,6 +112,8 @@ pub(crate) async fn drain_and_stop(context: &Context, containers: &containers::H
 /// Must precede the agent, which advances the `acted` file.
 fn open_volumes(data_dir: &Path, node: NodeId) -> Volumes {
     let volumes = Volumes::new(data_dir, node);
+    // The disk budget allows it once everything else has been deleted.
+    volumes.allow_emptying_trash(false);
     let acted = nodectl_agent::acted(&data_dir.join("acted"));
     // A node must start on a full disk too.
     if let Err(error) = volumes.begin_ledger(acted.index, clock::now()) {

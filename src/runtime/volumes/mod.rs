@@ -124,7 +124,7 @@ impl Volumes {
             root: data_dir.join("volumes"),
             ledger_lock: Arc::default(),
             receivers: Arc::default(),
-            may_empty_trash: Arc::default(),
+            may_empty_trash: Arc::new(true.into()),
             node,
         }
     }

@@ -33,7 +33,8 @@ impl DiskSpace {
 }
 
 impl Volumes {
-    /// Whether the pressure has outlasted the deletion of everything else that the node may delete.
+    /// Whether the pressure has outlasted the deletion of everything else that the node may delete. Always true
+    /// without a disk budget.
     #[doc(hidden)]
     pub fn may_empty_trash(&self) -> bool {
         self.may_empty_trash.load(Ordering::Relaxed)
@@ -49,5 +50,21 @@ impl Volumes {
     pub fn is_low_on_space(&self, was_low: bool) -> bool {
         DiskSpace::of(&self.root).is_ok_and(|space| space.is_low(was_low))
             || super::is_low_on_inodes(&self.root, was_low)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::ids::NodeId;
+
+    #[test]
+    fn trash_may_be_emptied_unless_a_disk_budget_defers_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(directory.path(), NodeId(1));
+        assert!(volumes.may_empty_trash());
+
+        volumes.allow_emptying_trash(false);
+        assert!(!volumes.may_empty_trash());
     }
 }
