@@ -11,6 +11,7 @@
 
 mod import;
 mod merge;
+mod single_file;
 
 pub(super) use import::is_converted;
 
@@ -164,6 +165,10 @@ struct Place {
 impl Run<'_> {
     /// Enters the changes that an interrupted run has made.
     fn recover(&self, state: &mut State) -> io::Result<()> {
+        if let Some(Some(intended)) = state.pending.get(Path::new(FILES)) {
+            single_file::recover(self.volume, intended)?;
+        }
+
         for (path, intended) in &state.pending {
             let current = self.current(path)?;
             // A power cut can leave a new file without its content.
@@ -289,8 +294,7 @@ impl Run<'_> {
 
         // A single file is itself mounted, perhaps by a running container, so it keeps its inode.
         if path == Path::new(FILES) && before.is_file() && matches!(new, Entry::File(..)) {
-            fs::copy(&staged, &place.path)?;
-            fs::remove_file(staged)?;
+            single_file::overwrite(self.volume)?;
         } else {
             fs::rename(staged, &place.path)?;
         }

@@ -183,6 +183,34 @@ fn the_state_of_version_0_4_is_read() {
 }
 
 #[test]
+fn an_interrupted_write_of_a_single_file_is_finished_or_reverted() {
+    // The content after the interruption, the next upload, the result, and the number of conflicts.
+    for (left, next, result, conflicts) in [
+        ("", "2", "two", 0),
+        ("tw", "2", "two", 0),
+        ("t\0\0", "2", "two", 0),
+        ("one", "2", "two", 0),
+        ("tw", "1", "one", 0),
+        ("app", "2", "app", 1),
+        ("two, app", "2", "two, app", 1),
+    ] {
+        let volume = Volume::new();
+        volume.start("web", "1", &[("", "one")]);
+
+        let upload = volume.0.path().join("2");
+        write(&upload, "two");
+        let directory = OwnedFd::from(File::open(volume.path("")).unwrap());
+        let run = Run { volume: &directory, upload: &upload };
+        run.merge(&mut run.read_state().unwrap(), list(&upload).unwrap(), false).unwrap();
+        write(&volume.path("staged"), "two");
+        write(&volume.path("files"), left);
+
+        assert_eq!(volume.start("web", next, &[]).len(), conflicts, "{left:?}, {next}");
+        assert_eq!(volume.read("files"), result, "{left:?}, {next}");
+    }
+}
+
+#[test]
 fn a_single_file_keeps_its_inode() {
     let volume = Volume::new();
     volume.start("web", "1", &[("", "one")]);
