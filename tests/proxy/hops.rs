@@ -339,8 +339,7 @@ async fn stalled_readers_use_bounded_memory_and_block_no_others() {
 async fn remote_backend_failures_are_retried_or_reported() {
     let app = App::start("two").await;
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let limits = nodectl::proxy::Limits { response_timeout: Duration::from_millis(500), ..limits() };
-    let mut mesh = Mesh::with(&["a", "b", "a"], limits).await;
+    let mut mesh = Mesh::start(&["a", "b", "a"]).await;
     let apps: &[(&str, &[Listed])] = &[
         ("shop", &[(1, 1, refusing), (2, 2, app.address)]),
         ("down", &[(3, 1, refusing)]),
@@ -357,6 +356,13 @@ async fn remote_backend_failures_are_retried_or_reported() {
     let page = get(mesh.address(0), "down.localhost", "/").await;
     assert!(page.starts_with("HTTP/1.1 503 "), "{page}");
 
+    // Only this request gets a short timeout: on a busy machine, a refusal can take as long.
+    mesh.serve_changed(0, apps, |table| {
+        for rule in &mut table.rules {
+            std::sync::Arc::make_mut(&mut rule.options).timeout_ms = Some(500);
+        }
+    })
+    .await;
     let page = get(mesh.address(0), "slow.localhost", "/slow").await;
     assert!(page.starts_with("HTTP/1.1 504 "), "{page}");
     mesh.end().await;
