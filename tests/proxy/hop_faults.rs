@@ -112,6 +112,26 @@ async fn killed_node_fails_no_idempotent_request() {
     mesh.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_hang_together_fail_no_idempotent_request() {
+    let apps = [App::start("one").await, App::start("two").await, App::start("three").await];
+    let mut mesh = Mesh::start(&["a", "a", "a", "a"]).await;
+    let all: &[Listed] = &[(1, 1, apps[0].address), (2, 2, apps[1].address), (3, 3, apps[2].address)];
+    mesh.serve(&[("shop", all)]).await;
+    let load = Load::start(&mesh, 16, "GET");
+    until("all are busy", async || apps.iter().all(|app| app.seen() > 20)).await;
+
+    signal(&mesh, 1, Signal::SIGSTOP);
+    signal(&mesh, 2, Signal::SIGSTOP);
+    load.all_go_on(10).await;
+    signal(&mesh, 1, Signal::SIGCONT);
+    signal(&mesh, 2, Signal::SIGCONT);
+
+    assert_eq!(load.bad(), 0);
+    load.end().await;
+    mesh.end().await;
+}
+
 /// Of a short answer a client sees all or nothing: where it breaks off, another instance is asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncated_short_response_is_retried_on_another_instance() {

@@ -10,7 +10,7 @@ use crate::http::body::Outgoing;
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::TokioIo;
 use nodectl_base::clock;
-use nodectl_model::ids::NodeId;
+use nodectl_model::ids::{NodeId, Zone};
 use nodectl_model::routes;
 use nodectl_model::time::Timestamp;
 use std::cell::{Cell, RefCell};
@@ -51,6 +51,9 @@ pub enum Unreachable {
 pub struct Peer {
     pub node: NodeId,
     addresses: RefCell<Vec<SocketAddr>>,
+    zone: RefCell<Option<Zone>>,
+    /// The number of successful probes.
+    probes: Cell<u64>,
     up: Cell<bool>,
     suspected: Cell<bool>,
     set_aside_until_ms: Cell<u64>,
@@ -107,6 +110,8 @@ impl Peer {
         Self {
             node,
             addresses: RefCell::default(),
+            zone: RefCell::default(),
+            probes: Cell::new(0),
             up: Cell::new(false),
             suspected: Cell::new(false),
             set_aside_until_ms: Cell::new(0),
@@ -124,10 +129,15 @@ impl Peer {
     pub fn update(&self, listed: &routes::Peer) {
         // Nodes advertise IP addresses, so no name resolution is needed.
         self.addresses.replace(listed.hops.iter().filter_map(|hop| hop.parse().ok()).collect());
+        self.zone.replace(Some(listed.zone.clone()));
         self.up.set(listed.up);
         if !listed.up {
             self.suspicion.notify_waiters();
         }
+    }
+
+    pub fn shares_zone_with(&self, other: &Peer) -> bool {
+        self.zone == other.zone
     }
 
     /// Aborts all connections to a peer that has left the cluster.
@@ -227,6 +237,20 @@ impl Peer {
             let done = connection.retired.get() && connection.streams.get() == 0;
             !done && !connection.sender.is_closed()
         });
+    }
+
+    /// Checks with a new handshake that the peer is alive. Concurrent callers share one that succeeds.
+    ///
+    /// # Errors
+    /// The peer cannot be reached at any of its addresses.
+    pub async fn probe(&self, tls: Option<&Arc<Tls>>, connect_timeout: Duration) -> Result<(), Unreachable> {
+        let before = self.probes.get();
+        let _turn = self.connecting.lock().await;
+        if self.probes.get() == before {
+            self.connect(tls.ok_or(Unreachable::NoIdentity)?, connect_timeout).await?;
+            self.probes.set(before + 1);
+        }
+        Ok(())
     }
 
     /// Reserves a stream on the least loaded connection, or on a new one.

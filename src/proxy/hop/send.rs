@@ -42,7 +42,14 @@ pub async fn attempt(
     })?;
 
     let tls = worker.hops.tls();
-    let connected = peer.stream(tls.as_ref(), limits.connect_timeout);
+    let earlier = upstream_request.broken.get();
+    let connected = async {
+        // A connection to a lost node looks open until the node is suspected, and would use up the repeat.
+        if matches!(earlier.last, Some(By::Node | By::App)) {
+            Box::pin(peer.probe(tls.as_ref(), limits.connect_timeout)).await?;
+        }
+        peer.stream(tls.as_ref(), limits.connect_timeout).await
+    };
     let stream = tokio::select! {
         connected = connected => connected,
         // The handshake may be hanging; nothing was sent.
@@ -64,13 +71,15 @@ pub async fn attempt(
     };
     count(&backend.requests, 1);
 
+    // The last attempt waits for a suspected node, which may only be slow.
+    let may_move_on = || earlier.allows_repeat(upstream_request.settings.retries) && another();
     let request = request.map(|()| body);
     let mut sender = stream.sender();
     let sent = pin!(sender.try_send_request(request));
     let answered = tokio::select! {
         biased;
         answered = in_time(sent, upstream_request.timeout(worker), upstream_request.upload.as_deref()) => answered,
-        () = until_abandoned(peer, || upstream_request.is_repeatable() && another()) => {
+        () = until_abandoned(peer, || upstream_request.is_repeatable() && may_move_on()) => {
             return Err(Failure::NodeSuspected);
         }
     };
@@ -86,7 +95,7 @@ pub async fn attempt(
                 && !upstream_request.upgrade
                 && !upstream_request.settings.has_idle_timeout
             {
-                true => whole_if_short(&mut response, peer, &another).await?,
+                true => whole_if_short(&mut response, peer, &may_move_on).await?,
                 false => VecDeque::new(),
             };
             let response = response.map(|body| Source::There { held, body, stream });

@@ -193,6 +193,7 @@ pub async fn exchange(
     let release = backends.with(|balance| balance.draw(request.preferred_release));
     let mut retries = Retries::new(release, request.upgrade || request.settings.forbids_reuse);
     retries.broken = request.broken.get();
+    retries.needs_new_connection |= retries.broken.last.is_some();
 
     for number in 0..MAX_ATTEMPTS {
         if number > 0 {
@@ -231,6 +232,10 @@ pub async fn exchange(
             attempt.forget();
         }
 
+        if matches!(failure, Failure::NodeSuspected | Failure::Broken(By::Node)) {
+            retries.avoided.extend(backends.with(|balance| in_same_zone(balance, &backend)));
+        }
+
         let decision = retries.handle_failure(FailedAttempt {
             failure,
             backend: backend.key,
@@ -246,6 +251,21 @@ pub async fn exchange(
     }
 
     Err(retries.give_up(true))
+}
+
+/// The remote backends that may be about to fail with the node of `lost`. Empty while traffic is split, because
+/// avoiding them could move the client to another release.
+fn in_same_zone(balance: &Balance, lost: &Backend) -> Vec<Key> {
+    if balance.is_split() {
+        return Vec::new();
+    }
+
+    let Way::There(lost) = &lost.way else { return Vec::new() };
+    balance
+        .iter()
+        .filter(|backend| matches!(&backend.way, Way::There(peer) if peer.shares_zone_with(lost)))
+        .map(|backend| backend.key)
+        .collect()
 }
 
 fn pick(

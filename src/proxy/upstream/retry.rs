@@ -8,11 +8,8 @@ use crate::http::pages::Problem;
 use nodectl_model::backoff::Backoff;
 use std::time::Duration;
 
-/// Maximum attempts that may fail after the request was sent. The nodes of a zone fail together, so the first retry
-/// may go to a node that is lost but not yet suspected.
-const MAX_BROKEN: u8 = 3;
-/// How many of those the app itself may break, because the request may be the cause of its crash.
-const MAX_BROKEN_BY_APP: u8 = 2;
+/// Repeats of a request that may have reached the app. One, because the request may be the cause of the failure.
+const DEFAULT_RETRIES: u8 = 1;
 /// Maximum attempts in total, most of them refused before anything was sent. Allows for a release with many
 /// instances that has just been replaced.
 pub const MAX_ATTEMPTS: usize = 24;
@@ -29,7 +26,7 @@ pub struct Retries {
     pub release: Drawn,
     /// Backends that the next attempt must not use.
     pub excluded: Vec<Key>,
-    /// Backends that broke an attempt, and are used again only if no other is healthy.
+    /// Backends that broke an attempt or share a zone with a lost node. Used only if no other is healthy.
     pub avoided: Vec<Key>,
     pub broken: BrokenAttempts,
     /// The next attempt bypasses the connection pool.
@@ -46,7 +43,6 @@ pub struct Retries {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BrokenAttempts {
     total: u8,
-    by_app: u8,
     pub last: Option<By>,
 }
 
@@ -78,6 +74,13 @@ pub enum Decision {
     GiveUp,
 }
 
+impl BrokenAttempts {
+    /// Whether the request may be repeated if its current attempt breaks too.
+    pub fn allows_repeat(self, max_retries: Option<u8>) -> bool {
+        self.total < max_retries.unwrap_or(DEFAULT_RETRIES)
+    }
+}
+
 impl Retries {
     pub fn new(release: Drawn, needs_new_connection: bool) -> Self {
         Self {
@@ -101,10 +104,7 @@ impl Retries {
             Failure::OwnerLags => self.handle_lagging_owner(attempt.backend),
             Failure::Closed => self.handle_closed(attempt.backend),
             Failure::NodeSuspected => self.handle_broken(&attempt, By::Node),
-            Failure::Broken(by) => {
-                self.needs_new_connection = true;
-                self.handle_broken(&attempt, *by)
-            }
+            Failure::Broken(by) => self.handle_broken(&attempt, *by),
             Failure::Final(problem) => {
                 self.problem = problem.clone();
                 self.is_sent = true;
@@ -159,6 +159,8 @@ impl Retries {
     }
 
     fn handle_broken(&mut self, attempt: &FailedAttempt, by: By) -> Decision {
+        let is_exhausted = !self.broken.allows_repeat(attempt.max_retries);
+        self.needs_new_connection = true;
         self.problem = Problem::Unreachable;
         self.is_sent = true;
         self.broken.total = self.broken.total.saturating_add(1);
@@ -166,7 +168,6 @@ impl Retries {
         if by == By::Node {
             self.excluded.push(attempt.backend);
         } else {
-            self.broken.by_app = self.broken.by_app.saturating_add(1);
             self.avoided.push(attempt.backend);
         }
         if by == By::App {
@@ -174,10 +175,6 @@ impl Retries {
             self.release = Drawn::default();
         }
 
-        let is_exhausted = match attempt.max_retries {
-            Some(retries) => self.broken.total > retries,
-            None => self.broken.total >= MAX_BROKEN || self.broken.by_app >= MAX_BROKEN_BY_APP,
-        };
         if attempt.resend != Resend::Always || is_exhausted {
             return Decision::GiveUp;
         }
@@ -232,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn lost_nodes_allow_one_more_retry_than_crashes() {
-        for (by, expected) in [(By::App, 1), (By::Node, 2)] {
+    fn request_is_repeated_once_by_default() {
+        for by in [By::App, By::PooledConnection, By::Node] {
             let mut retries = Retries::new(Drawn::default(), false);
             let decisions = std::iter::repeat_with(|| {
                 retries.handle_failure(FailedAttempt {
@@ -243,7 +240,7 @@ mod tests {
                     max_retries: None,
                 })
             });
-            assert_eq!(decisions.take_while(|decision| *decision != GiveUp).count(), expected, "{by:?}");
+            assert_eq!(decisions.take_while(|decision| *decision != GiveUp).count(), 1, "{by:?}");
         }
     }
 
