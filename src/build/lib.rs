@@ -26,6 +26,7 @@ pub mod layer;
 #[doc(hidden)]
 pub mod retained;
 mod server;
+mod server_layer;
 mod site;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
@@ -96,7 +97,19 @@ pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) ->
     let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);
     let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, dir, &items);
     let what = dir.display().to_string();
-    Ok(store.assemble(&what, &[&server_layer, &site_layer], &config, limits)?)
+    let inputs = server_layer::Inputs::read(libraries.values().map(PathBuf::as_path).chain([server]))?;
+    let image = store.assemble_reusing(
+        &what,
+        inputs.known_layer(),
+        &[&server_layer, &site_layer],
+        &config,
+        limits,
+    )?;
+
+    if let Some(layer) = store.image(&image.manifest)?.layers.first() {
+        inputs.remember(layer.clone());
+    }
+    Ok(image)
 }
 
 #[cfg(test)]

@@ -18,13 +18,18 @@ struct Project {
 
 impl Project {
     fn new() -> Self {
-        let node = Node::start();
-        let parent = node.data.parent().unwrap().to_owned();
-        node.ok(&["image", "load", image::busybox(&parent, "seed", &["sh"]).to_str().unwrap()]);
-        let project = Self { node, directory: parent.join("shop") };
+        let project = Self::without_base_image();
+        let parent = project.node.data.parent().unwrap().to_owned();
+        project.node.ok(&["image", "load", image::busybox(&parent, "seed", &["sh"]).to_str().unwrap()]);
         project.write("Dockerfile", "FROM seed\nRUN /bin/busybox --install -s /bin");
         project.ok("build -t base");
         project
+    }
+
+    fn without_base_image() -> Self {
+        let node = Node::start();
+        let directory = node.data.parent().unwrap().join("shop");
+        Self { node, directory }
     }
 
     fn write(&self, name: &str, content: impl AsRef<[u8]>) {
