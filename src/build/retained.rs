@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const DIRECTORY: &str = "retained";
 /// Three days: a tab may stay open over a weekend.
 const RETENTION_S: u64 = 3 * 24 * 3600;
+/// A file that the image already retains is added again only if that keeps it this much longer.
+const RENEWAL_MIN_S: u64 = 24 * 3600;
 /// Bound the growth of a site that is deployed very often. The oldest files go first.
 const BYTES_MAX: u64 = 200_000_000;
 const FILES_MAX: usize = 20_000;
@@ -33,7 +35,12 @@ struct Asset {
 
 /// Whether the image runs the built-in file server.
 pub fn is_site(image: &nodectl_images::Image) -> bool {
-    matches!(entrypoint(image), [program, verb, ..] if program == "/nodectl" && verb == "static-server")
+    is_file_server(entrypoint(image))
+}
+
+/// Whether this entrypoint runs the built-in file server.
+pub fn is_file_server(entrypoint: &[String]) -> bool {
+    matches!(entrypoint, [program, verb, ..] if program == "/nodectl" && verb == "static-server")
 }
 
 pub(crate) fn entrypoint(image: &nodectl_images::Image) -> &[String] {
@@ -44,9 +51,6 @@ pub(crate) fn entrypoint(image: &nodectl_images::Image) -> &[String] {
 pub fn add(store: &Store, site: &Digest, previous: &Digest, now_s: u64) -> Result<Option<Imported>> {
     let new = Tree::open(store.unpack(site)?)?;
     let old = Tree::open(store.unpack(previous)?)?;
-    if new.get(DIRECTORY)?.is_some() {
-        return Ok(None);
-    }
 
     let mut assets = Vec::new();
     for (path, file) in files_below(&old, SITE)? {
@@ -57,16 +61,22 @@ pub fn add(store: &Store, site: &Digest, previous: &Digest, now_s: u64) -> Resul
 
     // Expired files go only when others are added, so that an unchanged site keeps its digest.
     let drops_expired = !assets.is_empty();
-    for (path, file) in files_below(&old, DIRECTORY)? {
-        let mut parts = path.iter();
-        let Some(expires_s) = parts.next().and_then(|name| name.to_str()?.parse::<u64>().ok()) else {
-            continue;
-        };
-        let path = parts.as_path().to_owned();
-        if (expires_s > now_s || !drops_expired) && new.get(Path::new(SITE).join(&path))?.is_none() {
-            assets.push(Asset { path, file, expires_s });
+    for asset in retained_in(&old)? {
+        if (asset.expires_s > now_s || !drops_expired)
+            && new.get(Path::new(SITE).join(&asset.path))?.is_none()
+        {
+            assets.push(asset);
         }
     }
+
+    // The target of a rollback has retained files of its own.
+    let present: BTreeMap<PathBuf, u64> =
+        retained_in(&new)?.into_iter().map(|asset| (asset.path, asset.expires_s)).collect();
+    assets.retain(|asset| {
+        present
+            .get(&asset.path)
+            .is_none_or(|until_s| asset.expires_s.saturating_sub(*until_s) >= RENEWAL_MIN_S)
+    });
 
     let files = within_limits(assets);
     if files.is_empty() {
@@ -92,6 +102,19 @@ pub(crate) fn extend(
     }
     let layer = NewLayer { known: None, write: Box::new(write) };
     Ok(store.extend(&image.layers, &[layer], document)?)
+}
+
+/// The files that an image retains, in order of expiry.
+fn retained_in(tree: &Tree) -> Result<Vec<Asset>> {
+    let mut assets = Vec::new();
+    for (path, file) in files_below(tree, DIRECTORY)? {
+        let mut parts = path.iter();
+        if let Some(expires_s) = parts.next().and_then(|name| name.to_str()?.parse::<u64>().ok()) {
+            assets.push(Asset { path: parts.as_path().to_owned(), file, expires_s });
+        }
+    }
+    assets.sort_by_key(|asset| asset.expires_s);
+    Ok(assets)
 }
 
 fn files_below(tree: &Tree, directory: &str) -> Result<Vec<(PathBuf, Node)>> {

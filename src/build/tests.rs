@@ -185,4 +185,14 @@ fn hashed_files_are_retained_for_three_days() {
         "./retained/359200/assets/b-B3xk9_Qa.js\n./retained/559200/assets/c-B3xk9_Qa.js\n"
     );
     assert_eq!(deploy("d", &image, 900_000).manifest, image.manifest, "an unchanged site keeps its digest");
+
+    let later = deploy("e", &image, 400_000);
+    let add = |target: &Imported, serving: &Imported| {
+        retained::add(&shop.store, &target.manifest, &serving.manifest, 400_100).unwrap()
+    };
+    let rolled_back = add(&image, &later).unwrap();
+    let layers = shop.store.unpack(&rolled_back.manifest).unwrap();
+    assert_eq!(fs::read_to_string(layers[0].join("retained/659300/assets/e-B3xk9_Qa.js")).unwrap(), "e");
+    assert_eq!(add(&image, &rolled_back).unwrap().manifest, rolled_back.manifest);
+    assert!(add(&later, &rolled_back).is_none(), "the later release lacks nothing");
 }

@@ -5,11 +5,11 @@ use super::*;
 #[test]
 fn site_keeps_hashed_files_of_earlier_releases() {
     on_own_network(|| {
-        let project = Project::new();
+        let project = Project::without_base_image();
         let script = "draw();".repeat(1000);
         for name in ["first", "second", "third"] {
-            project.shell("rm -r ./*");
             project.write("index.html", name);
+            project.shell("rm -rf assets");
             project.write(&format!("assets/{name}-B3xk9_Qa.js"), &script);
             project.write(&format!("assets/{name}.js"), "");
             project.ok("deploy");
@@ -26,6 +26,13 @@ fn site_keeps_hashed_files_of_earlier_releases() {
         }
         project.write("../script.gz", compressed.body);
         assert_eq!(project.shell("gzip -dc ../script.gz"), script);
+
+        project.ok("rollback -a shop");
+        wait_for_page("/", "second");
+        for path in [path, "/assets/third-B3xk9_Qa.js"] {
+            assert_eq!(get("shop.localhost", path).unwrap().body_text(), script, "{path}");
+        }
+        assert_eq!(get("shop.localhost", "/assets/third.js").unwrap().status, 404);
 
         project.ok("config set STATIC_SITE_KEEP_ASSETS=false -a shop");
         wait_for("404", 30, || match get("shop.localhost", path).unwrap().status {

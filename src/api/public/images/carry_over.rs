@@ -77,7 +77,7 @@ impl Api {
     }
 }
 
-async fn on_disk<T: Send + 'static>(
+pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Fault> {
     blocking(move || work().map_err(|failure| Fault::Internal(failure.0))).await

@@ -1,6 +1,6 @@
 //! The Images service: upload, list, inspect, tag, remove and garbage collection.
 
-mod carry_over;
+pub(crate) mod carry_over;
 mod files;
 mod import;
 mod lookup;

@@ -23,6 +23,7 @@ pub(crate) mod releases;
 pub(crate) mod restarting;
 pub mod secrets;
 pub(crate) mod show;
+mod site_rollback;
 mod superseded;
 pub(crate) mod target;
 pub(crate) mod volume_data;

@@ -57,6 +57,9 @@ impl Api {
                 app.key
             )));
         }
+
+        let site = Box::pin(self.extend_site(&state, &old, release)).await;
+        let release = site.as_ref().map_or(release, |site| &site.release);
         if is_current(&state, app, release) {
             return Err(Fault::Conflict(format!(
                 "v{number} is already the current release: choose another (`nodectl \
@@ -80,7 +83,7 @@ impl Api {
         present.retain(|edit| !edit.is_image() && state.feature_level >= LEVEL_4);
         notes.extend(keep::notes(if request.discard_edits { "discarding" } else { "keeping" }, &present));
 
-        let action = match is_edited {
+        let action = match is_edited || site.is_some() {
             true => edited_rollback(&state, release, request.force),
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
@@ -98,12 +101,21 @@ impl Api {
                 "with the app's present databases"
             }
             (true, false) => "with the app's present edits",
+            (false, _) if site.is_some() => "with the hashed files that open pages still need",
             (false, _) => "with the current values from its dependencies",
         };
         notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
         notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
 
-        match self.propose_or_join(&action).await? {
+        let reply = self.propose_or_join(&action).await?;
+        if let Some(site) = &site
+            && let Err(error) = self.record_holders(&site.replicas).await
+        {
+            // The rollback has started, and nodes also look for an image on the servers.
+            tracing::warn!(app = %app.key, %error, "could not record the holders of a rollback's image");
+        }
+
+        match reply {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
                 app: app.key.to_string(),
                 release: number.0,
