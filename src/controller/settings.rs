@@ -2,6 +2,7 @@
 
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
+use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::{Action, Rejection};
 
@@ -18,10 +19,21 @@ pub async fn write_settings(
     by: &str,
     writes: Vec<SettingWrite>,
 ) -> Result<(), StoreError> {
+    write_settings_with(store, vault, by, writes, None).await
+}
+
+/// As [`write_settings`], with `next` in the same command. Below level 5, it follows in a command of its own.
+pub async fn write_settings_with(
+    store: &dyn Store,
+    vault: &Vault,
+    by: &str,
+    writes: Vec<SettingWrite>,
+    next: Option<&Action>,
+) -> Result<(), StoreError> {
     let mut attempt = 1;
     loop {
         let data_key = store.view().state.data_key;
-        match try_write(store, vault, by, &writes).await {
+        match try_write(store, vault, by, &writes, next).await {
             Err(StoreError::Rejected(Rejection::Conflict(_)))
                 if attempt < ATTEMPTS && store.view().state.data_key != data_key =>
             {
@@ -37,6 +49,7 @@ async fn try_write(
     vault: &Vault,
     by: &str,
     writes: &[SettingWrite],
+    next: Option<&Action>,
 ) -> Result<(), StoreError> {
     if writes.iter().any(|write| write.secret().is_some()) {
         let state = store.read().await?.state;
@@ -49,5 +62,13 @@ async fn try_write(
     let state = store.view().state;
     let changes: Result<_, _> = writes.iter().map(|write| vault.seal_setting(&state, write)).collect();
     let changes = changes.map_err(|error| StoreError::Failed(error.to_string()))?;
-    store.propose(by, Action::ChangeSettings(changes)).await.map(drop)
+    let write = Action::ChangeSettings(changes);
+    let last = match next {
+        Some(next) if state.feature_level < LEVEL_5 => {
+            store.propose(by, write).await?;
+            next.clone()
+        }
+        _ => write.followed_by(next.cloned()),
+    };
+    store.propose(by, last).await.map(drop)
 }

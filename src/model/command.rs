@@ -286,6 +286,17 @@ pub enum Action {
     },
 }
 
+impl Action {
+    /// One action that applies both or neither. With a `next`, it needs level 5.
+    #[doc(hidden)]
+    pub fn followed_by(self, next: Option<Action>) -> Action {
+        match next {
+            Some(next) => Action::Transaction { reads: BTreeMap::new(), steps: vec![self, next] },
+            None => self,
+        }
+    }
+}
+
 /// The facts that a node reports about itself at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeFacts {

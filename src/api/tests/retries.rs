@@ -116,6 +116,22 @@ async fn change_and_its_release_are_one_log_entry() {
 }
 
 #[tokio::test]
+async fn deploy_and_its_build_secrets_are_one_log_entry() {
+    let world = shop().await;
+    let text = "app = 'shop'\n[build]\ndockerfile = 'Dockerfile'\nsecrets = { npm = 'npm-token' }";
+    let index = world.store.state().index;
+
+    call(&world, "", "Apps/Deploy", json!({"manifest": {"text": text}, "image_override": "shop"}))
+        .await
+        .unwrap();
+
+    let state = world.store.state();
+    let granted = crate::public::workloads::build_secrets::granted(&state, &key("shop"));
+    assert_eq!(Vec::from_iter(granted), ["npm-token"]);
+    assert_eq!(state.index, index + 1);
+}
+
+#[tokio::test]
 async fn rejected_step_undoes_the_earlier_ones() {
     let world = shop().await;
     let steps = ["shop", "absent"].map(|app| Action::SetStopped { app: key(app), stopped: true }).to_vec();

@@ -73,6 +73,7 @@ fn with_target(mut entry: AuditEntry, action: &Action) -> AuditEntry {
 fn is_preparation(method: &str, action: &Action) -> bool {
     match action {
         Action::Deploy { .. } | Action::ChangeDatabase { .. } => false,
+        Action::Transaction { steps, .. } => steps.iter().all(|step| is_preparation(method, step)),
         Action::AddDataKey { .. } => method != "Secrets/RotateKey",
         _ => matches!(
             method,

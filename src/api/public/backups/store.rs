@@ -4,6 +4,7 @@ use super::{promotion, show};
 use crate::{Api, Fault};
 use futures_util::future::join_all;
 use nodectl_controller::backups::Access;
+use nodectl_controller::settings::write_settings_with;
 use nodectl_model::ClusterState;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
 use nodectl_model::backup::{Credentials, STORE_KEY, Store};
@@ -42,6 +43,8 @@ impl Api {
         let credentials = self.store_credentials(&state, &store, &request)?;
         let recovery_key = self.needed_recovery_key(&state, &request)?;
 
+        // The first password is committed on its own, because the marker in the store derives from it. Without a
+        // store it has no effect, and the next attempt uses it.
         let password = self.backup_password(&state).await?;
         if store.owner.is_empty() {
             // Derived, so that a first attempt which fails after writing the marker can be repeated.
@@ -63,14 +66,10 @@ impl Api {
         let lineage = state.lineage().with_store_taken(access.store.set_at_ms);
         writes.extend([write, lineage.write(), set_rehearsal(false)]);
         writes.extend(promotion::forget_restored(&state));
-        self.write_settings(writes).await?;
+        let set_key = recovery_key.map(|key| Action::SetRecoveryKey { key });
+        write_settings_with(&*self.store, self.vault()?, &self.by(), writes, set_key.as_ref()).await?;
+
         notes.extend(state.is_rehearsal().then(|| PROMOTED.to_owned()));
-
-        // Last, so that the cluster never has a key that a failed command kept from its user.
-        if let Some(key) = recovery_key {
-            self.store.propose(&self.by(), Action::SetRecoveryKey { key }).await?;
-        }
-
         notes.extend(self.store_notes(old.as_ref(), &access));
         Ok(v1::BackupStoreView {
             notes,

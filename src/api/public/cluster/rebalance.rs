@@ -1,6 +1,6 @@
 //! Rebalancing on request, and its policy.
 
-use crate::{Api, Fault, StoreError};
+use crate::{Api, Fault};
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -32,17 +32,20 @@ impl v1::rebalancer_server::Rebalancer for Api {
             moves: Vec::new(),
             in_progress: rebalance::in_progress(&state).map(|i| i.name()).collect(),
         };
+        let mut transaction = self.transaction(&state);
         for one in planned {
             if !dry_run {
-                match self.store.propose(&self.by(), one.action()).await {
+                match transaction.add(one.action()) {
                     // It may need the capacity that an earlier move of this batch will free.
-                    Err(StoreError::Rejected(_)) if !reply.moves.is_empty() => break,
-                    proposed => proposed.map_err(Fault::from)?,
+                    Err(_) if !reply.moves.is_empty() => break,
+                    added => added.map_err(Fault::from)?,
                 };
             }
             let [from, to] = [one.from, one.to].map(|id| state.nodes[&id].name.to_string());
             reply.moves.push(v1::SimulatedMove { name: one.name, from, to });
         }
+
+        self.commit(transaction).await.map_err(Fault::from)?;
         Ok(Response::new(reply))
     }
 

@@ -2,6 +2,7 @@
 
 use super::find;
 use crate::public::workloads::redeploy::Roll;
+use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretId, SecretValue};
@@ -50,13 +51,20 @@ impl Api {
             self.check_login_change(&state, &database).await?;
             return Ok(v1::SetDatabaseLoginReply::default());
         }
-        self.store_database_login(&state, &database, &user, &password).await?;
 
         let apps = apps_with_login(&state, &database);
         let requested = v1::RollRequest { deploy: true, ..Default::default() };
         let roll = Roll::new(Some(requested), &format!("database {}", database.key), &apps)?;
-        let after = self.view(false).await?.state;
-        Ok(v1::SetDatabaseLoginReply { apps: self.roll(&roll, &after, &apps).await? })
+        let change = |transaction: &mut Transaction| -> Result<(), Fault> {
+            let action = self.login_change(transaction.state(), &database, &user, &password)?;
+            transaction.add(action)?;
+            Ok(())
+        };
+
+        let mut transaction = self.transaction(&state);
+        change(&mut transaction)?;
+        let rolled = Box::pin(self.commit_and_roll(transaction, &change, &roll, &apps)).await?;
+        Ok(v1::SetDatabaseLoginReply { apps: rolled })
     }
 
     /// Checks that a change of the password can start now.

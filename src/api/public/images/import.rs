@@ -228,6 +228,7 @@ impl Api {
         image: &Loaded,
         variants: &Variants,
     ) -> Result<(), Fault> {
+        let mut transaction = self.transaction(&self.store.view().state);
         for name in &image.names {
             let record = ImageRecord {
                 digest: image.digest.clone(),
@@ -237,12 +238,12 @@ impl Api {
                 provenance: None,
                 variants: variants.clone(),
             };
-            quota::check_image(&self.store.view().state, tenant, name, &record)?;
+            quota::check_image(transaction.state(), tenant, name, &record)?;
             let action = Action::SetImage { tenant: tenant.clone(), name: name.clone(), image: record };
-            self.store.propose(&self.by(), action).await?;
+            transaction.add(action)?;
         }
 
-        Ok(())
+        Ok(self.commit(transaction).await?)
     }
 }
 

@@ -27,22 +27,30 @@ pub(super) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> 
     Some(manifest.source_build.into_iter().flat_map(|build| build.secrets.into_values()).collect())
 }
 
+/// The action that records `names`; `None` if they are recorded already, or the caller may not grant them.
+pub(super) fn plan_grant(
+    state: &ClusterState,
+    app: &AppKey,
+    names: Option<&BTreeSet<String>>,
+) -> Option<Action> {
+    let names = names.filter(|_| auth::has_role(&app.tenant, None, Role::Deployer))?;
+    // An older server would keep the record when the app is removed.
+    if state.feature_level < LEVEL_4 || granted(state, app) == *names {
+        return None;
+    }
+    Some(Action::ChangeSettings(vec![SettingChange::json(build_secrets_key(app), names)]))
+}
+
 impl Api {
+    /// Records the grant unless the deploy's command has: below level 5, or after joining a running rollout.
     /// Returns a warning if it fails, because the rollout has started by now.
     pub(super) async fn grant_build_secrets(
         &self,
         app: &AppKey,
-        names: Option<BTreeSet<String>>,
+        names: Option<&BTreeSet<String>>,
     ) -> Option<String> {
-        let names = names.filter(|_| auth::has_role(&app.tenant, None, Role::Deployer))?;
-        let state = self.store.view().state;
-        // An older server would keep the record when the app is removed.
-        if state.feature_level < LEVEL_4 || granted(&state, app) == names {
-            return None;
-        }
-
-        let change = SettingChange::json(build_secrets_key(app), &names);
-        let error = self.store.propose(&self.by(), Action::ChangeSettings(vec![change])).await.err()?;
+        let grant = plan_grant(&self.store.view().state, app, names)?;
+        let error = self.store.propose(&self.by(), grant).await.err()?;
         Some(format!(
             "warning: could not record the build's secrets for logins that are limited to {app}: {error}"
         ))

@@ -13,12 +13,13 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::{self, Metadata};
 use nodectl_model::app::prepare::{self, with_own_provenance, without_pending};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_5};
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::manifest::edit::merge;
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides};
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum attempts to merge a deploy with concurrently changing configs, which rarely change this often.
@@ -31,8 +32,8 @@ impl Api {
 
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
         let build_secrets = super::build_secrets::named_by(&request);
-        let (mut prepared, reply) = self.propose_deploy(request).await?;
-        prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets).await);
+        let (mut prepared, reply) = self.propose_deploy(request, build_secrets.as_ref()).await?;
+        prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets.as_ref()).await);
         let Prepared { app, spec, notes, urls, .. } = prepared;
         match reply {
             Reply::Deployed { release, deployment, reused } => Ok(v1::DeployReply {
@@ -57,7 +58,11 @@ impl Api {
     }
 
     /// Prepares and proposes a deploy, and retries if a config or secret changes concurrently.
-    async fn propose_deploy(&self, request: v1::DeployRequest) -> Result<(Prepared, Reply), Fault> {
+    async fn propose_deploy(
+        &self,
+        request: v1::DeployRequest,
+        build_secrets: Option<&BTreeSet<String>>,
+    ) -> Result<(Prepared, Reply), Fault> {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
@@ -78,7 +83,10 @@ impl Api {
                 // Copying the image may have taken minutes.
                 super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
             }
-            match self.propose_or_join(&prepared.action).await {
+
+            let grant = super::build_secrets::plan_grant(&prepared.state, &prepared.app, build_secrets);
+            let grant = grant.filter(|_| prepared.state.feature_level >= LEVEL_5);
+            match self.propose_or_join(&prepared.action, grant).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
                 Err(error) => return Err(error.into()),

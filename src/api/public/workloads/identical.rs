@@ -11,8 +11,13 @@ use nodectl_proto::v1::rolled_app::What;
 
 impl Api {
     /// Proposes a deploy or a rollback. If the same one is running, returns its deployment.
-    pub(crate) async fn propose_or_join(&self, action: &Action) -> Result<Reply, StoreError> {
-        match self.store.propose(&self.by(), action.clone()).await {
+    /// `next` is committed with a new deployment only, and needs level 5.
+    pub(crate) async fn propose_or_join(
+        &self,
+        action: &Action,
+        next: Option<Action>,
+    ) -> Result<Reply, StoreError> {
+        match self.store.propose(&self.by(), action.clone().followed_by(next)).await {
             Err(refusal @ StoreError::Rejected(Rejection::Conflict(_))) => {
                 same_deployment(&self.store.shared_view().state, action).ok_or(refusal)
             }

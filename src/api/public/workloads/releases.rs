@@ -107,7 +107,7 @@ impl Api {
         notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
         notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
 
-        let reply = self.propose_or_join(&action).await?;
+        let reply = self.propose_or_join(&action, None).await?;
         if let Some(site) = &site
             && let Err(error) = self.record_holders(&site.replicas).await
         {

@@ -177,7 +177,8 @@ impl Api {
     }
 
     /// Creates a data key and re-encrypts all values with it. An interrupted rotation leaves a consistent
-    /// state, and the next call resumes it with the current key.
+    /// state, and the next call resumes it with the current key. It takes several commands, because the values
+    /// can exceed one log entry.
     async fn rotate_data_key(&self) -> Result<v1::RotateKeyReply, Fault> {
         let vault = self.vault()?;
         let state = self.view(false).await?.state;
