@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 /// A handshake is two round trips and a signature.
@@ -252,6 +252,8 @@ pub struct Accepted {
     caller: Caller,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _hold: Hold,
+    /// Ends the task that watches for a lost client.
+    _watch: DropGuard,
 }
 
 /// Counts a connection while it is open, and lets this side close it.
@@ -263,10 +265,22 @@ enum Hold {
 impl Accepted {
     fn new(stream: TlsStream<TcpStream>, caller: Caller, hold: Hold) -> Self {
         let cut = match &hold {
-            Hold::Member(lifeline) => lifeline.cut.clone(),
-            Hold::Stranger(guest) => guest.out.clone(),
+            Hold::Member(lifeline) => lifeline.cut.child_token(),
+            Hold::Stranger(guest) => guest.out.child_token(),
         };
-        Self { stream, caller, cut: Box::pin(cut.cancelled_owned()), _hold: hold }
+
+        // The kernel limits the retransmissions to a node.
+        if caller.identity().is_none_or(|identity| identity.role.is_login()) {
+            let lost = super::keepalive::peer_lost(stream.get_ref().0);
+            let cut = cut.clone();
+            tokio::spawn(async move {
+                cut.run_until_cancelled(lost).await;
+                cut.cancel();
+            });
+        }
+
+        let watch = cut.clone().drop_guard();
+        Self { stream, caller, cut: Box::pin(cut.cancelled_owned()), _hold: hold, _watch: watch }
     }
 
     /// The address of the peer, which is a worker's if that worker relays the connection.

@@ -15,6 +15,8 @@ mod handshake_limiter;
 mod keepalive;
 #[doc(hidden)]
 pub mod probe;
+#[cfg(target_os = "linux")]
+mod socket_diag;
 mod tunnel;
 
 pub use accept::Servers;

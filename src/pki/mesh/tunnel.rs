@@ -65,9 +65,13 @@ pub async fn pass_on(mut stream: TcpStream, servers: Servers) {
     if let Err(error) = [&stream, &far].into_iter().try_for_each(super::keepalive::enable) {
         tracing::debug!(%error, "could not enable keepalives on a relayed connection");
     }
+    let caller_lost = super::keepalive::peer_lost(&stream);
+    let server_lost = super::keepalive::peer_lost(&far);
     let ((mut from, mut to), (mut back, mut there)) = (stream.split(), far.split());
     // Stop when the server closes. Otherwise a caller that never closes could keep both sockets open.
     tokio::select! {
+        () = caller_lost => {}
+        () = server_lost => {}
         _ = tokio::io::copy(&mut back, &mut to) => {}
         _ = async {
             let _ = tokio::io::copy(&mut from, &mut there).await;
