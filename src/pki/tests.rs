@@ -176,6 +176,8 @@ fn token_round_trips_and_malformed_tokens_are_rejected() {
     let token = Token::new(Kind::Worker, clock::random_bytes(), authority().certificate()).unwrap();
     let text = token.reveal();
     assert_eq!(text.parse::<Token>().unwrap(), token);
+    let line = format!("nodectl join node-1:7400 --token {text}\n");
+    assert_eq!(line.parse::<Token>().unwrap(), token);
     assert!(format!(" {text}\n").parse::<Token>().is_ok(), "pasted with its surroundings");
     assert!(!format!("{token:?}").contains(&text[25..40]), "the secret is not in what logs print");
 

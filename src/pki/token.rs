@@ -126,7 +126,9 @@ impl FromStr for Token {
             ))
         };
 
-        let text = text.trim();
+        // Tokens are printed inside a `nodectl login` or `nodectl join` command.
+        let argument = text.split_whitespace().skip_while(|word| *word != "--token").nth(1);
+        let text = argument.unwrap_or(text.trim());
         let parts: Vec<&str> = text.split('-').collect();
         let [version, kind, id, secret, pin] = parts.as_slice() else {
             return Err(wrong("expected five parts"));

@@ -138,6 +138,13 @@ fn set_in(table: &mut Table, parent: &str, path: &[String], value: Value) -> Res
             *other = Table::default().with("secret", value).into();
             Ok(())
         }
+        // `health = "/up"` is short for `health = { http = "/up" }`.
+        (other, _) if key == "health" && matches!(&*other, Value::Text(text) if text.starts_with('/')) => {
+            let mut inner = Table::default().with("http", other.clone());
+            set_in(&mut inner, key, rest, value)?;
+            *other = inner.into();
+            Ok(())
+        }
         // `backup = false` gives way to a setting of the backup.
         (other, _) if *other == Value::from(false) => {
             let mut inner = Table::default();

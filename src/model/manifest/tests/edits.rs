@@ -62,6 +62,19 @@ fn an_edit_equals_the_same_change_to_the_manifest() {
 }
 
 #[test]
+fn a_key_can_be_added_to_the_health_shorthand() {
+    let mut draft = Draft::new(&AppName::new("shop").unwrap(), "shop:1", &spec(SHOP), false);
+
+    draft.set("health=/ready").unwrap();
+    draft.set("health.grace=2s").unwrap();
+
+    assert_eq!(
+        draft.parse().unwrap().spec,
+        spec(&SHOP.replace("'/up'", "{ http = '/ready', grace = '2s' }"))
+    );
+}
+
+#[test]
 fn a_bad_edit_names_its_cause() {
     for (change, cause) in [
         ("web.memory", "write KEY=VALUE"),
