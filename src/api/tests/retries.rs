@@ -183,3 +183,16 @@ fn records_expire_and_a_busy_caller_displaces_only_its_own() {
     assert_eq!(removed(1_000), ["request-id/busy/2"]);
     assert_eq!(removed(3_600_002), ["request-id/busy/2", "request-id/calm/1"]);
 }
+
+#[tokio::test]
+async fn scale_auto_returns_a_fixed_process_to_its_manifest() {
+    let world = shop().await;
+    call(&world, "", "Apps/Scale", json!({"app": "shop", "counts": {"web": 0}})).await.unwrap();
+
+    call(&world, "", "Apps/Scale", json!({"app": "shop", "autoscale": ["web"]})).await.unwrap();
+
+    let state = world.store.state();
+    let app = state.app(&key("shop")).unwrap();
+    assert!(app.scale.is_empty());
+    assert!(app.autoscaled.is_empty());
+}

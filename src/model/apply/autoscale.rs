@@ -3,6 +3,7 @@
 use super::Effects;
 use crate::app::autoscale::{Autoscaled, AutoscaledProcess, ScalingDecision};
 use crate::app::{App, AppSpec, ProcessSpec};
+use crate::cluster::features::LEVEL_5;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, ProcessKey, ProcessName};
@@ -41,11 +42,16 @@ impl ClusterState {
         processes: &[ProcessName],
     ) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
+        let mut fixed = Vec::new();
         for name in processes {
             self.check_process(&app, name)?;
             let mut releases = self.current_releases(&app);
             let is_automatic = |spec: &ProcessSpec| is_autoscaled(spec) || !spec.schedule.is_empty();
             if !releases.any(|release| release.spec.processes.get(name).is_some_and(is_automatic)) {
+                if self.feature_level >= LEVEL_5 && app.scale.contains_key(name) {
+                    fixed.push(name);
+                    continue;
+                }
                 return Err(Rejection::Invalid(format!(
                     "{key}/{name} has no autoscaling policy: add autoscale = {{ min = 1, max = 5 }} to \
                      [process.{name}] and deploy it"
@@ -56,8 +62,13 @@ impl ClusterState {
         let mut reply = Reply::Unchanged;
         for name in processes {
             let Some(count) = app.scale.remove(name) else { continue };
-            set_count(fx, &mut app, name, count.max(1), "autoscaling was resumed");
-            fx.event(EventKind::Scaled, Some(key), format!("{key}/{name}"), "autoscaling resumed".into());
+            let message = if fixed.contains(&name) {
+                "returned to the manifest's count"
+            } else {
+                set_count(fx, &mut app, name, count.max(1), "autoscaling was resumed");
+                "autoscaling resumed"
+            };
+            fx.event(EventKind::Scaled, Some(key), format!("{key}/{name}"), message.into());
             reply = Reply::Done;
         }
 
