@@ -77,7 +77,7 @@ impl Service<'_> {
         let may_burst = !self.app.is_one_shot
             && extension["job"].is_null()
             && extension["deploy"]["release_command"].is_null()
-            && matches!(self.context.target, Target::Cluster(it) if !it.has_old_nodes && !it.has_memory_quota);
+            && !matches!(self.context.target, Target::Cluster(it) if it.has_old_nodes || it.has_memory_quota);
 
         let values = entries(&source["environment"]).filter_map(|(_, value)| value.as_str());
         let heaps = values.flat_map(str::split_whitespace).filter_map(|word| word.strip_prefix("-Xmx"));

@@ -129,6 +129,12 @@ fn a_cluster_with_old_nodes_gets_none_of_the_newer_keys() {
 }
 
 #[test]
+fn a_converted_service_gets_the_memory_limit_of_a_deployed_one() {
+    let fixture = Fixture::of("services: {a: {image: a}}");
+    assert_eq!(fixture.import().process("a").memory_bytes, 2 << 30);
+}
+
+#[test]
 fn a_service_without_resources_reserves_little() {
     for (keys, has_memory_quota, reserved_mib, limit_mib) in [
         ("", false, 64, 2048),
