@@ -329,7 +329,9 @@ fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
     }
 
     for constraint in &placement.constraints {
-        put(&format!("where.{}", constraint.attribute), constraint.to_string());
+        let text = constraint.to_string();
+        let test = text.strip_prefix(&format!("{} ", constraint.attribute)).unwrap_or(&text);
+        put(&format!("where.{}", constraint.attribute), test.strip_prefix("= ").unwrap_or(test).to_owned());
     }
     for (attribute, most) in &placement.max_per {
         put(&format!("max_per.{attribute}"), most.to_string());

@@ -159,13 +159,15 @@ impl Api {
             if spec.processes.values().any(|process| !process.schedule.is_empty()) {
                 present.now = present.now.max(self.store.now());
             }
-            let (foreseen, after, warnings) = foresee_state(&present, &key, action).await?;
+            let (foreseen, after, warnings) = foresee_state(&present, &key, action.clone()).await?;
             notes.extend(warnings);
             (foreseen, after)
         } else {
             (Foreseen::default(), state.clone())
         };
         notes.extend(preemption_notes(&state, &after, &key));
+        let refuses_unplaced = !simulation.unplaced.is_empty()
+            && Box::pin(capacity::check_before_release_command(&state, &key, &spec, &action)).await.is_err();
 
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
 
@@ -188,6 +190,7 @@ impl Api {
             unplaced: unplaced.map(|unplaced| capacity::describe_unplaced(&state, unplaced)).collect(),
             notes,
             supports_overrides: true,
+            refuses_unplaced,
             settles: !simulation.unsettled,
             ..v1::PlanReply::default()
         };

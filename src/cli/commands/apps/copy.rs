@@ -96,7 +96,11 @@ pub async fn run(args: CopyArguments, client: Client) -> anyhow::Result<()> {
         return out.json(&copied);
     }
     let direction = if upload { "to" } else { "from" };
-    out.note(format!("copied {} {direction} {}", units::bytes(copied.bytes), plain(&copied.instance)));
+    out.note(format!(
+        "copied a tar archive of {} {direction} {}",
+        units::bytes(copied.bytes),
+        plain(&copied.instance)
+    ));
     Ok(())
 }
 

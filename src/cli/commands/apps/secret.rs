@@ -183,7 +183,8 @@ async fn set(mut args: SetArguments, client: Client) -> anyhow::Result<ExitCode>
         (true, false) => format!("set secret {name} (version {version})"),
     })?;
     if reply.apps.is_empty() && !args.roll.dry_run {
-        out.note(format!("no app uses it yet: in a manifest, DB_PASSWORD = {{ secret = \"{name}\" }}"));
+        let variable = name.to_ascii_uppercase().replace(['-', '.'], "_");
+        out.note(format!("no app uses it yet: in a manifest, {variable} = {{ secret = \"{name}\" }}"));
     }
 
     let how = "nodectl deploy, or repeat this command with --deploy";

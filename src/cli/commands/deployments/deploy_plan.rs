@@ -33,11 +33,11 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     if gone.is_empty() && plan.unplaced.is_empty() && !undoes_edits {
         return Ok(());
     }
-    if !is_interactive(out) {
+    if !is_interactive(out) || plan.refuses_unplaced {
         return match &plan.unplaced[..] {
             [] => Ok(()),
             unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
-                .hint(unplaced_hint(unplaced))
+                .hint(unplaced_hint(plan))
                 .into()),
         };
     }
@@ -59,14 +59,21 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
 }
 
 /// More capacity elsewhere does not help an instance that its volumes pin to a node.
-fn unplaced_hint(unplaced: &[String]) -> &'static str {
+fn unplaced_hint(plan: &PlanReply) -> String {
     let is_pinned = |line: &String| line.contains("its data is on") || line.contains("its volumes are on");
-    if unplaced.iter().all(is_pinned) {
-        return "nothing was changed; an instance runs only on the node that has its volumes \
-                (`nodectl volume ls`, `nodectl volume move`).\n--yes deploys anyway and waits until the deadline";
+    let (advice, waits) = if plan.unplaced.iter().all(is_pinned) {
+        (
+            "an instance runs only on the node that has its volumes (`nodectl volume ls`, `nodectl volume move`)",
+            "waits",
+        )
+    } else {
+        ("request fewer resources or add capacity (`nodectl why`, `nodectl node ls`)", "waits for capacity")
+    };
+
+    if plan.refuses_unplaced {
+        return format!("nothing was changed; {advice}.\nthe release command runs only if the instances fit");
     }
-    "nothing was changed; request fewer resources or add capacity (`nodectl why`, `nodectl node ls`).\n\
-     --yes deploys anyway and waits for capacity until the deadline"
+    format!("nothing was changed; {advice}.\n--yes deploys anyway and {waits} until the deadline")
 }
 
 /// Processes, routes and volume mounts that the new release does not have any more.
@@ -135,4 +142,16 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_offers_yes_only_if_the_server_would_deploy() {
+        let plan = PlanReply { unplaced: vec!["shop/web: no memory".into()], ..PlanReply::default() };
+        assert!(unplaced_hint(&plan).contains("--yes"));
+        assert!(!unplaced_hint(&PlanReply { refuses_unplaced: true, ..plan }).contains("--yes"));
+    }
 }
