@@ -59,5 +59,9 @@ where
 
 /// These precede a call's change, as the pull precedes a deploy, and are safe to repeat.
 fn is_preparation(action: &Action) -> bool {
-    matches!(action, Action::AddDataKey { .. } | Action::SetImage { .. } | Action::SetHolders { .. })
+    match action {
+        Action::AddDataKey { .. } | Action::SetImage { .. } | Action::SetHolders { .. } => true,
+        Action::Transaction { steps, .. } => steps.iter().all(is_preparation),
+        _ => false,
+    }
 }
