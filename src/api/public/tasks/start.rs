@@ -240,10 +240,12 @@ impl Api {
             variants: Default::default(),
             provenance: tracked.provenance.take(),
         };
+        let mut transaction = self.transaction(&self.store.view().state);
         for name in names {
             let action = Action::SetImage { tenant: tenant.clone(), name, image: record.clone() };
-            self.store.propose(&self.by(), action).await.map_err(|error| Failure::of(&Fault::from(error)))?;
+            transaction.add(action).map_err(|error| Failure::of(&Fault::from(error)))?;
         }
+        self.commit(transaction).await.map_err(|error| Failure::of(&Fault::from(error)))?;
 
         let mut replicas = vec![(image.manifest.clone(), secured)];
         replicas.extend(tracked.secured.take());
