@@ -35,6 +35,9 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
         confine::disable_subscriptions(layout).await?;
     }
     confine::run(layout, "postgres", &[&login::forget_if_replaced()]).await?;
+    if recovery.keeps_users {
+        confine::run(layout, "postgres", &[&login::adopt_restored_data()]).await?;
+    }
     let saved = saved_settings::read(layout).await?;
     stop(server).await?;
 

@@ -93,6 +93,7 @@ impl Archiver {
                     at_us: at_us.unwrap_or(u64::MAX),
                     disables_subscriptions: original != database.key,
                     refuses_hole: !source.accepts_data_loss,
+                    keeps_users: !database.is_temporary(),
                 };
                 let access = Access::open_source(state, &self.vault, &source.store)?;
                 if state.is_rehearsal() {
@@ -149,8 +150,12 @@ impl Archiver {
                 return Err(unable(format!("it {cause}")));
             }
 
-            let job =
-                v1::RestoreDatabaseJob { at_us: u64::MAX, disables_subscriptions: true, refuses_hole: true };
+            let job = v1::RestoreDatabaseJob {
+                at_us: u64::MAX,
+                disables_subscriptions: true,
+                refuses_hole: true,
+                keeps_users: false,
+            };
             return self.stage_restore(state, database, &access, &uploaded.path, job).await;
         }
 

@@ -3,8 +3,8 @@
 //! A role has only one password. While that of the app's role changes, apps therefore log in with a temporary role
 //! that acts as it.
 
-use super::manifest::APP_PASSWORD_FILE;
-use super::{APP_USER, Database, REPLICATION_USER};
+use super::manifest::{APP_PASSWORD_FILE, SUPERUSER_PASSWORD_FILE};
+use super::{APP_USER, Database, REPLICATION_USER, SUPERUSER};
 use crate::app::secret::SECRETS_DIR;
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
@@ -47,6 +47,23 @@ pub fn forget_if_replaced() -> String {
     format!(
         "UPDATE pg_shdescription SET description = replace(description, {own} || ' ', '') \
          WHERE classoid = 'pg_authid'::regclass AND objoid = to_regrole('{REPLICATION_USER}')"
+    )
+}
+
+/// A statement that gives restored data the member's superuser password, unless it has had it. The supervisor then
+/// does not take the data for another database's, and so leaves the passwords of its users alone.
+pub fn adopt_restored_data() -> String {
+    format!(
+        "DO $$ DECLARE
+             secret text := pg_read_file('{SECRETS_DIR}/{SUPERUSER_PASSWORD_FILE}');
+             own text := left(encode(sha256(secret::bytea), 'hex'), 16);
+             applied text := {};
+         BEGIN IF strpos(applied, own) = 0 THEN
+             SET LOCAL password_encryption = 'scram-sha-256';
+             EXECUTE format('ALTER ROLE {SUPERUSER} LOGIN PASSWORD %L VALID UNTIL %L', secret, 'infinity');
+             EXECUTE format('COMMENT ON ROLE {REPLICATION_USER} IS %L', applied || ' ' || own);
+         END IF; END $$",
+        applied_digests()
     )
 }
 

@@ -66,6 +66,9 @@ pub struct Recovery {
     pub last_lsn: Option<u64>,
     /// The original may still be running, so the copy must not take over its logical subscriptions.
     pub disables_subscriptions: bool,
+    /// The users of `db user` keep their passwords, which a fork revokes.
+    #[serde(default)]
+    pub keeps_users: bool,
 }
 
 impl Source {

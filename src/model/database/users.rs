@@ -1,7 +1,7 @@
 //! The further logins that `db user` manages, and the SQL that the supervisor and the client share for them.
 //!
 //! A user is a role with a comment that marks it, and nothing in the cluster's state. It therefore follows the
-//! data through failovers and upgrades. A copy of the data is another database, in which its password is revoked.
+//! data through failovers, upgrades and restores. A fork is another database, in which its password is revoked.
 
 use super::login::TEMPORARY_USER_PREFIX;
 use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin};
@@ -19,7 +19,7 @@ const READER_MAJOR_MIN: u32 = 15;
 pub struct User {
     pub name: String,
     pub read_only: bool,
-    /// False in a fork or a restored copy, until it gets a password there.
+    /// False in a fork or on reused volumes, until it gets a password there.
     pub can_log_in: bool,
 }
 

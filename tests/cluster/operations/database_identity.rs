@@ -164,6 +164,7 @@ fn soak_database_of_a_rehearsal_catches_up_and_is_later_restored_from_its_old_st
     with_lab(move |lab| {
         let host = lab.init("");
         create(lab, &host, &image);
+        let user = host.json("db user add main ann")["url"].as_str().unwrap().to_owned();
         host.ok("db backups main");
         host.ok("backups run");
         let mut copy = lab.boot(2);
@@ -183,5 +184,7 @@ fn soak_database_of_a_rehearsal_catches_up_and_is_later_restored_from_its_old_st
         assert_contains(&copy.ok("db backups main --from store"), "RESTORABLE FROM");
         copy.ok("db restore main --from store --name rescue");
         assert_eq!(query(&copy, "rescue", ROWS), "{1,2}");
+        let url = user.replace("main.internal", "127.0.0.1");
+        assert_eq!(copy.ok(&format!("exec rescue -- psql '{url}' -Atc 'select session_user'")), "ann\n");
     });
 }

@@ -138,7 +138,7 @@ fn fork(
     let end = runtime.block_on(psql.stop_backup()).map_err(other)?;
     let copy = DataDirectory::open(volume, DATA_DIR).map_err(other)?;
     let recovery = original.complete_copy(&copy, &end, reserve_bytes).map_err(other)?;
-    request_recovery(volume, recovery, true).map_err(other)?;
+    request_recovery(volume, recovery, true, false).map_err(other)?;
     Ok(reply(v1::DatabaseJobReply { is_reflinked, ..Default::default() }))
 }
 
@@ -165,10 +165,16 @@ async fn stage(
 }
 
 /// Tells the member to recover the volume's data, and gives the volume to the owner of that data.
-fn request_recovery(volume: &Path, recovery: Recovery, disables_subscriptions: bool) -> io::Result<()> {
+fn request_recovery(
+    volume: &Path,
+    recovery: Recovery,
+    disables_subscriptions: bool,
+    keeps_users: bool,
+) -> io::Result<()> {
     let Recovery { timeline, last_lsn } = recovery;
     let path = volume.join(RECOVERY_FILE);
-    fs::write(&path, serde_json::to_vec(&origin::Recovery { timeline, last_lsn, disables_subscriptions })?)?;
+    let request = origin::Recovery { timeline, last_lsn, disables_subscriptions, keeps_users };
+    fs::write(&path, serde_json::to_vec(&request)?)?;
 
     let owner = fs::symlink_metadata(volume.join(DATA_DIR))?;
     [path.as_path(), volume].iter().try_for_each(|path| chown(path, Some(owner.uid()), Some(owner.gid())))
