@@ -92,7 +92,7 @@ pub enum Verb {
     /// Create a database with the data that another had at some time
     #[command(
         long_about = "Create a Postgres database from the backups of another, which stays as it is. The other \
-         may have been removed. The new database has its own passwords and backups. With --keep-name, \
+         may have been removed. The new database has its own URL and backups. With --keep-name, \
          the database itself gets the restored data, and its apps need no change.",
         after_help = "Examples:\n  nodectl db restore main --at '10m ago' --keep-name\n  \
         nodectl db restore main --at '2026-03-01 14:30:05' --name rescue\n  nodectl db restore main"
