@@ -46,8 +46,8 @@ fn help_fits_one_screen_and_leads_to_the_other_commands() {
 
 #[test]
 fn every_released_command_works_and_is_documented_under_its_visible_spelling() {
-    let flags =
-        ["0.1", "0.2", "0.3"].map(|version| read(&format!("tests/fixtures/release-{version}/flags.txt")));
+    let flags = ["0.1", "0.2", "0.3", "0.4"]
+        .map(|version| read(&format!("tests/fixtures/release-{version}/flags.txt")));
     let lines = flags.iter().flat_map(|flags| flags.lines());
     let commands: BTreeSet<&str> =
         lines.filter_map(|line| line.split_once(':')?.0.strip_prefix("nodectl ")).collect();

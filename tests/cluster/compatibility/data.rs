@@ -1,6 +1,6 @@
 //! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
-use super::{RELEASES, Release, V0_1, V0_2, V0_3};
+use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4};
 use nodectl::model::command::Command;
 use nodectl::proto::v1;
 use nodectl::{api, backup, pki, raft, vault};
@@ -40,7 +40,7 @@ fn last_command(release: Release) -> Command {
 fn every_command_decodes_and_encodes_to_the_same_bytes() {
     let mut kinds = HashSet::new();
     // The number of kinds up to and including each release.
-    for (release, kind_count) in [(V0_1, 36), (V0_2, 44), (V0_3, 47)] {
+    for (release, kind_count) in [(V0_1, 36), (V0_2, 44), (V0_3, 47), (V0_4, 48)] {
         let bytes = fs::read(release.fixture("commands.bin")).unwrap();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -58,7 +58,7 @@ fn every_command_decodes_and_encodes_to_the_same_bytes() {
 
 #[test]
 fn the_wal_replays_to_the_state_in_the_backup() {
-    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4)] {
+    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5)] {
         let directory = unpack(release);
         let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
 
@@ -221,6 +221,60 @@ mod running {
             let rows = |name| node.ok(&["db", "connect", name, "-Atc", "select n from rows order by n"]);
             assert_eq!((rows("early"), rows("main")), ("1\n2\n".into(), "1\n2\n3\n".into()));
         });
+    }
+
+    #[test]
+    fn nodes_of_0_4_start_with_their_rotated_keys_template_synced_volume_and_database_settings() {
+        on_own_network(|| {
+            let directory = unpack(V0_4);
+            let server = start(&directory.path().join("server"));
+            assert!(!is_level_raised(&server));
+            let worker = start(&directory.path().join("worker"));
+            wait_for_new_level(&server);
+
+            // The worker joined, and its secret was stored, before the rotation.
+            assert_eq!(server.json(&["cluster", "rotate-keys", "--status"])["phase"], "done");
+            assert_database_is_intact(&server, &worker);
+
+            assert_eq!(server.ok(&["db", "set", "main"]), "max_connections=42\nwork_mem=16MB\n");
+            assert!(server.ok(&["app", "export", "shop"]).contains("memory = \"24MB\""));
+            assert_template_keeps_its_values(&server, directory.path());
+            assert_synced_volume_keeps_writes(&server, directory.path());
+            assert_keeps_json_output(V0_4, &server);
+        });
+    }
+
+    /// The project `notes` runs with its generated password, and deploying its template again changes nothing.
+    fn assert_template_keeps_its_values(server: &Node, fixture: &Path) {
+        let environment = wait_for("the template's container", SOON, || {
+            let pids = server.processes().into_keys();
+            pids.filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/environ")).ok())
+                .find(|environment| environment.contains("NODECTL_APP=notes-web\0"))
+                .ok_or_else(|| server.ok(&["status", "notes-web"]))
+        });
+        let password = fs::read_to_string(fixture.join("template-password")).unwrap();
+        assert!(environment.contains(&format!("PASSWORD={}\0", password.trim())), "{environment}");
+        assert!(environment.contains("GREETING=hello\0"), "{environment}");
+
+        server.ok(&["deploy", "--template", "fixtures/notes"]);
+
+        let history = server.json(&["releases", "-a", "notes-web"]);
+        assert_eq!(history["releases"].as_array().unwrap().len(), 1, "{history}");
+    }
+
+    /// A deploy of `site` replaces only the file that changed in the source.
+    fn assert_synced_volume_keeps_writes(server: &Node, fixture: &Path) {
+        fs::write(fixture.join("site/index.html"), "two\n").unwrap();
+
+        server.ok(&["deploy", "-f", fixture.join("site.toml").to_str().unwrap()]);
+
+        let copy = fixture.join("copy");
+        server.ok(&["cp", "site:/site/.", copy.to_str().unwrap()]);
+        for (name, expected) in
+            [("index.html", "two\n"), ("edited.txt", "written\n"), ("upload.txt", "written\n")]
+        {
+            assert_eq!(fs::read_to_string(copy.join(name)).unwrap(), expected, "{name}");
+        }
     }
 
     fn start(data: &Path) -> Node {

@@ -162,7 +162,7 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
 
 /// `.ci/run` builds only the newest release, and runs its test last. `just test-full` runs them all.
 mod from_release {
-    use super::super::{Release, V0_1, V0_2, V0_3};
+    use super::super::{Release, V0_1, V0_2, V0_3, V0_4};
     use super::*;
 
     #[test]
@@ -191,8 +191,14 @@ mod from_release {
 
     #[test]
     #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
+    fn servers_and_a_worker_upgrade_from_0_3_by_restart_and_by_its_command() {
         upgrade_by_restart_and_by_command(V0_3);
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
+        upgrade_by_restart_and_by_command(V0_4);
     }
 
     fn upgrade_by_restart_and_by_command(release: Release) {
