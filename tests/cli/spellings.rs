@@ -57,6 +57,13 @@ fn every_released_command_works_and_is_documented_under_its_visible_spelling() {
     for old in commands {
         let help = run(&format!("{old} --help"));
         assert_eq!((help.code, help.stderr.as_str()), (Some(0), ""), "{old}");
+
+        // These spellings of 0.4 are aliases, which show the help of their command.
+        let old = match old {
+            "node init" => "init",
+            "node join" => "join",
+            other => other,
+        };
         assert!(help.stdout.contains(&format!("Usage: nodectl {old}")), "{old}: {}", help.stdout);
 
         // The last match is the longest.
