@@ -27,3 +27,9 @@ mod release_0_3 {
         mod streams_bench;
     }
 }
+
+#[rustfmt::skip]
+#[path = "fixtures/release-0.4"]
+mod release_0_4 {
+    mod api;
+}
