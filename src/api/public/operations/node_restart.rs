@@ -28,6 +28,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_mins(15);
 const DEFAULT_JOB_TIMEOUT: Duration = Duration::from_hours(1);
 /// A machine that is off refuses nothing, so calls to it only time out.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+/// A new leader's predecessor may have crashed, and is usually back within seconds.
+const SERVER_RETURN_WAIT: Duration = Duration::from_secs(20);
 /// A node hashes and tests a binary before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -165,9 +167,13 @@ async fn await_jobs(
     if plan.job_timeout.is_some() && !work.is_empty() {
         return waiting(work.join(", "));
     }
-    if plan.sha256.is_some() {
-        let halted = |cause| Fault::Conflict(format!("upgrade halted before {}: {cause}", node.name));
-        check_servers(api, &attempt.state, node).await.map_err(halted)?;
+    if plan.sha256.is_some()
+        && let Err(cause) = check_servers(api, &attempt.state, node).await
+    {
+        if attempt.elapsed() < SERVER_RETURN_WAIT.min(attempt.operation.plan.timeout(Step::AwaitJobs)) {
+            return Err(cause);
+        }
+        return Err(Fault::Conflict(format!("upgrade halted before {}: {cause}", node.name)));
     }
     Ok(Progress::Done)
 }
