@@ -54,6 +54,7 @@ impl Node {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        let _ = tokio::time::timeout(SETTLE, self.registered(raft)).await;
 
         let is_known = !membership::awaits_own_vote(raft);
         let metrics = raft.metrics();
@@ -69,6 +70,20 @@ impl Node {
             None => "server (not taken in yet: no leader has been heard)".to_owned(),
         };
         (role, metrics.voters.len() == 1 && raft.view().state.nodes.len() <= 1)
+    }
+
+    /// A joiner has no capacity until it registers, so a command that followed `ready` could place nothing on it.
+    async fn registered(&self, raft: &nodectl_raft::Handle) {
+        let lacks_capacity = || {
+            let state = raft.view().state;
+            state
+                .nodes
+                .get(&self.context.node)
+                .is_some_and(|node| !node.witness && node.capacity.memory_bytes == 0)
+        };
+        while lacks_capacity() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Waits until the previous workloads are running again or have failed to.
