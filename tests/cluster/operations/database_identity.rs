@@ -179,6 +179,8 @@ fn soak_database_of_a_rehearsal_catches_up_and_is_later_restored_from_its_old_st
         copy.ok("backups set --take-over");
         assert_eq!(copy.ok(&from_shop("$DATABASE_URL", ROWS)), "{1,2}\n");
 
+        // The promoted database has a new archive, which is useless without its base backup.
+        await_backup(&copy, "main");
         copy.ok("backups set --store next --new-key");
         query(&copy, "main", "insert into rows values (3)");
         assert_contains(&copy.ok("db backups main --from store"), "RESTORABLE FROM");
