@@ -73,6 +73,7 @@ follow_example() {
     expect 'v2 serves' workstation 'nodectl config set MODE=new'
     expect '^42$' nodectl run -a shop -- sh -c "psql \$DATABASE_URL -Atc 'table orders'"
     expect '^oom_kill 0$' grep oom_kill /proc/vmstat
+    expect '^-800$' cat "/proc/$(pgrep -ox postgres)/oom_score_adj"
     nodectl node show | cat
     free -m
 }
