@@ -1,13 +1,12 @@
 //! Backs up volumes as of one moment, with a short pause or none.
 //!
-//! 1. Upload the settled files (`settle.rs`) straight from the volume, as a draft.
+//! 1. Upload the settled files (`tree::settle`) straight from the volume, as a draft.
 //! 2. If a second listing shows no change, the draft is the backup.
 //! 3. Otherwise copy the changing files aside (`staging.rs`), pause the writers, list the volume, update the
 //!    copies and resume. The backup is that listing, with content from the draft and the copies.
 //! 4. If that needs too long a pause or too much space, read the files as they are, and say so.
 
 mod online;
-mod settle;
 mod staging;
 
 use crate::archive::{self, Content, Item};
@@ -17,10 +16,10 @@ use crate::key::hash;
 use crate::repository::{Repository, Session};
 use crate::snapshot::{self, Consistency, Snapshot};
 use crate::walk::{Attributes, Found, fingerprint, walk};
+use nodectl_base::tree::settle::{self, Cutoff};
 use rustic_core::FileType;
 use rustic_core::jiff::{Timestamp, tz::TimeZone};
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
-use settle::Cutoff;
 use staging::{ENTRIES_MAX, Round, Staging};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,7 +1,6 @@
 //! Backs up a running Postgres database without a pause. Its files are read as they change, and the WAL that
 //! was written meanwhile is added, so that the snapshot starts by itself.
 
-use super::settle::Cutoff;
 use super::{Draft, Moment, Source, Volume, find_parent};
 use crate::archive::{self, Content, Item, Items};
 use crate::error::{Error, Result};
@@ -10,6 +9,7 @@ use crate::postgres::{BackupEnd, Base, DataDirectory, SEGMENT_BYTES};
 use crate::repository::Repository;
 use crate::snapshot::{Consistency, Snapshot};
 use crate::walk::{Entry, Found, Stamp};
+use nodectl_base::tree::settle::Cutoff;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Node, SnapshotFile, SnapshotSummary};
 use rustix::fs::MemfdFlags;

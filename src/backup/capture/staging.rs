@@ -1,11 +1,11 @@
 //! Private copies of the files that are changing: clones where the file system has them, or else plain copies
 //! that each round brings up to date by rewriting the blocks that differ.
 
-use super::settle::Cutoff;
 use super::{Draft, Obstacle};
 use crate::archive::{Content, Item, Items};
 use crate::error::Error;
 use crate::walk::{Entry, Found, Stamp, fingerprint, walk};
+use nodectl_base::tree::settle::Cutoff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;

@@ -4,6 +4,7 @@
 //! first content and synced mounts all read through them, and differ only in what they write.
 
 mod extents;
+pub mod settle;
 mod space;
 mod walk;
 

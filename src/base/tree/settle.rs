@@ -4,7 +4,7 @@
 //! And a write through `mmap` sets them only when it hits a clean page. A file is therefore *settled* only if
 //! its last change was a tick before a cutoff, and its pages were flushed after that cutoff.
 
-use crate::walk::Stamp;
+use super::Stamp;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,7 +15,7 @@ const TICK: Duration = Duration::from_millis(25);
 
 /// A time that every later change of a file exceeds.
 #[derive(Clone, Copy)]
-pub(super) struct Cutoff(i128);
+pub struct Cutoff(i128);
 
 impl Cutoff {
     /// Waits for a tick.
@@ -38,7 +38,7 @@ fn now() -> i128 {
 }
 
 /// Whether the file system is known to set timestamps at the first `mmap` write to a flushed page.
-pub(super) fn stamps_mapped_writes(directory: &File) -> bool {
+pub fn stamps_mapped_writes(directory: &File) -> bool {
     const EXT4: u32 = 0xEF53;
     const XFS: u32 = 0x5846_5342;
     const BTRFS: u32 = 0x9123_683E;
@@ -48,7 +48,7 @@ pub(super) fn stamps_mapped_writes(directory: &File) -> bool {
 }
 
 /// The inodes that the processes have mapped for sharing. A mapping that is read-only now may not have been.
-pub(super) fn mapped_inodes(pids: &[i32]) -> BTreeSet<u64> {
+pub fn mapped_inodes(pids: &[i32]) -> BTreeSet<u64> {
     let inode = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         fields.nth(1).filter(|permissions| permissions.ends_with('s'))?;
