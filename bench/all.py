@@ -42,6 +42,7 @@ MEASUREMENTS = {
     "dashboard": "bench/dashboard.py --changes 30",
     "tenants": "bench/tenants.py",
     "backup": "bench/backup.py",
+    "volume_move": "bench/volume_move.py",
     "restore": "bench/restore.py",
     "logs": "bench/logs.py --megabytes 500",
     "database-failover": "bench/database_failover.py --rounds 3",

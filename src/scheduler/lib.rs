@@ -36,6 +36,8 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 #[doc(hidden)]
+pub mod volume_drain;
+#[doc(hidden)]
 pub mod volume_move;
 mod work_queue;
 

@@ -7,11 +7,11 @@ use super::placement::requirements::PlacementRequirements;
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Extent;
 use nodectl_model::app::variants::Platforms;
-use nodectl_model::app::volume::{SHARED_SLOT, VolumeKey, VolumeRecord};
+use nodectl_model::app::volume::{SHARED_SLOT, Source, VolumeKey, VolumeRecord};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{NodeId, ProcessName};
-use nodectl_model::resources::Resources;
+use nodectl_model::resources::{Bytes, Resources};
 use std::collections::BTreeMap;
 
 /// The volumes that must be on the node of `key`: those that the same instance mounts and, through shared volumes,
@@ -39,6 +39,39 @@ pub fn companions(state: &ClusterState, key: &VolumeKey) -> Vec<VolumeRecord> {
 /// or if no app's release mounts the volume.
 pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<String> {
     Owner::all_of(state, key).iter().find_map(|owner| obstacle_for(state, owner, key, node))
+}
+
+/// Like [`obstacle`], for volumes that move together. Their running instances must also fit together.
+pub fn group_obstacle(state: &ClusterState, volumes: &[VolumeRecord], node: &Node) -> Option<String> {
+    if let Some(reason) = volumes.iter().find_map(|record| obstacle(state, &record.key, node)) {
+        return Some(reason);
+    }
+
+    let users = state.users_of_any(volumes.iter().map(|record| &record.key));
+    let needed: u64 = users.iter().map(|user| state.need_of(user).memory_bytes).sum();
+    let free = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
+    (needed > free).then(|| {
+        format!("its instances need {} of memory, and {} has {} free", Bytes(needed), node.name, Bytes(free))
+    })
+}
+
+/// Whether a started app mounts the volume.
+pub(crate) fn is_wanted(state: &ClusterState, key: &VolumeKey) -> bool {
+    Owner::all_of(state, key).iter().any(|owner| !owner.app.stopped)
+}
+
+/// The reason that only a person should move the volume.
+pub(crate) fn tie_to_node(state: &ClusterState, key: &VolumeKey) -> Option<String> {
+    Owner::all_of(state, key).iter().find_map(|owner| {
+        let tie = if owner.process.placement.extent == Extent::Everywhere {
+            "runs on every node"
+        } else if owner.process.mounts.iter().any(|mount| matches!(mount.source, Source::Host { .. })) {
+            "also mounts a host path"
+        } else {
+            return None;
+        };
+        Some(format!("{}/{} {tie}", owner.app.key, owner.name))
+    })
 }
 
 fn obstacle_for<'a>(

@@ -52,7 +52,7 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
             stage,
             dir.path(),
             "db",
-            "count = 1\nprefer = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\", size = \"10MB\" }]",
+            "count = 1\nwhere = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\", size = \"10MB\" }]",
         );
         let before = wait_for("all on one node", SOON, || {
             let placed = placed(stage)?;
@@ -69,6 +69,7 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
         let stays = "can't move off node-2 and stays there";
         assert!(of("db/main.1").contains(stays) && of("db/main.1").contains("its data is on"), "{printed}");
         assert!(of("picky/main.1").contains(stays) && of("picky/main.1").contains("disk"), "{printed}");
+        assert!(of("volume db/data.1").contains("cannot move"), "{printed}");
         assert!(!printed.contains("free/main"), "{printed}");
         assert!(printed.contains("no deadline is set") && printed.contains("--deadline"), "{printed}");
 

@@ -142,6 +142,10 @@ fn leave_strands_a_volume_only_with_force() {
         let listed: serde_json::Value = serde_json::from_slice(&listed).expect("JSON");
         let home = listed["volumes"][0]["node"].as_str().expect("a node");
         let other = stage.names().into_iter().find(|name| name != home).expect("another");
+        // The volume has nowhere to go.
+        for name in stage.names().into_iter().filter(|name| name != home) {
+            stage.ok_at(&other, &["node", "cordon", &name]);
+        }
 
         let refusal = stderr_of_failure(stage.at(&other, &["leave", "--node", home, "--yes"]));
         assert!(refusal.contains("only copy of volume db/data.1"), "{refusal}");

@@ -3,7 +3,7 @@
 //!
 //! Every [`HostError`] message is shown to users.
 
-use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
+use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 mod image_config;
 
 pub use nodectl_controller::fault::HostError;
@@ -151,6 +151,16 @@ pub trait Host: Send + Sync + 'static {
         _required: VolumeUsage,
     ) -> Result<(), HostError> {
         Ok(())
+    }
+
+    /// Has a node take one step in the copy of a volume that moves.
+    #[doc(hidden)]
+    async fn copy_volume(
+        &self,
+        _node: NodeId,
+        _request: VolumeCopyRequest,
+    ) -> Result<VolumeCopyReply, HostError> {
+        Ok(VolumeCopyReply { failure: "this host cannot move volumes".into(), ..Default::default() })
     }
 
     /// Deletes the staged content for a record that the cluster rejected.

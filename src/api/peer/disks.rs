@@ -1,8 +1,10 @@
-//! The NodeDisks service: a server measures another node's disk, and a worker asks which images it must keep.
+//! The NodeDisks service: a server measures another node's disk or moves its volumes, and a worker asks
+//! which images it must keep.
 
 use super::agents::node_of;
 use crate::host::Host;
 use crate::{Api, Fault};
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_proto::v1;
 use nodectl_proto::v1::node_disks_server::NodeDisksServer;
 use std::sync::Arc;
@@ -24,6 +26,16 @@ impl NodeDisks {
 impl v1::node_disks_server::NodeDisks for NodeDisks {
     async fn measure(&self, _: Request<v1::DiskRequest>) -> Result<Response<v1::DiskReport>, Status> {
         Ok(Response::new(self.host.measure_disk(None).await.map_err(Fault::from)?))
+    }
+
+    async fn copy_volume(
+        &self,
+        request: Request<v1::VolumeCopyRequest>,
+    ) -> Result<Response<v1::VolumeCopyReply>, Status> {
+        let request = request.into_inner();
+        let record = VolumeRecord::try_from(request.volume.clone().unwrap_or_default())
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        Ok(Response::new(self.host.copy_volume(record.node, request).await.map_err(Fault::from)?))
     }
 
     async fn release_images(

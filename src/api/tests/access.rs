@@ -60,7 +60,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Logs" | "History" => operators,
         "ServerHistory" => [CallerKind::Server].into(),
         "Disks" => operators,
-        "NodeDisks" if method == "Measure" => [CallerKind::Server].into(),
+        "NodeDisks" if method == "Measure" || method == "CopyVolume" => [CallerKind::Server].into(),
         "NodeDisks" => [CallerKind::Server, CallerKind::Worker].into(),
         "Dns" => operators,
         "Edges" | "Standbys" => [CallerKind::Server, CallerKind::Worker].into(),

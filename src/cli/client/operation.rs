@@ -199,6 +199,7 @@ impl<'a> Follower<'a> {
             _ if *step == Step::AwaitJobs.to_string() => format!("{subject}: waiting for {waiting}"),
             "node-reboot" => format!("{subject}: waiting: {waiting}"),
             "node-leave" => waiting.clone(),
+            "volume-move" if *step == Step::CopyVolumes.to_string() => waiting.clone(),
             // The rollouts report their own progress.
             "project-rollout" if !self.seen_deployments.is_empty() => return,
             _ if self.waiting_since.elapsed() < REPORT_AFTER => return,

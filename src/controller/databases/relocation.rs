@@ -22,7 +22,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// The reason that a member cannot move off its node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    #[error("Valkey has no standby to switch to: stop it, and use `nodectl volume move`")]
+    #[error("Valkey moves only with its volume: see `nodectl help volume move`")]
     Valkey,
     #[error("it is a temporary copy: remove it, or the preview that owns it")]
     Temporary,

@@ -69,6 +69,23 @@ impl Attempt {
         self.save().await
     }
 
+    /// Stores the plan's progress and applies `actions`, in one command. Neither takes effect if the record has
+    /// changed, so a proposal that arrives late cannot cross an undo.
+    pub async fn commit(&mut self, plan: Plan, actions: Vec<Action>) -> Result<(), Fault> {
+        self.check_term()?;
+        let mut operation = Operation { plan, ..self.operation.clone() };
+        let mut steps = vec![Action::ChangeSettings(operation.write(&self.state))];
+        steps.extend(actions);
+        self.store
+            .propose(&operation.author.name, Action::Transaction { reads: Default::default(), steps })
+            .await?;
+
+        operation.version = self.store.shared_view().state.setting_version(&operation.key(ACTIVE));
+        self.stored = operation.clone();
+        self.operation = operation;
+        Ok(())
+    }
+
     /// Shows a progress message at once.
     pub async fn announce(&mut self, text: String) -> Result<(), Fault> {
         self.operation.note(text);
@@ -125,6 +142,7 @@ impl Attempt {
             Plan::ProjectRollout(_) => return None,
             Plan::DatabaseReplacement(_) | Plan::DatabasePassword(_) => EventKind::Database,
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => EventKind::NodeChanged,
+            Plan::VolumeMove(_) => EventKind::VolumeChanged,
         };
         Some(Notice {
             kind,

@@ -4,6 +4,7 @@
 //! record's version, so a former leader cannot overwrite its successor's progress.
 
 mod attempt;
+mod drains;
 
 pub use attempt::Attempt;
 
@@ -46,7 +47,9 @@ pub trait Performer: Send + Sync + 'static {
 pub(crate) async fn run(store: Arc<dyn Store>, performer: Arc<dyn Performer>, term: u64) {
     let mut tasks: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut expired_at = Instant::now();
+    let mut drains_idle_at = 0;
     loop {
+        drains::start_move(&*store, &mut drains_idle_at).await;
         tasks.retain(|_, task| !task.is_finished());
         let view = store.shared_view();
         for operation in view.state.active_operations() {

@@ -1,4 +1,4 @@
-//! Stored operations: upgrades, password changes, project rollouts, reboots and leaves.
+//! Stored operations: upgrades, password changes, project rollouts, moves, reboots and leaves.
 
 use super::{Context, Page};
 use crate::states::Tone;
@@ -40,6 +40,7 @@ fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
         td {
             @if !operation.tenant.is_empty() && operation.tenant != tenant { (operation.tenant) "/" }
             (operation.subject)
+            @if operation.kind == "volume-move" { div class="dim" { "to " (operation.destination) } }
         }
         td { (badge((tone, operation.state.as_str()))) }
         td class="wrap" {

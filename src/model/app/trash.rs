@@ -109,7 +109,7 @@ pub enum VolumeChange {
     /// Points volumes at staged backups, moves the data that they replace to the trash, and stops the instances
     /// that use it. Each `modified` is that of the replaced record, or 0 if there is none.
     Restore(Vec<VolumeRecord>),
-    /// Points volumes at their copies on another node: all of them, or none.
+    /// Points volumes at their copies on another node: all of them, or none. The originals go to the trash.
     Move(Vec<StagedCopy>),
 }
 

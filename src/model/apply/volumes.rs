@@ -138,7 +138,7 @@ impl ClusterState {
         let is_in_use = self.feature_level >= LEVEL_3
             && keys.iter().any(|key| self.volumes.contains_key(key))
             && self.instances_of(app).any(|instance| self.holds_volume_of(instance, process, spec, slot));
-        if bound_elsewhere || is_in_use {
+        if bound_elsewhere || is_in_use || keys.iter().any(|key| self.is_volume_held(key)) {
             return false;
         }
         if !spec.placement.exclusive {

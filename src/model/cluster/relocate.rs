@@ -88,7 +88,11 @@ impl ClusterState {
             self.check_copy_is_current(&copy.record, copy.app_modified)?;
         }
         for copy in copies {
+            let original = self.volumes.get(&copy.record.key).cloned();
             self.bind_volume(fx, &copy.record, copy.app_modified)?;
+            if let Some(original) = original {
+                self.add_to_trash(fx, &original);
+            }
         }
         Ok(Reply::Done)
     }

@@ -16,12 +16,14 @@ mod records;
 mod step;
 #[cfg(test)]
 mod tests;
+mod volume_move;
 
 pub use plan::{
     CopyProgress, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave, NodeRestart, Plan,
 };
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;
+pub use volume_move::{MovingVolume, VolumeMove};
 
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::tenant::credential::Credential;
@@ -142,6 +144,10 @@ impl Operation {
         self.status == Status::Running && self.undo_steps().is_some()
     }
 
+    pub fn was_cancelled(&self) -> bool {
+        self.failure.starts_with("cancelled by ")
+    }
+
     pub fn state_name(&self) -> &'static str {
         match self.status {
             Status::Running | Status::Undoing if self.blocked.is_some() => "blocked",
@@ -178,7 +184,7 @@ impl Operation {
     /// Whether `rights` suffice to start it.
     pub fn is_allowed_for(&self, rights: &Rights) -> bool {
         match (&self.tenant, &self.plan) {
-            (None, _) => *rights == Rights::Administrator,
+            (None, _) | (_, Plan::VolumeMove(_)) => *rights == Rights::Administrator,
             (Some(tenant), Plan::ProjectRollout(_)) => {
                 self.plan.apps().into_iter().all(|app| rights.allows(tenant, Some(app), Role::Deployer))
             }
@@ -262,6 +268,8 @@ impl Operation {
                 self.fail(CAUSE, now);
                 self.blocked.get_or_insert_with(|| "the new database may have newer data".to_owned());
             }
+            // The move may have finished after the backup, so an undo could delete the newest data.
+            Plan::VolumeMove(_) => self.abandon(CAUSE, now),
             _ if self.can_undo() => self.fail(CAUSE, now),
             _ if self.status == Status::Running => self.abandon(CAUSE, now),
             _ => {}
@@ -270,6 +278,9 @@ impl Operation {
 
     /// Includes the undo of the current step, which may have taken effect. `None` if it is too late.
     fn undo_steps(&self) -> Option<Vec<Step>> {
+        if matches!(&self.plan, Plan::VolumeMove(plan) if plan.has_moved) {
+            return None;
+        }
         let begun = self.steps.iter().take(self.position + 1).rev();
         begun.map(|step| step.undo()).collect::<Option<Vec<_>>>().map(|steps| steps.concat())
     }

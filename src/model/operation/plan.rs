@@ -1,7 +1,7 @@
 //! The kinds of operation: the arguments and the progress of each, its steps, and their deadlines.
 
-use super::Step;
 use super::project_rollout::ProjectRollout;
+use super::{Step, VolumeMove};
 use crate::database::admin::LogicalDatabase;
 use crate::database::{Database, origin};
 use crate::ids::{AppName, NodeId, NodeName};
@@ -24,6 +24,7 @@ pub enum Plan {
     ProjectRollout(ProjectRollout),
     NodeRestart(NodeRestart),
     NodeLeave(NodeLeave),
+    VolumeMove(VolumeMove),
 }
 
 /// An upgrade or a restore: `target` is created with the new data, and takes the place of `source`.
@@ -165,6 +166,7 @@ impl Plan {
             Plan::NodeRestart(restart) if restart.sha256.is_some() => "cluster-upgrade",
             Plan::NodeRestart(_) => "node-reboot",
             Plan::NodeLeave(_) => "node-leave",
+            Plan::VolumeMove(_) => "volume-move",
         }
     }
 
@@ -175,6 +177,7 @@ impl Plan {
             Plan::ProjectRollout(project) => &project.name,
             Plan::NodeRestart(restart) => restart.node(),
             Plan::NodeLeave(leave) => leave.name.as_str(),
+            Plan::VolumeMove(plan) => &plan.name,
         }
     }
 
@@ -193,6 +196,7 @@ impl Plan {
             Plan::NodeRestart(restart) if restart.sha256.is_some() => vec![AwaitJobs, Restart, Uncordon],
             Plan::NodeRestart(_) => vec![AwaitJobs, SwitchOver, Restart, Uncordon, AwaitRecovery],
             Plan::NodeLeave(_) => vec![Drain, MoveImages, AwaitClients, MoveVote, RemoveNode],
+            Plan::VolumeMove(_) => vec![CopyVolumes, StopInstances, SwitchVolumes, StartInstances],
         }
     }
 
@@ -204,7 +208,9 @@ impl Plan {
                 restart.timeout
             }
             (_, Step::CopyData | Step::RollOutApps | Step::DeployServices | Step::Drain) => LONG_TIMEOUT,
-            (_, Step::RestoreData) => LONG_TIMEOUT,
+            (_, Step::RestoreData | Step::CopyVolumes | Step::StopInstances | Step::SwitchVolumes) => {
+                LONG_TIMEOUT
+            }
             (_, Step::MoveImages) => IMAGES_TIMEOUT,
             _ => STEP_TIMEOUT,
         }
@@ -231,6 +237,9 @@ impl Plan {
                 old.sha256 == new.sha256 && new.nodes.iter().all(|node| old.nodes.contains(node))
             }
             (Plan::NodeLeave(old), Plan::NodeLeave(new)) => old.node == new.node,
+            (Plan::VolumeMove(old), Plan::VolumeMove(new)) => {
+                old.destination == new.destination && new.keys().all(|key| old.contains(key))
+            }
             _ => false,
         }
     }
@@ -240,6 +249,7 @@ impl Plan {
             Plan::DatabaseReplacement(upgrade) => vec![&upgrade.source, &upgrade.target],
             Plan::DatabasePassword(password) => vec![&password.database],
             Plan::ProjectRollout(project) => project.services.iter().map(|service| &service.app).collect(),
+            Plan::VolumeMove(plan) => plan.apps.iter().collect(),
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => Vec::new(),
         }
     }

@@ -42,6 +42,13 @@ pub enum Step {
     MoveVote,
     RemoveNode,
     EndDrain,
+
+    CopyVolumes,
+    StopInstances,
+    SwitchVolumes,
+    StartInstances,
+    ReleaseVolumes,
+    DiscardCopies,
 }
 
 impl Step {
@@ -58,6 +65,8 @@ impl Step {
             }
             Step::AwaitJobs => Some(&[Step::Uncordon]),
             Step::Drain => Some(&[Step::EndDrain]),
+            Step::CopyVolumes => Some(&[Step::DiscardCopies]),
+            Step::StopInstances => Some(&[Step::ReleaseVolumes]),
             _ => Some(&[]),
         }
     }

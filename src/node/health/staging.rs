@@ -16,9 +16,11 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
     let (volumes, source) = (host.containers.volumes().clone(), host.state_source.clone());
+    let moves = host.moves.clone();
     let work = async move {
         let mut first_seen = BTreeMap::new();
         loop {
+            moves.close_idle();
             if let Err(error) = sweep(&volumes, &source, &mut first_seen).await {
                 tracing::warn!("could not delete abandoned copies of volumes: {error:#}");
             }

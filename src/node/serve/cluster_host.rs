@@ -15,7 +15,7 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
 use nodectl_pki::mesh::Dialer;
 use nodectl_proto::backup::pipe::Chunks;
-use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
+use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -236,6 +236,23 @@ impl Host for ClusterHost {
             true => self.here.stage_volume(volume, tar).await,
             false => self.remote(volume.node).stage_volume(volume, tar).await,
         }
+    }
+
+    async fn copy_volume(
+        &self,
+        node: NodeId,
+        request: VolumeCopyRequest,
+    ) -> Result<VolumeCopyReply, HostError> {
+        if node == self.node {
+            return self.here.copy_volume(node, request).await;
+        }
+
+        let mut client =
+            nodectl_proto::v1::node_disks_client::NodeDisksClient::new(self.dialer.channel(node));
+        let reply = client.copy_volume(request).await;
+        reply
+            .map(tonic::Response::into_inner)
+            .map_err(|status| HostError::Unable(status.message().to_owned()))
     }
 
     async fn check_volume_space(

@@ -16,7 +16,9 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
 use nodectl_proto::backup::pipe::Chunks;
-use nodectl_proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
+use nodectl_proto::v1::{
+    AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest,
+};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::{ExecSpec, logs};
 use std::collections::BTreeSet;
@@ -39,6 +41,7 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct LocalHost {
     pub containers: containers::Host,
     pub drills: crate::storage::drills::Drills,
+    pub moves: crate::storage::moves::Moves,
     pub images: nodectl_images::Store,
     pub node: NodeId,
     pub state_source: StateSource,
@@ -323,11 +326,20 @@ impl Host for LocalHost {
         crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }
 
+    async fn copy_volume(
+        &self,
+        _node: NodeId,
+        request: VolumeCopyRequest,
+    ) -> Result<VolumeCopyReply, HostError> {
+        self.moves.handle(self.containers.volumes().clone(), request).await
+    }
+
     async fn check_volume_space(
         &self,
         _volume: &VolumeRecord,
         required: VolumeUsage,
     ) -> Result<(), HostError> {
+        self.budget.make_room_for_restore().await;
         crate::storage::transfer::check_space(self.containers.volumes(), required.bytes, required.files)
     }
 

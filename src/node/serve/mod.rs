@@ -41,6 +41,7 @@ pub(crate) fn create_host(
 
     LocalHost {
         drills: crate::storage::drills::Drills::new(containers.clone()),
+        moves: Default::default(),
         containers,
         images: images.local.clone(),
         node: context.node,

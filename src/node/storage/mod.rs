@@ -5,6 +5,7 @@ pub(crate) mod budget;
 pub(crate) mod drills;
 pub(crate) mod images;
 pub(crate) mod jobs;
+pub(crate) mod moves;
 mod replicas;
 pub(crate) mod transfer;
 

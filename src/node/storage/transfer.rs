@@ -34,19 +34,22 @@ pub(crate) fn locate_volume(
     }
 }
 
-pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<Chunks, HostError> {
+pub(crate) fn open_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<File, HostError> {
     locate_volume(volumes, record)?;
     let key = &record.key;
     let content = volumes
         .open_content(record)
         .map_err(|error| HostError::Failed(format!("could not open volume {key}: {error}")))?;
-    let content = content.ok_or_else(|| {
+    content.ok_or_else(|| {
         HostError::NotFound(format!(
             "volume {key} has no data: it is missing from its node's disk, or was never mounted"
         ))
-    })?;
+    })
+}
 
-    let owner = (&key.app.tenant).into();
+pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<Chunks, HostError> {
+    let content = open_volume(volumes, record)?;
+    let owner = (&record.key.app.tenant).into();
     let start = async move {
         let slot = TRANSFERS.acquire(owner).await;
         pipe::produce(move |out| {

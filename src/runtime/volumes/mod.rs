@@ -22,7 +22,7 @@ mod trash;
 #[doc(hidden)]
 pub use inodes::is_low_on_inodes;
 #[doc(hidden)]
-pub use {ledger::Presence, space::DiskSpace, staging::Scratch, trash::TrashEntry};
+pub use {ledger::Presence, space::DiskSpace, staging::Incoming, staging::Scratch, trash::TrashEntry};
 
 use crate::rootfs::mounts::{CONTENT, SHARED};
 use crate::rootfs::remove::remove_all;

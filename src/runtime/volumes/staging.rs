@@ -39,6 +39,19 @@ impl Scratch {
     }
 }
 
+/// The partial copy of a volume that moves to this node. No sweep deletes it until this is dropped.
+pub struct Incoming {
+    path: PathBuf,
+    area: File,
+    _lock: File,
+}
+
+impl Incoming {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
 impl Volumes {
     fn staging_area(&self, key: &VolumeKey) -> PathBuf {
         self.root.join(STAGED).join(format!("{}.{}.{}.{}", key.app.tenant, key.app.app, key.name, key.slot))
@@ -114,6 +127,29 @@ impl Volumes {
                 let _ = remove_all(&partial);
             }
         })
+    }
+
+    /// Creates the partial copy for `record`, or opens the one that an interrupted round has left.
+    #[doc(hidden)]
+    pub fn open_incoming(&self, record: &VolumeRecord) -> io::Result<Incoming> {
+        let path = self.staged(record).with_extension(RESUMABLE);
+        let (area, _staging_lock) = self.open_staging_area(&record.key)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        let copy_lock = lock(&path)?;
+        self.remove_resumable(&record.key)?;
+        Ok(Incoming { path, area, _lock: copy_lock })
+    }
+
+    /// Makes the copy the durable, staged content of `record`.
+    #[doc(hidden)]
+    pub fn seal_incoming(&self, incoming: Incoming, record: &VolumeRecord) -> io::Result<()> {
+        self.complete(&incoming.area, &incoming.path, record)
+    }
+
+    /// Deletes the copy, sealed or not. The cluster must never commit `record`.
+    #[doc(hidden)]
+    pub fn discard_incoming(&self, record: &VolumeRecord) -> io::Result<()> {
+        self.sweep_staged(&[self.staged(record), self.staged(record).with_extension(RESUMABLE)]).map(drop)
     }
 
     /// Returns the volume's area, and the lock that keeps a sweep from removing it.

@@ -353,7 +353,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-const MOVE_ADVICE: &str = "stop the app and move its data with `nodectl volume move`";
+const MOVE_ADVICE: &str = "move its data with `nodectl volume move`";
 
 fn nodes_are(count: u32, names: &[NodeName], reason: &Reason) -> String {
     let listed: Vec<&str> = names.iter().map(|n| n.as_str()).collect();

@@ -25,7 +25,9 @@ impl<'a> Planner<'_, 'a> {
         release: ReleaseNumber,
         requirements: PlacementRequirements<'a>,
     ) {
-        let (ctx, remaining_changes, count) = (self.ctx, self.remaining_changes(), starts.count as usize);
+        let ctx = self.ctx;
+        let remaining_changes = self.remaining_changes();
+        let mut count = starts.count as usize;
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let holders = process.holders(ctx, goal);
         let mut placer = Placer::new(pool, requirements, &step.spread, (process.app, process.name), &holders);
@@ -44,6 +46,13 @@ impl<'a> Planner<'_, 'a> {
             if placed.len() == remaining_changes {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 break;
+            }
+
+            // The slot starts when its move ends, and no other slot takes its place meanwhile.
+            let mut keys = process.spec.into_iter().flat_map(|spec| spec.volume_keys(process.app, slot));
+            if keys.any(|key| ctx.state.is_volume_held(&key)) {
+                count -= 1;
+                continue;
             }
 
             // A volume has one writer. The slot waits for any other instance that mounts it, whatever its

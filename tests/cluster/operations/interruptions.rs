@@ -116,6 +116,23 @@ const KEPT_NAME_CASES: [Case; 3] = [
     },
 ];
 
+const MOVE_CASES: [Case; 2] = [
+    Case {
+        command: "volume move wiki/data.1 m2",
+        disturbance: Disturbance::CancelAt("seal-copies"),
+        steps: "copy-volumes stop-instances seal-copies release-volumes discard-copies",
+        end: "undone",
+        databases: &[],
+    },
+    Case {
+        command: "volume move wiki/data.1 m2",
+        disturbance: Disturbance::None,
+        steps: "copy-volumes stop-instances seal-copies switch-volumes start-instances",
+        end: "done",
+        databases: &[],
+    },
+];
+
 const SHOP: &str = "app = 'shop'\nimage = 'postgres:test'\n[process.idle]\nmemory = '32MB'\n\
                     command = 'trap exit TERM; sleep 1000 & wait'\n";
 const SITE: &str = "services:
@@ -237,6 +254,28 @@ fn soak_database_keeps_its_name_when_the_client_and_leader_are_killed_at_every_s
         for (index, case) in KEPT_NAME_CASES.iter().enumerate() {
             cluster.run(case);
             cluster.check(case, index + 1);
+        }
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_volume_move_loses_no_write_when_its_client_and_leader_are_killed_at_every_step() {
+    if !cfg!(debug_assertions) {
+        return crate::skipped::skipped("only a debug build has failpoints");
+    }
+
+    with_lab(|lab| {
+        let mut cluster = Cluster::start(lab, None);
+        cluster.first().ok("node cordon m2");
+        cluster.first().deploy("wiki", "volumes = ['data:/data', 'media:/media']");
+        cluster.first().ok("node uncordon m2");
+
+        for (case, (node, rows)) in MOVE_CASES.iter().zip([("m1", "m1\n"), ("m2", "m1\nm2\n")]) {
+            cluster.first().ok(&format!("exec wiki -- sh -c 'echo {node} >>/media/rows'"));
+            cluster.run(case);
+            cluster.first().wait_for("exec wiki -- cat /media/rows", rows);
+            assert_eq!(cluster.first().ok("volume ls").matches(node).count(), 2);
         }
     });
 }
@@ -366,8 +405,11 @@ impl<'a> Cluster<'a> {
                 disturbance = Disturbance::None;
                 self.start_client(&format!("operation cancel {id}"));
                 // It prints the progress once its request is stored.
-                let progress =
-                    if expected == "stop-databases" { "restarting main" } else { "moving the apps" };
+                let progress = match expected {
+                    "stop-databases" => "restarting main",
+                    "seal-copies" => "stopping wiki/web.1",
+                    _ => "moving the apps",
+                };
                 wait_for_text(progress, || read(self.lab, "out"));
                 self.kill_leader();
             } else {

@@ -13,6 +13,7 @@ mod keys;
 pub mod lab;
 mod machines;
 mod monitoring;
+mod moves;
 mod networks;
 mod outages;
 mod peers;

@@ -63,7 +63,6 @@ fn volume_data_survives_a_move_an_import_and_the_loss_of_every_machine() {
         write("second");
 
         let worker = lab.join(2, &server, "--worker");
-        assert_contains(&server.fails("volume move db/data m2"), "is in use by db/web.1");
         server.ok("stop db");
         server.ok("volume move db/data m2");
         server.shell("head -c 1024 first.tar > cut.tar; gzip first.tar");

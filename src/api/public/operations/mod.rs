@@ -12,6 +12,8 @@ mod roll_out;
 mod service;
 pub(crate) mod show;
 mod start;
+mod volume_copy;
+pub(crate) mod volume_move;
 
 pub use node_restart::Restarter;
 
@@ -38,6 +40,7 @@ impl Performer for Api {
             Plan::ProjectRollout(plan) => project_rollout::perform(self, attempt, plan).boxed(),
             Plan::NodeRestart(plan) => node_restart::perform(self, attempt, plan, step).boxed(),
             Plan::NodeLeave(plan) => node_leave::perform(self, attempt, plan, step).boxed(),
+            Plan::VolumeMove(plan) => volume_move::perform(self, attempt, plan, step).boxed(),
         };
         auth::scope(call, Some(self.store.clone()), work).await
     }

@@ -15,6 +15,7 @@ use nodectl_model::ingress::serving::LINGER_MS_MAX;
 use nodectl_model::operation::{NodeLeave, Plan, Step};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
+use nodectl_scheduler::volume_drain::{Group, Outlook, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::time::Duration;
 use tonic::Status;
@@ -43,7 +44,11 @@ pub(super) async fn start(api: &Api, request: v1::LeaveNodeRequest) -> Result<v1
 
 /// Refuses a leave that would cost data or the quorum.
 pub(super) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
-    check_volumes(state, plan)?;
+    check_volumes(state, plan, &volume_groups(state, plan))?;
+    check_quorum(state, plan)
+}
+
+fn check_quorum(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
     if state.servers().all(|server| server.id != plan.node) {
         return Ok(());
     }
@@ -72,7 +77,8 @@ pub(super) async fn perform(
         Step::Drain => return drain(api, attempt, &plan, &node).await,
         Step::MoveImages => return await_images(&attempt.state, &node, attempt.now()),
         Step::AwaitClients => {
-            check(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() })?;
+            check_volumes(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() }, &[])?;
+            check_quorum(&attempt.state, &plan)?;
             return await_clients(attempt, &node);
         }
         Step::MoveVote => return await_vote(api, &attempt.state, &node),
@@ -85,9 +91,19 @@ pub(super) async fn perform(
     Ok(Progress::Done)
 }
 
-fn check_volumes(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
+fn volume_groups<'a>(state: &'a ClusterState, plan: &NodeLeave) -> Vec<Group<'a>> {
+    state.nodes.get(&plan.node).map_or_else(Vec::new, |node| groups_on(state, node))
+}
+
+/// Refuses to strand a volume: each must move with one of the plan's databases, or with one of `groups`.
+fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Fault> {
+    if let Some(obstacle) = groups.iter().find_map(Group::obstacle).filter(|_| !plan.strands_volumes) {
+        return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
+    }
+
     let mut staying = state.volumes_on(plan.node).filter(|volume| {
         state.database(&volume.key.app).is_none_or(|database| !plan.databases.contains(&database.id))
+            && groups.iter().flat_map(|group| &group.volumes).all(|moving| moving.key != volume.key)
     });
     let Some(volume) = staying.next().filter(|_| !plan.strands_volumes) else { return Ok(()) };
 
@@ -128,22 +144,43 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
 
     // A volume may have been created just before the cordon.
     let state = &attempt.state;
-    check_volumes(state, plan)?;
-    if let Some(reason) = pending_database(state, plan) {
+    let groups = groups_on(state, node);
+    if node.status != NodeStatus::Up && !groups.is_empty() && !plan.strands_volumes {
+        return waiting(format!("{} is down, and still has volumes", node.name));
+    }
+    check_volumes(state, plan, &groups)?;
+    if let Some(reason) = pending_volume(&groups).or_else(|| pending_database(state, plan)) {
         return waiting(reason);
+    }
+    for obstacle in groups.iter().filter_map(Group::obstacle) {
+        attempt.operation.note(obstacle);
     }
     let left = state.instances_on(node.id).count();
     if left == 0 {
         return Ok(Progress::Done);
     }
 
-    // Instances with volumes cannot move. A deadline stops them, once all others have moved.
+    // The remaining volumes cannot move. A deadline stops their instances, once all others have moved.
     let has_volumes = state.volumes_on(node.id).next().is_some();
     if has_volumes && node.drain_deadline.is_none() && left <= unmovable_instances(state, node.id) {
         api.store.propose(&api.by(), set_mode(node, true, true, Some(attempt.now()))).await?;
     }
     let instances = if left == 1 { "instance is" } else { "instances are" };
     waiting(format!("{left} {instances} still on {}", node.name))
+}
+
+/// Describes a volume that has yet to move. The leader's loop starts the moves.
+fn pending_volume(groups: &[Group<'_>]) -> Option<String> {
+    groups.iter().find_map(|group| {
+        let key = &group.volumes[0].key;
+        match &group.outlook {
+            Outlook::Stays(_) => None,
+            Outlook::Moving(it) if !it.waiting.is_empty() => {
+                Some(format!("moving volume {key}: {}", it.waiting))
+            }
+            Outlook::Moving(_) | Outlook::MovesTo(_) => Some(format!("moving volume {key}")),
+        }
+    })
 }
 
 /// Describes a database that still has a member on the node, or has yet to copy its data to the new member.

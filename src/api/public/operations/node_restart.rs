@@ -4,7 +4,7 @@
 //! that the restart has happened.
 
 use super::start::check_size;
-use super::{node_leave, unknown_step, waiting};
+use super::{node_leave, unknown_step, volume_move, waiting};
 use crate::public::cluster::nodes;
 use crate::{Api, Fault};
 use nodectl_base::background;
@@ -59,6 +59,13 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
             );
         }
         start(self, request, Some(sha256)).await.map(Response::new)
+    }
+
+    async fn move_volume(
+        &self,
+        request: Request<v1::VolumeLocation>,
+    ) -> Result<Response<v1::MoveVolumeReply>, Status> {
+        volume_move::start(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn leave(&self, request: Request<v1::LeaveNodeRequest>) -> Result<Response<v1::Operation>, Status> {

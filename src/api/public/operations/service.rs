@@ -97,9 +97,11 @@ impl Api {
         let state = self.view(false).await?.state;
         let operation = find(&state, &scope, id)?;
         if !auth::current().is_some_and(|call| operation.is_allowed_for(&call.rights)) {
-            return Err(Fault::Denied(format!(
-                "operation {id} needs the role deployer for the whole tenant"
-            )));
+            let role = match operation.plan {
+                Plan::VolumeMove(_) => "an administrator",
+                _ => "the role deployer for the whole tenant",
+            };
+            return Err(Fault::Denied(format!("operation {id} needs {role}")));
         }
         if operation.finished_at.is_some() {
             return Err(Fault::Conflict(format!(

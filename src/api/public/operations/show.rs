@@ -84,6 +84,7 @@ pub(super) fn summary(operation: &Operation) -> v1::Operation {
         destination: match &operation.plan {
             Plan::DatabaseReplacement(upgrade) => upgrade.target.to_string(),
             Plan::NodeRestart(restart) => restart.sha256.clone().unwrap_or_default(),
+            Plan::VolumeMove(plan) => plan.destination_name.to_string(),
             _ => String::new(),
         },
     }

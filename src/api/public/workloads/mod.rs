@@ -28,7 +28,7 @@ mod superseded;
 pub(crate) mod target;
 pub(crate) mod volume_data;
 mod volume_lifecycle;
-mod volume_move;
+pub(crate) mod volume_move;
 pub(crate) mod volume_warnings;
 pub mod volumes;
 mod waits;

@@ -12,7 +12,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::trash::{StagedCopy, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::features::{LEVEL_2, LEVEL_5};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -112,9 +112,13 @@ impl v1::volume_data_server::VolumeData for Api {
     ) -> Result<Response<v1::VolumeLocation>, Status> {
         let target = request.into_inner();
         let state = self.view(false).await?.state;
+        if state.feature_level >= LEVEL_5 {
+            return crate::public::operations::volume_move::run(self, target).await.map(Response::new);
+        }
+
         let record = existing(&state, &target.tenant, &target.volume)?;
         let node = nodes::find(&state, &target.node)?;
-        Ok(Response::new(self.move_volumes(&state, &record, node, target.force).await?))
+        Ok(Response::new(self.move_before_level_5(&state, &record, node, target.force).await?))
     }
 }
 
@@ -127,10 +131,7 @@ impl Api {
         node: &Node,
     ) -> Result<StagedCopy, Fault> {
         state.require_level(LEVEL_2, "copying a volume")?;
-        if node.status != NodeStatus::Up || node.witness {
-            let problem = if node.witness { "is a witness and runs nothing" } else { "is down" };
-            return Err(Fault::Conflict(format!("node {} {problem}: choose another node", node.name)));
-        }
+        check_destination(node)?;
         self.wait_for_stop(old).await;
         let state = self.store.view().state;
         state.check_volume_unused(old)?;
@@ -181,7 +182,15 @@ impl Api {
     }
 }
 
-pub(super) fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
+pub(crate) fn check_destination(node: &Node) -> Result<(), Fault> {
+    if node.status != NodeStatus::Up || node.witness {
+        let problem = if node.witness { "is a witness and runs nothing" } else { "is down" };
+        return Err(Fault::Conflict(format!("node {} {problem}: choose another node", node.name)));
+    }
+    Ok(())
+}
+
+pub(crate) fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
     v1::VolumeLocation {
         tenant: record.key.app.tenant.to_string(),
         volume: record.key.to_string(),
@@ -190,7 +199,7 @@ pub(super) fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation
     }
 }
 
-fn existing(state: &ClusterState, tenant_name: &str, volume: &str) -> Result<VolumeRecord, Fault> {
+pub(crate) fn existing(state: &ClusterState, tenant_name: &str, volume: &str) -> Result<VolumeRecord, Fault> {
     match &find(state, &tenant(tenant_name)?, &VolumeSelector::read(volume)?)?[..] {
         [one] => Ok(VolumeRecord::clone(one)),
         _ => Err(Fault::Invalid(format!("{volume} has several slots: name one, such as {volume}.1"))),

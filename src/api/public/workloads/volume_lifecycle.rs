@@ -14,6 +14,7 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
+use nodectl_scheduler::volume_drain::{Group, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -149,7 +150,23 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let volumes = state.volumes_on(node.id).map(|record| shown(&state, record)).collect();
         let unmovable_instances = u32::try_from(unmovable_instances(&state, node.id)).unwrap_or(u32::MAX);
         let databases = crate::public::cluster::database_losses::on_node(&state, node.id);
-        Ok(Response::new(v1::NodeVolumesReply { volumes, unmovable_instances, databases }))
+
+        let mut groups = groups_on(&state, node);
+        let obstacles = groups.iter().filter_map(Group::obstacle).collect();
+        groups.retain(|group| group.obstacle().is_none());
+        let mut movable_volumes = Vec::new();
+        for (position, record) in (0_u32..).zip(state.volumes_on(node.id)) {
+            if groups.iter().flat_map(|group| &group.volumes).any(|moving| moving.key == record.key) {
+                movable_volumes.push(position);
+            }
+        }
+        Ok(Response::new(v1::NodeVolumesReply {
+            volumes,
+            unmovable_instances,
+            databases,
+            movable_volumes,
+            obstacles,
+        }))
     }
 
     async fn preview_rollback(

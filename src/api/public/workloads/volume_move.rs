@@ -1,22 +1,22 @@
-//! Moves the volumes of one instance to another node, if the instance could start there.
+//! The checks before a move of volumes, and the move itself below feature level 5. From that level on, it is a stored
+//! operation: see `operations::volume_move`.
 
 use super::copy_warnings;
 use super::volume_data::{check_readable, location};
 use crate::host::{HostError, VolumeUsage};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::{StagedCopy, VolumeChange};
+use nodectl_model::app::trash::StagedCopy;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::{companions, obstacle};
 
 impl Api {
-    /// Moves `record` and its companions.
-    pub(super) async fn move_volumes(
+    /// Moves `record` and its companions, which must not be in use.
+    pub(super) async fn move_before_level_5(
         &self,
         state: &ClusterState,
         record: &VolumeRecord,
@@ -32,35 +32,25 @@ impl Api {
         for volume in &volumes {
             copies.push(self.plan_copy(state, volume, node).await?);
         }
-        self.check_space(&volumes, &copies[0], node).await?;
+        self.check_space(&volumes, node).await?;
 
-        if state.feature_level >= LEVEL_5 {
-            self.move_together(&volumes, &copies).await?;
-        } else {
-            self.move_one_by_one(&volumes, &copies, node).await?;
-        }
+        self.move_one_by_one(&volumes, &copies, node).await?;
         tracing::info!(volume = %record.key, node = %node.name, count = volumes.len(), "moved volumes");
 
         let mut reply = location(record, node);
         for VolumeRecord { key, node: source, .. } in &volumes {
             reply.warnings.extend(copy_warnings::old_node(state, node.id, key));
             reply.warnings.extend(copy_warnings::old_node(state, *source, key));
-            if *key != record.key {
-                reply.notes.push(format!("volume {key} moved too, since the same instance mounts it"));
-            }
         }
+        reply.notes = companion_notes(record, &volumes);
         reply.notes.extend(warnings(&self.store.view().state, record, node));
         Ok(reply)
     }
 
     /// Refuses a move that is known not to fit. A failed measurement is no reason to refuse, because the
     /// destination also checks its space during the copy.
-    async fn check_space(
-        &self,
-        volumes: &[VolumeRecord],
-        copy: &StagedCopy,
-        node: &Node,
-    ) -> Result<(), Fault> {
+    /// Returns the size of the volumes, of which there is at least one.
+    pub(crate) async fn check_space(&self, volumes: &[VolumeRecord], node: &Node) -> Result<u64, Fault> {
         let mut total = VolumeUsage::default();
         for volume in volumes {
             if let Ok(Some(usage)) = self.host.volume_usage(volume).await {
@@ -69,43 +59,17 @@ impl Api {
             }
         }
 
-        match self.host.check_volume_space(&copy.record, total).await {
+        let copy = VolumeRecord { node: node.id, ..volumes[0].clone() };
+        match self.host.check_volume_space(&copy, total).await {
             Err(HostError::Exhausted(reason)) => Err(Fault::Conflict(format!(
                 "cannot move {} to {}: {reason}; nothing was moved",
                 Bytes(total.bytes),
                 node.name
             ))),
-            _ => Ok(()),
+            _ => Ok(total.bytes),
         }
     }
 
-    /// Copies all volumes before one command moves them, so that a failure leaves them where they were.
-    async fn move_together(&self, volumes: &[VolumeRecord], copies: &[StagedCopy]) -> Result<(), Fault> {
-        if let Err(fault) = self.copy_all(volumes, copies).await {
-            self.discard_copies(copies).await;
-            return Err(fault);
-        }
-        self.commit_staged(copies, Maintenance::ChangeVolumes(VolumeChange::Move(copies.to_vec()))).await
-    }
-
-    async fn copy_all(&self, volumes: &[VolumeRecord], copies: &[StagedCopy]) -> Result<(), Fault> {
-        for (volume, copy) in volumes.iter().zip(copies) {
-            self.copy_volume(volume, copy).await?;
-        }
-
-        // The move deletes the originals, and the destination deletes copies that seem abandoned.
-        for StagedCopy { record, .. } in &copies[..copies.len() - 1] {
-            if let Err(HostError::NotFound(_)) = self.host.volume_usage(record).await {
-                return Err(Fault::Conflict(format!(
-                    "the copy of volume {} has expired; nothing was moved: try again",
-                    record.key
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// For clusters below feature level 5, which have no command for several volumes.
     async fn move_one_by_one(
         &self,
         volumes: &[VolumeRecord],
@@ -140,7 +104,7 @@ impl Api {
 }
 
 /// The volumes to copy. With `force`, companions that cannot be read stay behind.
-fn plan_move(
+pub(crate) fn plan_move(
     state: &ClusterState,
     record: &VolumeRecord,
     node: &Node,
@@ -171,8 +135,13 @@ fn plan_move(
     }
 }
 
+pub(crate) fn companion_notes(record: &VolumeRecord, volumes: &[VolumeRecord]) -> Vec<String> {
+    let others = volumes.iter().filter(|other| other.key != record.key);
+    others.map(|other| format!("volume {} moved too, since the same instance mounts it", other.key)).collect()
+}
+
 /// The obstacles to starting the volume's instance, now that the volume is on `node`.
-pub(super) fn warnings(state: &ClusterState, record: &VolumeRecord, node: &Node) -> Vec<String> {
+pub(crate) fn warnings(state: &ClusterState, record: &VolumeRecord, node: &Node) -> Vec<String> {
     let apart = companions(state, &record.key).into_iter().filter(|other| other.node != node.id);
     let apart = apart.map(|other| {
         format!("its instance also needs volume {} on {}: see `nodectl volume move`", other.key, node.name)

@@ -1,5 +1,6 @@
 //! `nodectl volume export`, `import`, `move` and `adopt`.
 
+use crate::client::operation::{Follower, if_supported};
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
@@ -9,6 +10,7 @@ use clap::{Args, Subcommand, ValueHint};
 use futures_util::{StreamExt, stream};
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::v1;
+use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::volume_data_client::VolumeDataClient;
 use std::fs::File;
 use std::io::{self, Write};
@@ -41,10 +43,8 @@ pub enum VolumeDataVerb {
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Move a volume that is not in use to another node, with the other volumes of its instance
-    #[command(
-        after_help = "Example:\n  nodectl app stop db && nodectl volume move db/data.1 node-2 && nodectl app start db"
-    )]
+    /// Move a volume to another node, with its running instance and its other volumes
+    #[command(after_help = "Example:\n  nodectl volume move db/data.1 node-2")]
     Move {
         #[command(flatten)]
         volume: Volume,
@@ -104,7 +104,7 @@ type Service = VolumeDataClient<crate::client::Channel>;
 
 /// These calls have no deadline, because their duration depends on the volume's size.
 pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
-    let mut service = Service::new(client.channel().await?);
+    let service = Service::new(client.channel().await?);
     match verb {
         VolumeDataVerb::Export { volume, file, force } => export(service, volume, &file, force).await,
         VolumeDataVerb::Import { target, file } => {
@@ -122,12 +122,33 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
             import(service, target, pipe::produce(move |out| pack_former(&content, out))).await
         }
         VolumeDataVerb::Move { volume, node, force } => {
-            let moved = service
-                .r#move(v1::VolumeLocation { volume: volume.qualified(), node, force, ..Default::default() })
-                .await;
-            print_location(volume.output, moved.map_err(from_status)?.get_ref())
+            let target = v1::VolumeLocation { volume: volume.qualified(), node, force, ..Default::default() };
+            let location = move_volume(&client, service, target, &Out::new(volume.output)).await?;
+            print_location(volume.output, &location)
         }
     }
+}
+
+async fn move_volume(
+    client: &Client,
+    mut service: Service,
+    target: v1::VolumeLocation,
+    out: &Out,
+) -> anyhow::Result<v1::VolumeLocation> {
+    let mut maintenance = NodeMaintenanceClient::new(client.channel().await?);
+    let Some(reply) = if_supported(maintenance.move_volume(target.clone()).await)? else {
+        return Ok(service.r#move(target).await.map_err(from_status)?.into_inner());
+    };
+
+    if let Some(operation) = reply.operation {
+        let mut follower = Follower::new(out, client, operation).announced();
+        tokio::select! {
+            result = follower.until_over() => result?,
+            _ = tokio::signal::ctrl_c() => follower.cancel(false).await?,
+        }
+        follower.check_done()?;
+    }
+    reply.location.context("the server did not name the volume's node")
 }
 
 async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) -> anyhow::Result<()> {

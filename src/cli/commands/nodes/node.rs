@@ -337,7 +337,10 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .into());
     }
 
-    let mut volumes = NodeVolumes::fetch(&node, &client).await?.without_movable();
+    let all_volumes = NodeVolumes::fetch(&node, &client).await?;
+    // A forced leave also strands a volume whose move fails.
+    let may_keep_data = args.force && !all_volumes.is_empty();
+    let mut volumes = all_volumes.without_movable();
     let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
     if asks {
         confirm::warn(&volumes.obstacles());
@@ -363,7 +366,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
     if out.is_json() {
         out.json(&views::NodeMode { node, changed: true, staying: None })?;
-    } else if volumes.is_empty() {
+    } else if volumes.is_empty() && !may_keep_data {
         out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
     } else {
         out.line(format!(

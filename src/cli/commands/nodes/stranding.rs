@@ -20,6 +20,9 @@ pub struct NodeVolumes {
     node: String,
     views: Vec<v1::VolumeView>,
     databases: Vec<v1::NodeDatabase>,
+    /// Those of `views` that a leave copies to other nodes.
+    movable: Vec<v1::VolumeView>,
+    volume_obstacles: Vec<String>,
     /// `None` from a server before 0.3.
     unmovable_instances: Option<usize>,
 }
@@ -32,12 +35,17 @@ impl NodeVolumes {
             node: node.to_owned(),
             views: Vec::new(),
             databases: Vec::new(),
+            movable: Vec::new(),
+            volume_obstacles: Vec::new(),
             unmovable_instances: None,
         };
         match client.volume_lifecycle().await?.list_on_node(request(message)).await {
             Ok(reply) => {
                 let reply = reply.into_inner();
                 volumes.views = reply.volumes;
+                let movable = reply.movable_volumes.iter().filter_map(|at| volumes.views.get(*at as usize));
+                volumes.movable = movable.cloned().collect();
+                volumes.volume_obstacles = reply.obstacles;
                 volumes.databases = reply.databases;
                 volumes.unmovable_instances = Some(reply.unmovable_instances as usize);
             }
@@ -49,8 +57,10 @@ impl NodeVolumes {
         Ok(volumes)
     }
 
-    /// Leaves out the members of databases that a leave moves to other nodes.
-    pub fn without_movable(self) -> Self {
+    /// Leaves out the volumes and the members of databases that a leave moves to other nodes.
+    pub fn without_movable(mut self) -> Self {
+        self.views.retain(|view| !self.movable.contains(view));
+        self.databases.retain(|database| !self.movable.iter().any(|view| owns(database, view)));
         self.without(|database| database.obstacle.is_empty())
     }
 
@@ -113,9 +123,10 @@ impl NodeVolumes {
                 .hint("--force leaves anyway, and strands the data on that machine")
                 .into();
         }
-        Failure::new(format!("not removed: {}", self.summary()))
+        let reasons = [vec![self.summary()], self.volume_obstacles.clone()].concat();
+        Failure::new(format!("not removed: {}", reasons.join("; ")))
             .hint(
-                "stop each app, then keep its data with `nodectl volume move` or delete it with `nodectl volume rm`\n\
+                "keep the data with `nodectl volume move` or delete it with `nodectl volume rm`\n\
                  --force leaves anyway, and strands the data on that machine",
             )
             .into()

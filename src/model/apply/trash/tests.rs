@@ -241,6 +241,7 @@ fn move_with_one_outdated_copy_moves_no_volume() {
 
     cluster.change(VolumeChange::Move(copies)).unwrap();
     assert_eq!(cluster.state.volumes_on(NodeId(2)).count(), 2);
+    assert_eq!(cluster.deleted().len(), 2);
 }
 
 #[test]

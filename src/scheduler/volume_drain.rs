@@ -1,0 +1,247 @@
+//! Decides where the volumes of a draining node go. Postgres members are left out: they move by replication.
+
+use crate::volume_move::{companions, group_obstacle, is_wanted, tie_to_node};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::TenantName;
+use nodectl_model::operation::{Operation, Plan, Status, VolumeMove};
+use nodectl_model::time::Timestamp;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// Volumes that must move together.
+pub struct Group<'a> {
+    /// At least one.
+    pub volumes: Vec<VolumeRecord>,
+    pub outlook: Outlook<'a>,
+}
+
+pub enum Outlook<'a> {
+    Moving(Box<Operation>),
+    MovesTo(&'a Node),
+    /// With the reason.
+    Stays(String),
+}
+
+impl Group<'_> {
+    /// Whether a started app mounts them. A drain moves only those, and a leave moves all.
+    pub fn is_wanted(&self, state: &ClusterState) -> bool {
+        self.volumes.iter().any(|record| is_wanted(state, &record.key))
+    }
+
+    /// Says why they cannot move; `None` if they can.
+    pub fn obstacle(&self) -> Option<String> {
+        let Outlook::Stays(reason) = &self.outlook else { return None };
+        let key = &self.volumes[0].key;
+        Some(format!("volume {}/{}.{} cannot move: {reason}", key.app.qualified(), key.name, key.slot))
+    }
+}
+
+/// The node's volumes, with the effect that a drain has on them.
+pub fn groups_on<'a>(state: &'a ClusterState, node: &Node) -> Vec<Group<'a>> {
+    let operations = state.operations();
+    let mut seen = BTreeSet::new();
+    let mut groups = Vec::new();
+    for record in state.volumes_on(node.id) {
+        if seen.contains(&record.key) || state.postgres(&record.key.app).is_some() {
+            continue;
+        }
+        let mut volumes = vec![VolumeRecord::clone(record)];
+        volumes.extend(companions(state, &record.key));
+        seen.extend(volumes.iter().map(|volume| volume.key.clone()));
+        groups.push(Group { outlook: outlook(state, node, &volumes, &operations), volumes });
+    }
+    groups
+}
+
+/// The move that a drain starts now. Drains make one move at a time, so that no two count on the same capacity.
+pub fn next_move(state: &ClusterState, now: Timestamp) -> Option<(TenantName, VolumeMove)> {
+    let is_of_drain = |it: Operation| matches!(it.plan, Plan::VolumeMove(plan) if plan.drain.is_some());
+    if state.active_operations().any(is_of_drain) {
+        return None;
+    }
+
+    for node in state.nodes.values().filter(|node| node.draining) {
+        let is_leaving =
+            state.operation_on_node(&node.name).is_some_and(|it| matches!(it.plan, Plan::NodeLeave(_)));
+        for group in groups_on(state, node) {
+            let Outlook::MovesTo(destination) = group.outlook else { continue };
+            let tenant = &group.volumes[0].key.app.tenant;
+            let mut plan = VolumeMove::new(state, &group.volumes, destination, now);
+            plan.drain = Some((node.id, node.modified));
+
+            let mut busy_apps = state.active_operations().flat_map(|operation| operation.apps());
+            let is_busy = busy_apps.any(|key| key.tenant == *tenant && plan.apps.contains(&key.app))
+                || state.require_readable_operations(Some(tenant)).is_err();
+            if !is_busy && (is_leaving || group.is_wanted(state)) {
+                return Some((tenant.clone(), plan));
+            }
+        }
+    }
+    None
+}
+
+fn outlook<'a>(
+    state: &'a ClusterState,
+    node: &Node,
+    volumes: &[VolumeRecord],
+    operations: &[Operation],
+) -> Outlook<'a> {
+    let key = &volumes[0].key;
+    let mut candidates: Vec<&Node> = state.nodes.values().map(|other| &**other).collect();
+    candidates.retain(|other| other.id != node.id && other.accepts_instances());
+
+    // A failed move may have restarted the app, so a drain tries each destination only once.
+    let mut problem = None;
+    for operation in operations {
+        let Plan::VolumeMove(plan) = &operation.plan else { continue };
+        if !plan.contains(key) {
+            continue;
+        }
+        if operation.finished_at.is_none() {
+            return Outlook::Moving(Box::new(operation.clone()));
+        }
+        if operation.status != Status::Done && plan.drain == Some((node.id, node.modified)) {
+            candidates.retain(|other| other.id != plan.destination && !operation.was_cancelled());
+            problem.get_or_insert_with(|| format!("{operation}: {}", operation.error()));
+        }
+    }
+
+    if let Err(refusal) = state.require_level(LEVEL_5, "a live move") {
+        return Outlook::Stays(refusal.to_string());
+    }
+    if node.status != NodeStatus::Up {
+        return Outlook::Stays(format!("{} is down", node.name));
+    }
+    if let Some(apart) = volumes.iter().find(|record| record.node != node.id) {
+        return Outlook::Stays(format!("its instance also needs volume {}, on another node", apart.key));
+    }
+    if let Some(tie) = volumes.iter().find_map(|record| tie_to_node(state, &record.key)) {
+        return Outlook::Stays(tie);
+    }
+
+    // Keeps the app's slots apart, and their spread over the zones as it is.
+    candidates.sort_by_key(|other| {
+        let peers = state.volumes_of(&key.app).filter(|record| record.node == other.id).count();
+        let free = other.capacity.saturating_sub(state.used_on(other.id));
+        (peers, other.zone != node.zone, Reverse(free.memory_bytes))
+    });
+    for candidate in candidates {
+        let Some(obstacle) = group_obstacle(state, volumes, candidate) else {
+            return Outlook::MovesTo(candidate);
+        };
+        problem.get_or_insert(obstacle);
+    }
+    Outlook::Stays(problem.unwrap_or_else(|| "no other node accepts instances".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+    use nodectl_model::app::volume::{Mount, Source};
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::command::{Action, Change, ChangeKind};
+    use nodectl_model::ids::{NodeId, ProcessName};
+    use nodectl_model::operation::Author;
+    use nodectl_model::resources::Resources;
+    use nodectl_model::tenant::credential::Credential;
+    use nodectl_model::tenant::rights::Rights;
+
+    /// An instance with two volumes runs on the returned node, which drains. Of the others, node-3 is in its zone.
+    fn draining_world() -> (World, NodeId) {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 64 << 30 };
+        let node = world.add_node("node-1", "a", capacity);
+
+        let mut process = ProcessSpec { count: 1, ..ProcessSpec::default() };
+        for name in ["data", "media"] {
+            let source = Source::Volume { name: name.into(), size_bytes: None };
+            process.mounts.push(Mount { path: format!("/{name}"), read_only: false, source });
+        }
+        let processes = [(ProcessName::new("main").unwrap(), process)].into();
+        world.deploy("db", AppSpec { processes, ..AppSpec::default() }, false);
+        settle(&mut world);
+
+        world.add_node("node-2", "b", capacity);
+        world.add_node("node-3", "a", capacity);
+        world.state.feature_level = LEVEL_5;
+        set_draining(&mut world, node, true);
+        (world, node)
+    }
+
+    fn set_draining(world: &mut World, node: NodeId, is_draining: bool) {
+        let draining = Some(is_draining);
+        world.act(Action::SetNodeMode {
+            node,
+            cordoned: None,
+            draining,
+            drain_deadline: None,
+            drain_parallel: None,
+        });
+    }
+
+    fn settle(world: &mut World) {
+        for _ in 0..3 {
+            let plan = world.plan();
+            world.apply(&plan);
+            world.all_ready();
+        }
+    }
+
+    fn start_next_move(world: &mut World) -> (Operation, VolumeMove) {
+        let (tenant, plan) = next_move(&world.state, world.now).unwrap();
+        let author =
+            Author { name: "drain".into(), credential: Credential::Local, rights: Rights::Administrator };
+        let id = world.state.index.to_string();
+        let operation =
+            Operation::new(id, Some(tenant), Plan::VolumeMove(plan.clone()), author, 1, world.now);
+        world.act(Action::ChangeSettings(operation.write(&world.state)));
+        (world.state.operation(&operation.id).unwrap(), plan)
+    }
+
+    fn abandon(world: &mut World, mut operation: Operation) {
+        operation.abandon("disk full", world.now);
+        world.act(Action::ChangeSettings(operation.write(&world.state)));
+    }
+
+    #[test]
+    fn drain_tries_each_destination_once_and_its_own_zone_first() {
+        let (mut world, node) = draining_world();
+        for expected in ["node-3", "node-2"] {
+            let (operation, plan) = start_next_move(&mut world);
+            assert_eq!(plan.destination_name.as_str(), expected);
+            assert_eq!(plan.volumes.len(), 2);
+            assert!(next_move(&world.state, world.now).is_none());
+            abandon(&mut world, operation);
+        }
+
+        let groups = groups_on(&world.state, world.state.nodes.get(&node).unwrap());
+        assert!(groups[0].obstacle().unwrap().ends_with("disk full"));
+    }
+
+    #[test]
+    fn held_volume_gets_no_instance_until_its_move_ends() {
+        let (mut world, node) = draining_world();
+        let (operation, plan) = start_next_move(&mut world);
+        set_draining(&mut world, node, false);
+
+        let instance = world.state.users_of_any(plan.keys())[0].id;
+        let stop = Change { expects: Vec::new(), kind: ChangeKind::Stop { instance, reason: "move".into() } };
+        world.act(Action::Apply { term: 1, changes: vec![stop] });
+        world.all_gone();
+        let outdated = world.plan();
+
+        world.act(Action::ChangeSettings(vec![plan.hold(&operation)]));
+        world.apply(&outdated);
+        settle(&mut world);
+        assert!(world.plan().changes.is_empty());
+        assert!(world.state.users_of_any(plan.keys()).is_empty());
+
+        abandon(&mut world, operation);
+        settle(&mut world);
+        assert_eq!(world.state.users_of_any(plan.keys()).len(), 1);
+    }
+}
