@@ -104,7 +104,8 @@ def main() -> None:
         fill(Path(source), options.megabytes, options.files)
 
         def rsync() -> None:
-            run("rsync", "-aHX", "--delete", "--inplace", "--no-whole-file", f"{source}/", f"{nodes.data}/rsync")
+            flags = ("-aHX", "--delete", "--inplace", "--no-whole-file", "--exclude=db-journal")
+            run("rsync", *flags, f"{source}/", f"{nodes.data}/rsync")
             run("sync", "-f", nodes.data)
 
         under_load(nodes, rsync)

@@ -19,7 +19,7 @@ pub struct Group<'a> {
 }
 
 pub enum Outlook<'a> {
-    Moving(Box<Operation>),
+    Moving,
     MovesTo(&'a Node),
     /// With the reason.
     Stays(String),
@@ -101,7 +101,7 @@ fn outlook<'a>(
             continue;
         }
         if operation.finished_at.is_none() {
-            return Outlook::Moving(Box::new(operation.clone()));
+            return Outlook::Moving;
         }
         if operation.status != Status::Done && plan.drain == Some((node.id, node.modified)) {
             candidates.retain(|other| other.id != plan.destination && !operation.was_cancelled());

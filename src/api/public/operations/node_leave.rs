@@ -15,7 +15,7 @@ use nodectl_model::ingress::serving::LINGER_MS_MAX;
 use nodectl_model::operation::{NodeLeave, Plan, Step};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
-use nodectl_scheduler::volume_drain::{Group, Outlook, groups_on};
+use nodectl_scheduler::volume_drain::{Group, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::time::Duration;
 use tonic::Status;
@@ -149,7 +149,7 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
         return waiting(format!("{} is down, and still has volumes", node.name));
     }
     check_volumes(state, plan, &groups)?;
-    if let Some(reason) = pending_volume(&groups).or_else(|| pending_database(state, plan)) {
+    if let Some(reason) = pending_volume(state, node, &groups).or_else(|| pending_database(state, plan)) {
         return waiting(reason);
     }
     for obstacle in groups.iter().filter_map(Group::obstacle) {
@@ -170,17 +170,19 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
 }
 
 /// Describes a volume that has yet to move. The leader's loop starts the moves.
-fn pending_volume(groups: &[Group<'_>]) -> Option<String> {
-    groups.iter().find_map(|group| {
-        let key = &group.volumes[0].key;
-        match &group.outlook {
-            Outlook::Stays(_) => None,
-            Outlook::Moving(it) if !it.waiting.is_empty() => {
-                Some(format!("moving volume {key}: {}", it.waiting))
-            }
-            Outlook::Moving(_) | Outlook::MovesTo(_) => Some(format!("moving volume {key}")),
+fn pending_volume(state: &ClusterState, node: &Node, groups: &[Group<'_>]) -> Option<String> {
+    // A move continues after its volumes have left the node, until their instances run again.
+    for operation in state.active_operations() {
+        if let Plan::VolumeMove(plan) = &operation.plan
+            && plan.volumes.iter().any(|volume| volume.original().node == node.id)
+        {
+            let separator = if operation.waiting.is_empty() { "" } else { ": " };
+            return Some(format!("moving volume {}{separator}{}", plan.name, operation.waiting));
         }
-    })
+    }
+
+    let next = groups.iter().find(|group| group.obstacle().is_none())?;
+    Some(format!("volume {} is waiting for its move", next.volumes[0].key))
 }
 
 /// Describes a database that still has a member on the node, or has yet to copy its data to the new member.
