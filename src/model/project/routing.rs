@@ -45,8 +45,11 @@ pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Ru
 
 /// [`implicit_rules`] for a host of the process `main`.
 pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: &ProcessName) -> Vec<Rule> {
-    let to_main =
-        || spec.routes.iter().filter(|route| route.process == *main && route.options.redirect.is_none());
+    let to_main = || {
+        spec.routes
+            .iter()
+            .filter(|route| is_to_port_of(spec, route, main) && route.options.redirect.is_none())
+    };
     let catch_all = |options| RouteSpec {
         host: None,
         path: "/".into(),
@@ -104,6 +107,12 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
     rules
 }
 
+/// Whether the route leads to the process's own port. Only such a route is a model for its other hosts.
+pub(crate) fn is_to_port_of(spec: &AppSpec, route: &RouteSpec, process: &ProcessName) -> bool {
+    let own = spec.processes.get(process).and_then(|process| process.port);
+    route.process == *process && route.options.target_port.is_none_or(|port| Some(port) == own)
+}
+
 pub(crate) fn is_catch_all(route: &RouteSpec) -> bool {
     route.path == "/" && !route.options.has_conditions()
 }
@@ -159,6 +168,15 @@ mod tests {
     use super::rules;
     use crate::app::{AppSpec, ProcessSpec, TcpSpec};
     use crate::ids::{AppKey, AppName, ProcessName, TenantName};
+
+    #[test]
+    fn route_to_another_port_does_not_take_the_default_host() {
+        let text = "app = 'shop'\n[process.web]\nport = 80\n[[route]]\nhost = 'ui.test'\ntarget_port = 9001";
+        let spec = crate::manifest::parse("f", text).unwrap().spec;
+        let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        let ports: Vec<_> = rules(&key, &spec).iter().map(|rule| rule.options.target_port).collect();
+        assert_eq!(ports, [Some(9001), None]);
+    }
 
     /// Checks which process is public. Each case lists processes; those after `|` have a TCP service.
     #[test]

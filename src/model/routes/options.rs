@@ -43,6 +43,9 @@ pub struct RouteOptions {
     /// Value of `Strict-Transport-Security`.
     pub hsts: Option<String>,
 
+    /// The container's port. `None`: that of the process. Needs feature level 5.
+    #[doc(hidden)]
+    pub target_port: Option<u16>,
     pub protocol: Protocol,
     /// Time allowed for the response head. `None`: the proxy's default.
     pub timeout_ms: Option<u64>,

@@ -194,6 +194,7 @@ fn encode_settings(settings: Settings) -> String {
         ("connect", settings.connect_timeout.map(|timeout| timeout.as_millis())),
         // The sender counts the retries of a route that limits them, so the owner must add none.
         ("retries", settings.retries.map(|_| 0)),
+        ("port", settings.port.map(u128::from)),
         ("once", settings.is_sent_once.then_some(1)),
         ("reuse", settings.forbids_reuse.then_some(0)),
     ];
@@ -215,6 +216,7 @@ fn decode_settings(value: &HeaderValue) -> Settings {
         timeout: field("timeout").map(Duration::from_millis),
         connect_timeout: field("connect").map(Duration::from_millis),
         retries: field("retries").and_then(|retries| retries.try_into().ok()),
+        port: field("port").and_then(|port| port.try_into().ok()),
         is_sent_once: field("once") == Some(1),
         forbids_reuse: field("reuse") == Some(0),
         ..Settings::default()

@@ -330,7 +330,7 @@ impl Failure {
     /// Whether the app received the request, or should have, and did not respond.
     fn counts_against_app(&self, request: &UpstreamRequest) -> bool {
         match self {
-            _ if request.is_aborted() => false,
+            _ if request.is_aborted() || request.settings.port.is_some() => false,
             Failure::Refused | Failure::Broken(By::App) => true,
             // An immediate retry loses nothing but an idle connection.
             Failure::Broken(By::PooledConnection) => !request.is_repeatable(),
@@ -364,7 +364,7 @@ async fn send_local(
     needs_new_connection: bool,
 ) -> Result<UpstreamResponse, Failure> {
     let backend = lease.backend();
-    let pooled = match needs_new_connection {
+    let pooled = match needs_new_connection || request.settings.port.is_some() {
         true => None,
         false => backend.take_idle(request.is_repeatable() && request.upload.is_none()),
     };
@@ -404,6 +404,9 @@ async fn send_local(
         }
         // Also for an invalid response, which may be a leftover of the previous exchange.
         _ if is_reused => Failure::Broken(By::PooledConnection),
+        http1::Error::Io(_) | http1::Error::Closed if request.settings.port.is_some() => {
+            Failure::Broken(By::App)
+        }
         http1::Error::Io(_) | http1::Error::Closed => {
             worker.refused(backend, || format!("broke a new connection: {error}"));
             Failure::Broken(By::App)
@@ -417,7 +420,7 @@ async fn connect(
     backend: &Backend,
     request: &UpstreamRequest,
 ) -> Result<Box<http1::Connection>, Failure> {
-    let connected = backend.connect_stream(request.connect_timeout(worker)).await;
+    let connected = backend.connect_port(request.settings.port, request.connect_timeout(worker)).await;
     connected.map(http1::Connection::new).map_err(|error| connect_failed(worker, backend, request, &error))
 }
 
@@ -429,6 +432,10 @@ pub fn connect_failed(
     error: &std::io::Error,
 ) -> Failure {
     let cause = format!("could not connect: {error}");
+    if request.settings.port.is_some() {
+        request.record_cause(cause);
+        return Failure::Final(Problem::Unreachable);
+    }
     worker.refused(backend, || cause.clone());
     request.record_cause(cause);
     Failure::Refused

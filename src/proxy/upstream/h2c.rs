@@ -58,7 +58,12 @@ impl Pool {
         });
     }
 
-    async fn get(&self, backend: &Backend, timeout: Duration) -> io::Result<Rc<Connection>> {
+    async fn get(
+        &self,
+        backend: &Backend,
+        port: Option<u16>,
+        timeout: Duration,
+    ) -> io::Result<Rc<Connection>> {
         if let Some(connection) = self.with_capacity() {
             return Ok(connection);
         }
@@ -68,7 +73,7 @@ impl Pool {
             return Ok(connection);
         }
 
-        let stream = backend.connect_stream(timeout).await?;
+        let stream = backend.connect_port(port, timeout).await?;
         let (sender, driver) = Builder::new(LocalExecutor)
             .initial_stream_window_size(STREAM_WINDOW)
             // Enough for all streams, so that one slow client cannot stall the others.
@@ -112,7 +117,10 @@ pub async fn attempt(
     upstream_request: &UpstreamRequest,
 ) -> Result<UpstreamResponse, Failure> {
     let backend = Rc::clone(lease.backend());
-    let connection = backend.h2c.get(&backend, upstream_request.connect_timeout(worker)).await;
+    let port = upstream_request.settings.port;
+    let unshared = Pool::default();
+    let pool = if port.is_some() { &unshared } else { &backend.h2c };
+    let connection = pool.get(&backend, port, upstream_request.connect_timeout(worker)).await;
     let connection =
         connection.map_err(|error| connect_failed(worker, &backend, upstream_request, &error))?;
 

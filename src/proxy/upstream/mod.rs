@@ -22,6 +22,8 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub is_h2c: bool,
+    /// Another port than the backend's. Its connections are not pooled, and its failures do not eject the backend.
+    pub port: Option<u16>,
     pub timeout: Option<Duration>,
     pub connect_timeout: Option<Duration>,
     /// The response body must not be awaited outside of that timer.
@@ -47,7 +49,8 @@ impl Settings {
             connect_timeout: options.connect_timeout_ms.map(Duration::from_millis),
             has_idle_timeout: options.idle_timeout_ms.is_some(),
             retries: options.retries,
-            forbids_reuse: options.reuse_connections == Some(false),
+            forbids_reuse: options.reuse_connections == Some(false) || options.target_port.is_some(),
+            port: options.target_port,
             is_sent_once: false,
         }
     }

@@ -3,7 +3,7 @@
 use super::Error;
 use crate::app::{AppSpec, RouteSpec};
 use crate::ids::{AppKey, ProcessName};
-use crate::project::routing::{implicit_rules_to, is_catch_all};
+use crate::project::routing::{implicit_rules_to, is_catch_all, is_to_port_of};
 use crate::project::{main_process, public_process};
 use crate::routes::options::{RouteOptions, TlsMode};
 use std::sync::Arc;
@@ -76,7 +76,7 @@ fn routes_for(
 
     let is_model = |route: &&RouteSpec| {
         route.host.is_some()
-            && route.process == *target
+            && is_to_port_of(spec, route, target)
             && route.options.redirect.is_none()
             && is_catch_all(route)
     };

@@ -94,6 +94,7 @@ fn write_policies(options: &RouteOptions, table: &mut Table) {
     table.put_some("connect_timeout", options.connect_timeout_ms.map(Duration::from_millis));
     table.put_some("idle_timeout", options.idle_timeout_ms.map(Duration::from_millis));
     table.put_some("retries", options.retries);
+    table.put_some("target_port", options.target_port);
     table.put_some("reuse_connections", options.reuse_connections);
     table.put_unless("sticky", options.sticky, false);
     table.put_unless("compress", options.compress, false);

@@ -40,6 +40,7 @@ pub(crate) const ROUTE_KEYS: Keys = Keys {
         "ask",
         "https_redirect",
         "hsts",
+        "target_port",
         "protocol",
         "timeout",
         "connect_timeout",

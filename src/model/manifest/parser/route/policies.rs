@@ -28,6 +28,8 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     options.https_redirect = section.get("https_redirect").and_then(|field| field.boolean());
     options.hsts = section.get("hsts").and_then(|field| hsts(&field));
     options.protocol = section.get("protocol").and_then(|field| protocol(&field)).unwrap_or_default();
+    options.target_port =
+        section.get("target_port").and_then(|field| field.integer(1..=65_535, 9001)?.try_into().ok());
     options.timeout_ms = timeout("timeout");
     options.connect_timeout_ms = timeout("connect_timeout");
     options.idle_timeout_ms = timeout("idle_timeout");
