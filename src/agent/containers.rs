@@ -16,7 +16,7 @@ mod uptests;
 #[doc(hidden)]
 mod environment;
 
-use environment::{environment, hosts, secret_files};
+use environment::{environment, hosts, secret_files, with_secrets};
 use nodectl_base::background;
 #[doc(hidden)]
 pub use pause::VolumePause;
@@ -314,7 +314,7 @@ impl Host {
         assignment: &Assignment,
         attempt: u32,
     ) -> Result<(Launch, MountReservation), String> {
-        let process = assignment.process().ok_or("its process is not defined in its release")?.clone();
+        let mut process = assignment.process().ok_or("its process is not defined in its release")?.clone();
         let digest = assignment.release.image_for(&nodectl_images::Platform::of_this_machine().to_string());
         let _kept = self.bring_image(digest).await?;
         let files = self.unpack_files(assignment, &process).await?;
@@ -345,6 +345,9 @@ impl Host {
             None => Given::new(),
         };
         mounts.extend(secret_files(&process, &given)?);
+        for arguments in process.command.iter_mut().chain(&mut process.container.entrypoint) {
+            *arguments = with_secrets(arguments, &given);
+        }
 
         // Take the lease last, after all slow work, so that it is fresh when the shim starts.
         let lease = match process.placement.exclusive {

@@ -3,7 +3,7 @@
 use super::Given;
 use super::peers::{self, Peers};
 use nodectl_model::app::ProcessSpec;
-use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
+use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue, placeholder};
 use nodectl_model::project::Assignment;
 use nodectl_runtime::launch::OWN_ADDRESS;
 use std::collections::BTreeMap;
@@ -47,6 +47,15 @@ pub(super) fn environment(
     let slots = peers.map(|peers| peers.slots(&key)).unwrap_or_default();
     env.extend(peers::variables(&key, instance.slot, slots));
     Ok(env.into_iter().collect())
+}
+
+/// Replaces each argument that is the placeholder of one of the process's secrets.
+pub(super) fn with_secrets(arguments: &[String], given: &Given) -> Vec<String> {
+    let resolve = |argument: &String| {
+        let secret = given.iter().rfind(|((name, _), _)| placeholder(name.as_str()) == *argument);
+        secret.and_then(|(_, value)| value.as_variable()).unwrap_or(argument).to_owned()
+    };
+    arguments.iter().map(resolve).collect()
 }
 
 /// The extra lines of /etc/hosts. An instance's names in its project lead to the instance itself, so that its

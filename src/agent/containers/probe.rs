@@ -1,6 +1,7 @@
 //! Runs one health check against a container.
 
-use super::Host;
+use super::{Host, with_secrets};
+use crate::redact::hide;
 use crate::{Answer, check};
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
@@ -29,8 +30,15 @@ impl Host {
                 else {
                     return Answer::Failed("it is not running".into());
                 };
-                let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
-                let answer = check::command(&container, spec, timeout).await;
+                let has_secret = command.iter().any(|word| word.starts_with("${secret:"));
+                let secrets = self.secrets.as_ref().filter(|_| has_secret);
+                let given = secrets.and_then(|secrets| secrets.of(instance)).unwrap_or_default();
+                let spec = ExecSpec { command: with_secrets(command, &given), ..ExecSpec::default() };
+                let answer = match check::command(&container, spec, timeout).await {
+                    answer if answer.is_timeout() => answer,
+                    Answer::Failed(reason) => Answer::Failed(hide(vec![reason], &given).concat()),
+                    answer => answer,
+                };
                 match address.filter(|_| health.target.port.is_some() && answer.serves()) {
                     Some(address) => check::tcp(address, timeout).await,
                     None => Ok(answer),

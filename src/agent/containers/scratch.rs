@@ -4,7 +4,7 @@
 //! use a socket inside its namespace. It holds a lease, so its shim kills it if this process dies.
 
 use super::tasks::TASK_BIT;
-use super::{Given, Host, LAST_WORDS, OnFailure, exit_of, remove, start_failure};
+use super::{Given, Host, LAST_WORDS, OnFailure, exit_of, remove, start_failure, with_secrets};
 use crate::redact::hide;
 use crate::{Answer, check};
 use nodectl_base::clock;
@@ -78,7 +78,7 @@ impl Host {
         cancel: &CancellationToken,
     ) -> Result<ScratchOutcome, String> {
         let began = Instant::now();
-        let process = assignment.process().ok_or("its process is not defined in its release")?;
+        let process = &with_secret_check(assignment, secrets)?;
         let mut launch = self.prepare_task(assignment).await?;
         launch.mounts.extend(volumes);
         launch.hosts.push((OWN_ADDRESS, launch.hostname.clone()));
@@ -166,6 +166,15 @@ impl Host {
 
         outcome
     }
+}
+
+/// The process, with the secrets in the arguments of its health check.
+pub(super) fn with_secret_check(assignment: &Assignment, secrets: &Given) -> Result<ProcessSpec, String> {
+    let mut process = assignment.process().ok_or("its process is not defined in its release")?.clone();
+    if let Check::Command { command } = &mut process.health.check {
+        *command = with_secrets(command, secrets);
+    }
+    Ok(process)
 }
 
 /// Comes after the checks of the files, since it replaces their data.

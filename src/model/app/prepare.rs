@@ -26,6 +26,16 @@ pub fn complete(state: &ClusterState, spec: &mut AppSpec, record: &ImageRecord) 
     if spec.routes.iter().any(|route| route.options.reuse_connections.is_some()) {
         state.require_level(LEVEL_4, "reuse_connections = false")?;
     }
+    let mut arguments = spec.all_processes().flat_map(|process| {
+        let check = match &process.health.check {
+            super::Check::Command { command } => Some(command),
+            _ => None,
+        };
+        process.command.iter().chain(&process.container.entrypoint).chain(check).flatten()
+    });
+    if arguments.any(|word| word.starts_with("${secret:")) {
+        state.require_level(LEVEL_5, "a secret as an argument")?;
+    }
     if spec.routes.iter().any(|route| route.options.target_port.is_some()) {
         state.require_level(LEVEL_5, "target_port in a route")?;
     }

@@ -66,6 +66,16 @@ pub fn build_secrets_key(app: &AppKey) -> String {
 /// The directory of secret files inside a container.
 pub const SECRETS_DIR: &str = "/run/secrets";
 
+/// Starts the names of those secret files that replace an uploaded file which holds only their [`placeholder`].
+#[doc(hidden)]
+pub const MOUNTED_PREFIX: &str = "nodectl-mounted-";
+
+/// Stands for a secret's value, as a whole argument or a whole file. The node replaces it.
+#[doc(hidden)]
+pub fn placeholder(name: &str) -> String {
+    format!("${{secret:{name}}}")
+}
+
 /// Encrypted with XChaCha20-Poly1305.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ciphertext {

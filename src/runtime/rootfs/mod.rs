@@ -7,6 +7,7 @@ pub(crate) mod layer_files;
 pub(super) mod masks;
 pub(super) mod mount_identity;
 pub(super) mod mounts;
+mod placeholders;
 pub(super) mod remove;
 pub(super) mod rootdir;
 pub(super) mod staging;

@@ -10,6 +10,7 @@
 use crate::host::sys;
 use crate::launch::{Mount, MountSource, MountedFile};
 use crate::rootfs::layer_files::{self, path_in_root};
+use crate::rootfs::placeholders;
 use crate::rootfs::remove::remove_all;
 use crate::rootfs::rootdir::{Error, Root, io_error};
 use crate::rootfs::staging;
@@ -39,6 +40,7 @@ pub(crate) struct Opened<'a> {
     in_root: Option<&'a Path>,
     /// The seed that the volume is kept in sync with.
     synced_with: Option<sync::Upload>,
+    secrets: Vec<&'a MountedFile>,
 }
 
 /// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
@@ -60,9 +62,11 @@ pub fn open<'a>(all: &'a [Mount], layers: &[PathBuf]) -> Result<Vec<Opened<'a>>,
         Some(path.as_path())
     };
     let open = |mount: &'a Mount| {
-        let upload = synced_with(&mount.path).map(sync::Upload::open).transpose();
+        let secrets = placeholders::secrets(all);
+        let upload =
+            synced_with(&mount.path).map(|path| sync::Upload::open(path)?.with_secrets(&secrets)).transpose();
         let synced_with = upload.map_err(io_error(format!("open the files for {}", mount.path)))?;
-        Ok(Opened { synced_with, ..open_one(mount, in_root(&mount.path))? })
+        Ok(Opened { synced_with, secrets, ..open_one(mount, in_root(&mount.path))? })
     };
     mounts.into_iter().map(open).collect()
 }
@@ -80,7 +84,7 @@ fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a
         MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
 
-    Ok(Opened { mount, source, in_root, synced_with: None })
+    Ok(Opened { mount, source, in_root, synced_with: None, secrets: Vec::new() })
 }
 
 /// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
@@ -272,7 +276,12 @@ impl Opened<'_> {
     pub(crate) fn open_in_root(&mut self, root: &Root, user: &Identity, owner: u32) -> Result<(), Error> {
         let mount = self.mount;
         if let (MountSource::Host { .. }, Some(path)) = (&mount.source, self.in_root) {
-            let tree = layer_files::open(root, path, mount, user, owner);
+            let open = || -> io::Result<OwnedFd> {
+                let files = root.open_plain(path)?;
+                placeholders::fill(&sys::fd_path(&files), &self.secrets)?;
+                layer_files::open(root, path, mount, user, owner)
+            };
+            let tree = open();
             self.source = Some(tree.map_err(io_error(format!("open the files for {}", mount.path)))?);
         }
         Ok(())

@@ -16,7 +16,9 @@ mod single_file;
 pub(super) use import::is_converted;
 
 use crate::host::sys::fd_path;
+use crate::launch::MountedFile;
 use crate::rootfs::remove::remove_all;
+use crate::rootfs::{placeholders, staging, volume_content};
 use merge::{Action, History, Versions};
 use nodectl_base::tree::Walk;
 use nodectl_model::app::files::CONFLICT_NOTE;
@@ -99,6 +101,36 @@ pub(super) struct Upload {
 }
 
 impl Upload {
+    /// Replaces it with a copy in memory whose placeholders are filled.
+    pub(super) fn with_secrets(self, secrets: &[&MountedFile]) -> io::Result<Self> {
+        if secrets.is_empty() {
+            return Ok(self);
+        }
+
+        let parent = staging::tmpfs(&[("size", "64m")], rustix::mount::MountAttrFlags::MOUNT_ATTR_NODEV)?;
+        let path = fd_path(&parent).join(FILES);
+        let metadata = fs::symlink_metadata(&self.place.path)?;
+        if metadata.is_dir() {
+            fs::create_dir(&path)?;
+            volume_content::copy(&File::open(&self.place.path)?.into(), &File::open(&path)?.into(), None)?;
+        } else if metadata.is_file() {
+            fs::copy(&self.place.path, &path)?;
+        } else {
+            return Ok(self);
+        }
+        placeholders::fill(&path, secrets)?;
+
+        // A changed secret is a new upload.
+        let mut hasher = blake3::Hasher::new();
+        for secret in secrets {
+            hasher.update(&secret.content);
+        }
+        Ok(Self {
+            host_path: self.host_path.join(hasher.finalize().to_string()),
+            place: Place { parent, path },
+        })
+    }
+
     pub(super) fn open(host_path: &Path) -> io::Result<Self> {
         let (parent, name) = host_path.parent().zip(host_path.file_name()).ok_or(ErrorKind::InvalidInput)?;
         let parent = OwnedFd::from(File::open(parent)?);
