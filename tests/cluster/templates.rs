@@ -131,3 +131,40 @@ fn a_template_changes_only_when_its_catalogue_is_read_again() {
         refused(&node, &["shop"], "there is no template shop");
     });
 }
+
+const VAULT: &str = "services:
+  web:
+    image: box:1
+    command: [sh, -c, 'echo $$0 >/tmp/index.html; httpd -p 81 -h /tmp; exec httpd -f -p 80 -h /data', $PW]
+    stop_grace_period: 1s
+    environment: [PW=$PW, TITLE=a]
+    volumes: ['data:/data', '../files/a.conf:/a.conf:ro', '../files/b.conf:/b.conf']";
+
+const VAULT_SETTINGS: &str = "
+variables.pw = '${password}'
+config.env = ['PW=${pw}']
+config.domains = [{ serviceName = 'web', port = 80 }, { serviceName = 'web', port = 81 }]
+config.mounts = [{ filePath = 'a.conf', content = '${pw}' }, { filePath = 'b.conf', content = '${pw}' }]";
+
+#[test]
+fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        add(&node, &[("vault/docker-compose.yml", VAULT), ("vault/template.toml", VAULT_SETTINGS)]);
+        let inside = |script: &str| node.ok(&["exec", "-a", "vault-web", "--", "sh", "-c", script]);
+        deploy(&node, &["vault"]);
+        let password = inside("echo kept >/data/row; printf %s $PW");
+        assert_eq!(inside("cat /a.conf /b.conf"), password.repeat(2));
+        assert_eq!(get("vault-1.localhost", "/").unwrap().body_text().trim(), password);
+        assert!(!node.ok(&["app", "export", "vault-web"]).contains(&password));
+
+        add(&node, &[("vault/docker-compose.yml", &VAULT.replace("'data:", "'state:"))]);
+        assert!(node.ok(&["project", "show", "vault"]).contains("an update is available"));
+        refused(&node, &["vault"], "would lose the data of volume data");
+
+        node.ok(&["template", "rm", "local"]);
+        node.ok(&["project", "set", "vault", "TITLE=b"]);
+        assert_eq!(inside("echo $TITLE $PW; cat /data/row"), format!("b {password}\nkept\n"));
+    });
+}

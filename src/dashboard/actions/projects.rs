@@ -69,6 +69,7 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
         template: field("template"),
         compose: context.field("compose").replace("\r\n", "\n"),
         host: field("host"),
+        publish: context.field("publish").split_whitespace().map(str::to_owned).collect(),
         variables,
         ..Default::default()
     })

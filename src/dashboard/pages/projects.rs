@@ -46,6 +46,9 @@ pub(super) async fn template(context: &Context, last: &Fields) -> Markup {
             (input("Project name", "project", last.get("project"), &found.project, false))
             (input("Domain", "host", last.get("host"), "one of the cluster's", false))
         }
+        @if found.services.iter().any(|it| !it.closed_ports.is_empty()) {
+            (input("Ports to publish", "publish", "", "PUBLIC:PORT, separated by spaces", false))
+        }
         @for it in &required { (variable(it)) }
         @if !optional.is_empty() { details {
             summary { (widgets::plural(optional.len(), "optional variable")) }
@@ -104,9 +107,11 @@ pub(crate) fn summary(summary: &v1::ProjectSummary) -> Markup {
             strong { (it.name) }
             div {
                 @if it.image.is_empty() { "Built from source" } @else { span class="dim" { "Image: " } code { (it.image) } }
-                (line("Ports", &it.ports)) (line("URLs", &it.urls)) (line("Volumes", &it.volumes))
+                (line("Ports", &it.ports)) (line("Closed ports", &it.closed_ports))
+                (line("URLs", &it.urls)) (line("Volumes", &it.volumes))
             }
         } } }
+        (widgets::list(&summary.changes))
         @for refusal in &summary.refusals { p class="error" { (prose(refusal)) } }
         @for warning in &summary.warnings { p class="banner" { (prose(warning)) } }
     }

@@ -1,9 +1,9 @@
 //! A translated service: its manifest, and what a deploy must do besides sending that.
 
-use super::yaml::{items, take};
+use super::yaml::{entries, items, take};
 use super::{Error, names};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Default)]
@@ -28,6 +28,8 @@ pub struct App {
     /// By the id that the Dockerfile uses.
     pub build_secrets: Vec<Secret>,
     pub data: Vec<Data>,
+    /// Temporary files to overwrite with these texts before the upload, since their content is in `secrets`.
+    pub placeholders: BTreeMap<PathBuf, String>,
     /// The text of `dockerfile_inline`. The manifest expects it in [`Self::dockerfile_path`].
     pub dockerfile: Option<String>,
     pub always_pulls: bool,
@@ -87,6 +89,30 @@ impl App {
             Some(format!("{source}:{}", volume["path"].as_str()?))
         };
         items(&self.manifest["process"][self.process_name]["volumes"]).iter().filter_map(describe).collect()
+    }
+
+    /// Its variables, including the values of secret ones.
+    pub fn variables(&self) -> BTreeMap<String, String> {
+        let resolve = |value: &Value| match self.secrets.iter().find(|secret| value["secret"] == secret.name)
+        {
+            Some(secret) => String::from_utf8_lossy(&secret.value).into_owned(),
+            None => value.as_str().unwrap_or_default().to_owned(),
+        };
+        entries(&self.manifest["env"]).map(|(name, value)| (name.to_owned(), resolve(value))).collect()
+    }
+
+    /// The keys of its process and its manifest that `other` sets differently, except the image and the variables.
+    pub fn changed_keys(&self, other: &Self) -> BTreeSet<String> {
+        let processes = [self, other].map(|app| &app.manifest["process"][app.process_name]);
+        let mut changed = BTreeSet::new();
+        for [one, two] in [processes, [&self.manifest, &other.manifest]] {
+            for (key, _) in entries(one).chain(entries(two)) {
+                if one[key] != two[key] && !["process", "env", "image"].contains(&key) {
+                    changed.insert(key.to_owned());
+                }
+            }
+        }
+        changed
     }
 
     pub fn dockerfile_path(&self) -> PathBuf {

@@ -56,10 +56,11 @@ impl Service<'_> {
             all.collect()
         };
         let (published, exposed) = (read("ports")?, read("expose")?);
+        let candidates: &[Ports] = if self.context.source.has_chosen_ports { &[] } else { &published };
         let (port, is_web) = match self.context.source.http_ports.get(self.name) {
             _ if self.app.is_one_shot => (None, false),
-            Some(port) => (port.or(choose(source, &published, &exposed).0), true),
-            None => choose(source, &published, &exposed),
+            Some(port) => (port.or(choose(source, candidates, &exposed).0), true),
+            None => choose(source, candidates, &exposed),
         };
 
         if let Some(port) = port {
@@ -97,6 +98,7 @@ impl Service<'_> {
         match entry.published {
             _ if !entry.is_tcp => no_udp(entry),
             _ if main.is_none() => Changed("a service that runs to completion publishes no port".into()),
+            Some(first) if self.context.source.has_chosen_ports => self.add_public_ports(entry, first, main),
             _ if is_web && main == Some(port) && entry.target.len() == 1 => {
                 Changed(format!("port {port} is served by the HTTP proxy, at the app's URL"))
             }

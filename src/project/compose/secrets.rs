@@ -6,7 +6,7 @@ use super::values::mode;
 use super::yaml::{entries_mut, is_true, strings, text};
 use super::{Secret, Target, names, relative};
 use crate::label::label_from;
-use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use nodectl_model::app::secret::{MOUNTED_PREFIX, SECRETS_DIR, VALUE_BYTES_MAX, placeholder};
 use serde_json::{Value, json};
 use std::io::Read;
 use std::path::Path;
@@ -23,7 +23,7 @@ impl Service<'_> {
         self.manifest["env"] = variables;
     }
 
-    /// Moves each script of `sh -c` that has a password into a secret variable. Other arguments cannot be hidden.
+    /// Moves each script of `sh -c` that has a password into a secret variable. Other arguments get a placeholder.
     pub fn hide_scripts(&mut self) {
         let project = self.context.source;
         let places = [
@@ -45,6 +45,16 @@ impl Service<'_> {
                 {
                     *script = format!("eval \"${variable}\"").into();
                 }
+            } else if project.uses_placeholders {
+                for (index, word) in strings(&words).enumerate().filter(|(_, word)| project.has_secret(word))
+                {
+                    let variable = format!("ARGUMENT_{index}_OF_{}", key.to_uppercase());
+                    let secret = self.secret_variable(&variable, word);
+                    if let Some(argument) = self.process.pointer_mut(&format!("{pointer}/{index}")) {
+                        *argument = placeholder(secret["secret"].as_str().unwrap_or_default()).into();
+                    }
+                    self.manifest["env"][variable] = secret;
+                }
             } else if strings(&words).any(|word| project.has_secret(word)) {
                 self.report(
                     key,
@@ -55,6 +65,38 @@ impl Service<'_> {
                 );
             }
         }
+    }
+
+    /// Moves the content of the files with a password at or below `source` into secrets.
+    pub fn hide_files(&mut self, source: &Path) {
+        let project = self.context.source;
+        for (path, content) in project.password_files.iter().filter(|(path, _)| path.starts_with(source)) {
+            // A data directory is copied straight into its volume, where nothing would replace a placeholder.
+            let is_data = self.context.volumes.data_directories().any(|dir| path.starts_with(dir));
+            if is_data {
+                self.report(
+                    "volumes",
+                    Changed(format!(
+                        "{} has a password, and is stored unencrypted",
+                        relative(&project.dir, path)
+                    )),
+                );
+            } else if !self.app.placeholders.contains_key(path) {
+                let text = self.secret_file(&relative(&project.dir, path), content);
+                self.app.placeholders.insert(path.clone(), text);
+            }
+        }
+    }
+
+    /// Returns the file's placeholder.
+    fn secret_file(&mut self, origin: &str, content: &str) -> String {
+        let file = format!("{MOUNTED_PREFIX}{}", names::hash(origin));
+        let name = names::secret(&self.context.source.name, &format!("file/{origin}"));
+        if self.app.secrets.iter().all(|secret| secret.name != name) {
+            self.push("secrets", json!({ "name": name, "path": format!("{SECRETS_DIR}/{file}") }));
+            self.app.secrets.push(Secret { name, value: content.into() });
+        }
+        placeholder(&file)
     }
 
     fn secret_variable(&mut self, variable: &str, value: &str) -> Value {
@@ -114,8 +156,14 @@ impl Service<'_> {
             project.document["configs"].get(source).ok_or_else(|| format!("there is no config {source}"))?;
         let mut file = json!({ "path": entry["target"], "read_only": true });
         match (definition["content"].as_str(), definition["file"].as_str().map(Path::new)) {
+            (Some(content), _) if project.uses_placeholders && project.has_secret(content) => {
+                file["content"] = self.secret_file(&format!("config:{source}"), content).into();
+            }
             (Some(content), _) => file["content"] = content.into(),
-            (None, Some(path)) if path.exists() => file["source"] = relative(&self.app.dir, path).into(),
+            (None, Some(path)) if path.exists() => {
+                self.hide_files(path);
+                file["source"] = relative(&self.app.dir, path).into();
+            }
             (None, Some(path)) => {
                 return Ok(Refused(format!("{} does not exist", relative(&project.dir, path))));
             }

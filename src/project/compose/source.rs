@@ -56,6 +56,12 @@ pub struct Source {
     pub(super) http_ports: BTreeMap<String, Option<u16>>,
     /// A variable that contains one of these is stored as a secret.
     pub(super) secret_values: Vec<String>,
+    /// Arguments and files with such a value become secrets too.
+    pub(super) uses_placeholders: bool,
+    /// The content of a template's files that have such a value, by absolute path.
+    pub(super) password_files: BTreeMap<PathBuf, String>,
+    /// The user chose each entry of `ports`, so it is published whatever it serves.
+    pub(super) has_chosen_ports: bool,
 }
 
 /// Whether `deploy -f` should read the file as Compose. A manifest may have any name.

@@ -188,6 +188,7 @@ impl Service<'_> {
             );
         }
 
+        self.hide_files(source);
         excluded.extend(secrets);
         if !excluded.is_empty() {
             file["exclude"] = excluded.into();

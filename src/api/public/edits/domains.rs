@@ -101,6 +101,17 @@ impl Api {
         };
         self.check_names(&state, &key.tenant, &mut reply.domains).await;
 
+        if let Some(project) = crate::public::projects::record::project_of(&state, &key)
+            && let Ok(Some(record)) = self.stored_record(&state, &project)
+            && !record.template.is_empty()
+            && !hosts.contains(&record.host)
+            && let Some(host) = hosts.iter().find(|host| !host.starts_with('*'))
+        {
+            let command = format!("nodectl project set {} --host {host}", project.app);
+            reply.notes.push(format!(
+                "warning: the template's variables keep their URL; `{command}` changes its first URL"
+            ));
+        }
         for domain in &reply.domains {
             let host = &domain.host;
             if domain.tls == "off" && !is_tls_chosen {

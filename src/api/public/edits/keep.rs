@@ -38,7 +38,10 @@ pub(crate) struct Kept {
 /// The current release, if its edit replaced `image` and a manifest still names that.
 pub(crate) fn release_replacing(state: &ClusterState, key: &AppKey, image: &Digest) -> Option<Arc<Release>> {
     let base = state.base_release(state.app(key)?).filter(|_| state.feature_level >= LEVEL_4)?;
-    let replaces = |edit: &Edit| edit.is_image() && edit.original.as_deref() == Some(image.as_str());
+    // A template's next image may still be older than the user's.
+    let lasts = crate::public::projects::record::has_record(state, key);
+    let replaces =
+        |edit: &Edit| edit.is_image() && (lasts || edit.original.as_deref() == Some(image.as_str()));
     state.edits_of(base).iter().any(replaces).then(|| base.clone())
 }
 
@@ -89,6 +92,15 @@ impl Kept {
         self.edits = merge::edits_in(&key.app, spec, &self.edits);
         self.edits.extend(of_image);
         self.notes.extend(notes("keeping", &self.edits));
+    }
+
+    /// Records `deploy --image` as an edit if the app's manifest comes from its project's record.
+    pub fn add_image(&mut self, state: &ClusterState, key: &AppKey, image: (&str, &Digest)) {
+        if let Some(base) = state.app(key).and_then(|app| state.base_release(app))
+            && crate::public::projects::record::has_record(state, key)
+        {
+            self.edits.extend(state.edits_after(base, image, &base.spec).into_iter().filter(Edit::is_image));
+        }
     }
 
     /// Whether a note lists defaults of the manifest that an edit may have replaced.

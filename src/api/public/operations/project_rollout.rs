@@ -37,6 +37,13 @@ impl v1::project_rollouts_server::ProjectRollouts for Api {
         if input.len() > INPUT_BYTES_MAX {
             return Err(Status::unimplemented("the manifests are too large for one operation"));
         }
+        if !request.is_from_record {
+            self.drop_project_text(&AppKey {
+                tenant: tenant.clone(),
+                app: target::app_name(&request.project)?,
+            })
+            .await?;
+        }
         Ok(Response::new(self.start_operation(Some(&tenant), plan, &input).await?))
     }
 }

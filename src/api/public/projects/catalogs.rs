@@ -53,6 +53,7 @@ impl v1::templates_server::Templates for Api {
             return Err(Fault::Invalid(format!("a catalogue has 1 to {TEMPLATES_MAX} templates")).into());
         }
 
+        self.adopt_projects().await?;
         let prefix = format!("{TEMPLATES}{name}/");
         let pack_all = move || templates.into_iter().map(|files| pack(&prefix, files)).collect();
         let packed: Result<Vec<SettingWrite>, Fault> = super::blocking(pack_all).await?;
@@ -74,6 +75,7 @@ impl v1::templates_server::Templates for Api {
         request: Request<v1::RemoveCatalogRequest>,
     ) -> Result<Response<v1::Catalog>, Status> {
         let name = request.into_inner().name;
+        self.adopt_projects().await?;
         let (state, key) = (self.view(false).await?.state, format!("{CATALOGS}{name}"));
         let missing = || Fault::NotFound(format!("there is no catalogue {name}: see `nodectl template ls`"));
         let setting = state.setting(&key).ok_or_else(missing)?;
@@ -150,18 +152,22 @@ fn pack(prefix: &str, files: v1::TemplateFiles) -> Result<SettingWrite, Fault> {
     let v1::TemplateFiles { name, compose, settings, description, mut tags } = files;
     check_name("template", &name)?;
 
-    let deflate = || -> io::Result<Vec<u8>> {
-        let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::best());
-        serde_json::to_writer(&mut encoder, &(&compose, &settings))?;
-        encoder.finish()
-    };
-    let files = BASE64.encode(&deflate().map_err(|error| Fault::Internal(error.to_string()))?);
+    let files = pack_text(&compose, settings.as_deref())?;
     let description = description.chars().take(DESCRIPTION_CHARS_MAX).collect();
     tags.truncate(TAGS_MAX);
     Ok(SettingWrite::json(format!("{prefix}{name}"), &Entry { description, tags, files }))
 }
 
-fn unpack(files: &str) -> Option<(String, Option<String>)> {
+pub(super) fn pack_text(compose: &str, settings: Option<&str>) -> Result<String, Fault> {
+    let deflate = || -> io::Result<Vec<u8>> {
+        let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::best());
+        serde_json::to_writer(&mut encoder, &(compose, settings))?;
+        encoder.finish()
+    };
+    Ok(BASE64.encode(&deflate().map_err(|error| Fault::Internal(error.to_string()))?))
+}
+
+pub(super) fn unpack(files: &str) -> Option<(String, Option<String>)> {
     let (deflated, mut json) = (BASE64.decode(files.as_bytes()).ok()?, Vec::new());
     flate2::read::DeflateDecoder::new(&deflated[..]).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()

@@ -205,13 +205,12 @@ impl Api {
             kept.edits.extend(edits);
         }
         kept.settle(&app, &resolved.spec, from);
+        if from == SpecFrom::Release {
+            kept.add_image(&state, &app, (&image_name, &record.digest));
+        }
         prepare::complete(&state, &mut resolved.spec, &record)?;
         resolved.spec.deploy.auto_revert |= request.always_revert;
-        if !request.stored_files.is_empty() && resolved.spec.file_mounts().next().is_some() {
-            let digest =
-                Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;
-            resolved.spec.stored_files = Some(digest);
-        }
+        use_stored_files(&mut resolved.spec, &request.stored_files)?;
         match preview {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
             None => super::privileges::check(&state, &app, &resolved.spec)?,
@@ -279,6 +278,13 @@ impl Api {
         };
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
+}
+
+fn use_stored_files(spec: &mut AppSpec, digest: &str) -> Result<(), Fault> {
+    if !digest.is_empty() && spec.file_mounts().next().is_some() {
+        spec.stored_files = Some(Digest::new(digest).map_err(|error| Fault::Invalid(error.to_string()))?);
+    }
+    Ok(())
 }
 
 /// The app that a request would deploy.

@@ -68,7 +68,7 @@ impl v1::secrets_server::Secrets for Api {
         if state.secret(&id).is_none() {
             return Err(unknown(&state, &id).into());
         }
-        crate::public::projects::check_secret_removable(&state, &id)?;
+        crate::public::projects::record::check_secret_removable(&state, &id)?;
         self.store.propose(&self.by(), Action::RemoveSecret { id }).await.map_err(Fault::from)?;
         Ok(Response::new(v1::RemoveSecretReply {}))
     }

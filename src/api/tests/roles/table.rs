@@ -45,7 +45,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("deployer app owner", "GitDeploys/Deploy Repositories/ConnectApp Repositories/DisconnectApp"),
     ("viewer deployer app owner", "Repositories/List Previews/List"),
     ("deployer owner", "Previews/Create Previews/Approve Previews/Remove"),
-    ("viewer deployer owner", "Projects/Inspect"),
+    ("viewer deployer owner", "Projects/Inspect ProjectRecords/Get"),
     ("deployer owner", "Projects/Deploy"),
     ("viewer deployer app owner other", "Templates/List"),
     ("viewer deployer app owner", "Stacks/List"),

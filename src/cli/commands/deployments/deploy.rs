@@ -123,7 +123,7 @@ pub async fn run(
     }
     let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
     if let Some(source) = selected.source.take() {
-        return Box::pin(projects::deploy::run(source, args, client)).await;
+        return Box::pin(projects::deploy::run(source, selected.request.take(), args, client)).await;
     }
 
     let mut notes = Vec::new();

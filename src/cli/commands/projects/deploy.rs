@@ -4,7 +4,7 @@
 //! with the others.
 
 use super::step::{self, Step};
-use super::{data, manage, operation, report, rollout, secrets};
+use super::{data, manage, operation, record, report, rollout, secrets};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
@@ -14,6 +14,7 @@ use crate::failure::Failure;
 use crate::output::{Out, Table, plain};
 use anyhow::Context;
 use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_project::compose::template::Request;
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
 use serde::Serialize;
@@ -46,7 +47,12 @@ struct AppResult<'a> {
     urls: &'a [String],
 }
 
-pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyhow::Result<ExitCode> {
+pub async fn run(
+    source: Source,
+    stored: Option<Request>,
+    args: DeployArguments,
+    client: Client,
+) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let base = v1::DeployRequest { force: args.force, ..Default::default() };
     if !source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused) {
@@ -60,8 +66,16 @@ pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyho
         deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
+    if let Some(stored) = &stored {
+        Box::pin(record::begin(stored, &client, &out)).await?;
+    }
     secrets::store(&project, &changed_secrets, &client).await?;
-    let mut code = Box::pin(operation::run(&project.name, &mut steps, args.detach, &client, &out)).await?;
+    let mut code =
+        Box::pin(operation::run(&project.name, &mut steps, args.detach, stored.is_some(), &client, &out))
+            .await?;
+    if let Some(stored) = stored.as_ref().filter(|_| code != ExitCode::SUCCESS) {
+        record::handle_failure(stored, &steps, &client).await?;
+    }
 
     if code == ExitCode::SUCCESS && args.remove_orphans && !project.orphans.is_empty() {
         code = manage::remove_apps(&std::mem::take(&mut project.orphans), false, &client, &out).await?;
@@ -134,6 +148,9 @@ async fn check(
     data::keep_missing(&mut project, &deployed, &apps)?;
     let secrets::Changes { new, changed } = secrets::compare(&project, client).await?;
 
+    for (path, text) in project.apps.iter().flat_map(|app| &app.placeholders) {
+        std::fs::write(path, text)?;
+    }
     let mut steps = prepare_all(&project.apps, what, base, client, out).await?;
     let planned = step::plan_all(&mut steps, &new, &apps, client).await;
     planned.context("could not plan the project, so nothing was deployed")?;

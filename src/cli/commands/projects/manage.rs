@@ -1,6 +1,6 @@
 //! `nodectl project ls`, `status` and `rm`. A project is the set of apps that name it.
 
-use super::secrets;
+use super::{record, secrets};
 use crate::client::{Client, request};
 use crate::commands::apps::status::{ready_text, release_text};
 use crate::commands::apps::{app, volume};
@@ -26,6 +26,12 @@ pub enum ProjectVerb {
     /// Show the services of a project
     #[command(visible_alias = "ps", after_help = "Example:\n  nodectl project show shop")]
     Status(StatusArguments),
+    /// Change a project's values, host or ports, and keep its template's version
+    #[command(after_help = "Example:\n  nodectl project set wiki TITLE=Notes --host wiki.example.com")]
+    Set(record::SetArguments),
+    /// Back up a project, and give it the catalogue's version of its template
+    #[command(after_help = "Example:\n  nodectl project update wiki --dry-run")]
+    Update(record::UpdateArguments),
     /// Remove a project's apps, and wait until they are gone
     #[command(after_help = "Example:\n  nodectl project rm shop --volumes")]
     Rm(RmArguments),
@@ -59,6 +65,8 @@ struct ProjectView<'a> {
     /// `running`, `deploying`, `stopped`, `removing` or `degraded`.
     state: &'static str,
     services: Vec<ServiceView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    record: Option<serde_json::Value>,
 }
 
 #[derive(Serialize)]
@@ -85,8 +93,11 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
                 None => local_project()?,
             };
             let (name, apps) = find(&projects, &name)?;
-            status(&Out::new(args.output), name, apps, &reply.nodes)?;
+            let stored = record::get(name, &client).await?;
+            status(&Out::new(args.output), name, apps, &reply.nodes, &stored)?;
         }
+        ProjectVerb::Set(args) => Box::pin(record::set(args, &client)).await?,
+        ProjectVerb::Update(args) => Box::pin(record::update(args, &client)).await?,
         ProjectVerb::Rm(args) => {
             let (name, apps) = find(&projects, &args.project)?;
             if apps.iter().any(|status| status.has_hidden_project_apps) {
@@ -178,9 +189,15 @@ fn list(out: &Out, projects: &BTreeMap<&str, Vec<&v1::AppStatus>>, nodes: &[v1::
     out.table(&table)
 }
 
-fn status(out: &Out, name: &str, apps: &[&v1::AppStatus], nodes: &[v1::Node]) -> anyhow::Result<()> {
+fn status(
+    out: &Out,
+    name: &str,
+    apps: &[&v1::AppStatus],
+    nodes: &[v1::Node],
+    stored: &v1::ProjectRecord,
+) -> anyhow::Result<()> {
     if out.is_json() {
-        return out.json(&view(name, apps, nodes));
+        return out.json(&ProjectView { record: record::view(stored), ..view(name, apps, nodes) });
     }
 
     let mut table = Table::new(&["SERVICE", "APP", "RELEASE", "STATE", "READY", "URL"]);
@@ -196,6 +213,7 @@ fn status(out: &Out, name: &str, apps: &[&v1::AppStatus], nodes: &[v1::Node]) ->
         ]);
     }
     out.table(&table)?;
+    record::show(out, name, stored)?;
 
     for status in apps {
         for problem in &status.problems {
@@ -211,7 +229,7 @@ fn view<'a>(project: &'a str, apps: &[&'a v1::AppStatus], nodes: &[v1::Node]) ->
         service: service_of(status),
         app: views::App { state: states::app_state(status).0, ..views::App::new(status, &nodes) },
     });
-    ProjectView { project, state: project_state(apps).0, services: services.collect() }
+    ProjectView { project, state: project_state(apps).0, services: services.collect(), record: None }
 }
 
 fn project_state(apps: &[&v1::AppStatus]) -> (&'static str, Tone) {

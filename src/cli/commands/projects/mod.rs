@@ -10,6 +10,7 @@ mod development;
 pub(crate) mod import;
 pub(crate) mod manage;
 mod operation;
+mod record;
 pub(crate) mod report;
 mod rollout;
 mod secrets;
@@ -51,6 +52,8 @@ pub struct ComposeOptions {
 pub(crate) struct Selected {
     /// `None` for one app.
     pub source: Option<Source>,
+    /// Set if a server runs this deploy from a project's record.
+    pub request: Option<compose::template::Request>,
     _checkout: Option<Checkout>,
     _files: Option<tempfile::TempDir>,
 }
@@ -68,8 +71,13 @@ impl ComposeOptions {
             let files = tempfile::tempdir()?;
             let source = request.instantiate(files.path())?.source;
             // As for a commit, this confines the uploads.
-            what.build.revision = Some(request.record.template);
-            return Ok(Selected { source: Some(source), _files: Some(files), ..Selected::default() });
+            what.build.revision = Some(request.record.template.clone());
+            return Ok(Selected {
+                source: Some(source),
+                request: Some(request),
+                _files: Some(files),
+                ..Selected::default()
+            });
         }
 
         let has_flag = has_other_flag
@@ -87,7 +95,7 @@ impl ComposeOptions {
         let root = clone.as_ref().map(|clone| clone.root.as_path());
         let source = checkout::find(self, what, root, has_flag, client).await?;
         development::check(source.as_ref().filter(|_| is_guessed), client).await?;
-        Ok(Selected { source, _checkout: clone, _files: None })
+        Ok(Selected { source, request: None, _checkout: clone, _files: None })
     }
 
     /// Reads the Compose project that the arguments select, if they select one. Without `-f` or a Compose

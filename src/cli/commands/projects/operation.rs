@@ -65,6 +65,7 @@ pub async fn run(
     project: &str,
     steps: &mut [Step],
     detaches: bool,
+    is_from_record: bool,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
@@ -76,7 +77,7 @@ pub async fn run(
     {
         return Ok(exit);
     }
-    let Some(started) = submit(project, steps, detaches, client).await? else {
+    let Some(started) = submit(project, steps, detaches, is_from_record, client).await? else {
         return Ok(rollout::run(steps, detaches, client, out).await);
     };
 
@@ -126,11 +127,17 @@ async fn submit(
     project: &str,
     steps: &[Step],
     detach: bool,
+    is_from_record: bool,
     client: &Client,
 ) -> anyhow::Result<Option<Operation>> {
     let services = steps.iter().map(Step::to_wire).collect::<anyhow::Result<_>>()?;
-    let message =
-        v1::ProjectRolloutRequest { tenant: String::new(), project: project.to_owned(), services, detach };
+    let message = v1::ProjectRolloutRequest {
+        tenant: String::new(),
+        project: project.to_owned(),
+        services,
+        detach,
+        is_from_record,
+    };
     operation::if_supported(ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await)
 }
 

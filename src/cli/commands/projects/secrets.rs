@@ -73,7 +73,7 @@ pub async fn list(client: &Client) -> anyhow::Result<Vec<v1::SecretView>> {
 }
 
 /// Returns whether the value differs from the stored one.
-async fn set(secret: &Secret, dry_run: bool, client: &Client) -> anyhow::Result<bool> {
+pub async fn set(secret: &Secret, dry_run: bool, client: &Client) -> anyhow::Result<bool> {
     let message = request(v1::SetSecretRequest {
         tenant: String::new(),
         name: secret.name.clone(),

@@ -34,7 +34,7 @@ pub enum TemplateVerb {
         #[command(flatten)]
         output: OutputArguments,
     },
-    /// Read a catalogue again, and move its pin; projects change at their next deploy
+    /// Read a catalogue again, and move its pin; projects change at their next update
     #[command(alias = "update", after_help = "Example:\n  nodectl template set dokploy")]
     Set {
         /// Name of the catalogue
@@ -83,6 +83,9 @@ pub struct TemplateOptions {
     /// Serve the template at this host [default: APP under the cluster domain]
     #[arg(long, value_name = "HOST", requires = "template", help_heading = super::HEADING)]
     host: Option<String>,
+    /// Open a port of the template, as PUBLIC:PORT (repeatable)
+    #[arg(long, value_name = "PORT", requires = "template", help_heading = super::HEADING)]
+    publish: Vec<String>,
 }
 
 pub async fn run(verb: TemplateVerb, client: Client) -> anyhow::Result<()> {
@@ -140,6 +143,7 @@ impl TemplateOptions {
             project: project.map(|name| label_from(name).unwrap_or_else(|| name.clone())).unwrap_or_default(),
             variables: crate::commands::apps::exec::environment(&what.env)?,
             host: self.host.clone().unwrap_or_default(),
+            publish: self.publish.clone(),
             pull: what.build.pull,
             reset_scale: what.reset_scale,
             discard_edits: what.discard_edits,
@@ -318,11 +322,12 @@ fn show(out: &Out, summary: &v1::ProjectSummary) -> anyhow::Result<()> {
 }
 
 fn show_services(out: &Out, summary: &v1::ProjectSummary) -> anyhow::Result<()> {
-    let template = summary.template.clone().unwrap_or_default();
-    out.prose(
-        plain(&format!("template {}/{}  {}", template.catalog, template.name, template.description)),
-        2,
-    )?;
+    if let Some(template) = &summary.template {
+        out.prose(
+            plain(&format!("template {}/{}  {}", template.catalog, template.name, template.description)),
+            2,
+        )?;
+    }
     for service in &summary.services {
         let image = if service.image.is_empty() { "built from the template" } else { &service.image };
         out.line(format!("\n{}  {}", out.paint.paint(Tone::Bold, &plain(&service.name)), plain(image)))?;
@@ -331,7 +336,14 @@ fn show_services(out: &Out, summary: &v1::ProjectSummary) -> anyhow::Result<()> 
         {
             values.iter().try_for_each(|value| out.line(format!("  {label:<7} {}", plain(value))))?;
         }
+        for port in &service.closed_ports {
+            out.line(format!("  port    closed; --publish {} opens it", plain(port)))?;
+        }
     }
+    if !summary.changes.is_empty() {
+        out.line("\nchanges:")?;
+    }
+    summary.changes.iter().try_for_each(|change| out.line(format!("  {}", plain(change))))?;
     out.line("")
 }
 
@@ -344,7 +356,7 @@ fn template_view(it: &v1::Template) -> Value {
 }
 
 fn summary_view(summary: &v1::ProjectSummary) -> Value {
-    let service = |it: &v1::ProjectService| json!({ "name": it.name, "image": it.image, "ports": it.ports, "volumes": it.volumes, "urls": it.urls });
+    let service = |it: &v1::ProjectService| json!({ "name": it.name, "image": it.image, "ports": it.ports, "volumes": it.volumes, "urls": it.urls, "closed_ports": it.closed_ports });
     let variable = |it: &v1::ProjectVariable| json!({ "name": it.name, "default": it.default_value, "required": it.is_required, "generated": it.is_generated });
     json!({
         "type": "template",
@@ -352,6 +364,7 @@ fn summary_view(summary: &v1::ProjectSummary) -> Value {
         "template": summary.template.as_ref().map(template_view),
         "services": summary.services.iter().map(service).collect::<Vec<_>>(),
         "variables": summary.variables.iter().map(variable).collect::<Vec<_>>(),
+        "changes": summary.changes,
         "refusals": summary.refusals,
         "warnings": summary.warnings,
     })

@@ -31,9 +31,14 @@ pub fn header<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
 
-pub fn read(text: &str, given: &Variables, generator: &mut Generator) -> Result<Draft, String> {
+pub fn read(
+    text: &str,
+    routes_ports: bool,
+    given: &Variables,
+    generator: &mut Generator,
+) -> Result<Draft, String> {
     let mut document = parse_raw(text)?;
-    let mut draft = Draft::default();
+    let mut draft = Draft { routes_ports, ..Draft::default() };
     for (name, service) in document.get_mut("services").into_iter().flat_map(entries_mut) {
         if !service.is_object() {
             return Err(format!("services.{name}: expected a mapping"));
@@ -136,11 +141,12 @@ fn expose(
         );
     }
 
-    // One with a port decides, since a service has one host and one HTTP port.
+    // One with a port decides the service's main port.
     declared.sort_by_key(|(_, name, _)| address(name).is_none_or(|it| it.port.is_none()));
     // The header's port does not say which service it means.
     let port = port.filter(|_| declared.iter().all(|(service, ..)| *service == declared[0].0));
     let mut hosts = BTreeMap::<&str, (String, &str)>::new();
+    let mut hosts_of_ports = BTreeMap::new();
     for (service, name, path) in &declared {
         let Some(Address { key, port: own_port, .. }) = address(name) else { continue };
         let earlier = draft.exposures.iter().find(|exposure| exposure.service == *service);
@@ -153,16 +159,32 @@ fn expose(
         };
 
         let path = path.as_deref().unwrap_or("/");
-        let port = own_port.or(earlier.and_then(|it| it.port)).or(port);
-        let known = hosts.entry(key).or_insert((host.clone(), path));
+        let on_host =
+            draft.exposures.iter().find(|it| draft.routes_ports && it.service == *service && it.host == host);
+        let port = own_port.or(on_host.or(earlier).and_then(|it| it.port)).or(port);
+        let mut exposure = Exposure { service: service.clone(), port, host, path: path.to_owned() };
+        if let Some(rival) = exposure.rival(&draft.exposures).filter(|_| draft.routes_ports) {
+            // A worker lists the variable only to learn the URL of another service.
+            if own_port.is_none() || own_port == rival.port {
+                continue;
+            }
+            exposure.take_own_host(generator);
+            hosts_of_ports.insert((key, own_port), (exposure.host.clone(), path));
+        }
+
+        let known = hosts.entry(key).or_insert((exposure.host.clone(), path));
         known.1 = known.1.min(path);
-        draft.exposures.push(Exposure { service: service.clone(), port, host, path: path.to_owned() });
+        draft.exposures.push(exposure);
     }
 
     let used = draft.references.iter().map(|reference| &reference.name);
     for name in declared.iter().map(|(_, name, _)| name).chain(used) {
-        let Some(Address { is_url, key, .. }) = address(name) else { continue };
-        let (host, path) = hosts.get(key).cloned().unwrap_or_else(|| (generator.host(key), "/"));
+        let Some(Address { is_url, key, port }) = address(name) else { continue };
+        let (host, path) = hosts_of_ports
+            .get(&(key, port))
+            .or(hosts.get(key))
+            .cloned()
+            .unwrap_or_else(|| (generator.host(key), "/"));
         let scheme = if is_url { "https://" } else { "" };
         draft.variables.insert(name.clone(), format!("{scheme}{host}{}", path.trim_end_matches('/')));
         draft.generated.insert(name.clone());
@@ -186,11 +208,12 @@ fn generate(name: &str, given: &Variables, generator: &mut Generator) -> Option<
             const KEY: &str = "SERVICE_PASSWORD_JWT";
             let key = given.get(KEY).cloned().or_else(|| generate(KEY, given, generator))?;
             let role = if kind == "SUPABASEANON" { "anon" } else { "service_role" };
-            generator.token(&key, json!({ "iss": "supabase", "role": role }))
+            let token = generator.token(&key, json!({ "iss": "supabase", "role": role }));
+            return Some(generator.secret(token));
         }
         _ => return None,
     };
-    Some(generator.secret(value))
+    Some(generator.lasting_secret(name, value))
 }
 
 /// Coolify stores a variable's first default for the whole project, and also each variable that is set to a

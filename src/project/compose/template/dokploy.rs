@@ -247,10 +247,14 @@ impl Renderer<'_> {
             "hash" => generator.hex(place, length(8)?),
             "uuid" => generator.uuid(place),
             "jwt" if number.is_some() => generator.hex(place, 2 * length(0)?),
-            "jwt" => self.token(argument, place)?,
+            // A token follows its key.
+            "jwt" => {
+                let token = self.token(argument, place)?;
+                return Ok(Some(self.generator.secret(token)));
+            }
             _ => return Ok(None),
         };
-        Ok(Some(self.generator.secret(secret)))
+        Ok(Some(self.generator.lasting_secret(place, secret)))
     }
 
     /// `argument` is `[KEY[:CLAIMS]]`, and names variables.

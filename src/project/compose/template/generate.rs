@@ -6,7 +6,7 @@
 use data_encoding::{BASE64, BASE64URL_NOPAD, HEXLOWER};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const LOWER: &str = "abcdefghijklmnopqrstuvwxyz";
 pub const UPPER: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZ";
@@ -20,19 +20,27 @@ pub struct Generator {
     /// The time of the project's first deploy.
     pub created_at_ms: u64,
     pub secrets: Vec<String>,
+    /// The random secrets by place, starting with those of earlier deploys.
+    pub kept: BTreeMap<String, String>,
     /// The placeholders that [`Self::host`] has returned.
     pub hosts: BTreeSet<String>,
 }
 
 impl Generator {
     pub fn new(seed: [u8; 32], created_at_ms: u64) -> Self {
-        Self { seed, created_at_ms, secrets: Vec::new(), hosts: BTreeSet::new() }
+        Self { seed, created_at_ms, secrets: Vec::new(), kept: BTreeMap::new(), hosts: BTreeSet::new() }
     }
 
     /// Marks a value as secret, and returns it.
     pub fn secret(&mut self, value: String) -> String {
         self.secrets.push(value.clone());
         value
+    }
+
+    /// As [`Self::secret`], but a place keeps its first value, even if a newer template asks for another length.
+    pub fn lasting_secret(&mut self, place: &str, value: String) -> String {
+        let value = self.kept.entry(place.to_owned()).or_insert(value).clone();
+        self.secret(value)
     }
 
     /// A placeholder. The real host depends on the services behind it, which are known only later.

@@ -2,7 +2,7 @@
 //!
 //! A host that a template names is never routed, since it could be that of another app.
 
-use super::{Request, names};
+use super::{Generator, Request, names};
 use regex::{Captures, Regex};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXPOSURES_MAX: usize = 32;
 
 /// The way in which clients reach the tenant's apps.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Ingress {
     /// An app answers at `APP.DOMAIN`.
     pub domain: String,
@@ -30,6 +30,18 @@ pub struct Exposure {
     /// As the template's values have it.
     pub host: String,
     pub path: String,
+}
+
+impl Exposure {
+    /// One of `earlier` that sends the same requests to another service or port.
+    pub fn rival<'a>(&self, earlier: &'a [Exposure]) -> Option<&'a Exposure> {
+        let mut same = earlier.iter().filter(|it| it.host == self.host && it.path == self.path);
+        same.find(|it| it.service != self.service || it.port != self.port)
+    }
+
+    pub fn take_own_host(&mut self, generator: &mut Generator) {
+        self.host = generator.host(&format!("{}:{}", self.service, self.port.unwrap_or(0)));
+    }
 }
 
 struct Host {
@@ -69,7 +81,11 @@ impl<'a> Hosts<'a> {
             tls: ingress.tls.clone(),
             needs_route,
         };
-        let own = |name: &str| Host { name: name.to_lowercase(), tls: "auto".into(), needs_route: true };
+        let own = |name: &str| Host {
+            name: name.to_lowercase(),
+            tls: request.tls.get(name).map_or("auto", String::as_str).to_owned(),
+            needs_route: true,
+        };
 
         let (mut chosen, mut has_host) = (BTreeMap::<String, Host>::new(), BTreeSet::new());
         let mut spare = (1..).map(|number| names::label(&format!("{project}-{number}")));
@@ -79,15 +95,25 @@ impl<'a> Hosts<'a> {
             }
 
             let is_alone = exposures.iter().all(|other| other.host != *host || other.service == *service);
-            let real = if chosen.is_empty() && !record.host.is_empty() {
-                own(&record.host)
-            } else if record.variables.values().any(|value| host_of(value) == host) {
-                own(host)
-            } else if is_alone && has_host.insert(service) {
-                let app = request.apps.get(&service.to_lowercase()).cloned();
-                under_domain(&app.unwrap_or_else(|| names::label(&format!("{project}-{service}"))), false)
+            let given = if chosen.is_empty() && !record.host.is_empty() {
+                Some(own(&record.host))
             } else {
-                under_domain(&spare.next().unwrap_or_default(), true)
+                record.variables.values().any(|value| host_of(value) == host).then(|| own(host))
+            };
+            let mut next_default = || {
+                if is_alone && has_host.insert(service) {
+                    let app = request.apps.get(&service.to_lowercase()).cloned();
+                    under_domain(&app.unwrap_or_else(|| names::label(&format!("{project}-{service}"))), false)
+                } else {
+                    under_domain(&spare.next().unwrap_or_default(), true)
+                }
+            };
+            let real = if record.uses_level_5 {
+                // A given host uses up its default, so that the other hosts stay the same.
+                let default = next_default();
+                given.unwrap_or(default)
+            } else {
+                given.unwrap_or_else(next_default)
             };
             chosen.insert(host.clone(), real);
         }
@@ -129,9 +155,14 @@ impl<'a> Hosts<'a> {
     }
 
     /// The manifest's route, if one is needed.
-    pub fn route(&self, exposure: &Exposure) -> Option<Value> {
-        let host = Some(&self.chosen[&exposure.host]).filter(|host| host.needs_route)?;
-        Some(json!({ "host": host.name, "path": exposure.path, "tls": host.tls }))
+    pub fn route(&self, exposure: &Exposure, target_port: Option<u16>) -> Option<Value> {
+        let host =
+            Some(&self.chosen[&exposure.host]).filter(|host| host.needs_route || target_port.is_some())?;
+        let mut route = json!({ "host": host.name, "path": exposure.path, "tls": host.tls });
+        if let Some(port) = target_port {
+            route["target_port"] = port.into();
+        }
+        Some(route)
     }
 
     fn origin(&self, scheme: &str, Host { name, tls, .. }: &Host) -> String {

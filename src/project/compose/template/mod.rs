@@ -11,10 +11,12 @@ mod coolify;
 mod dokploy;
 mod generate;
 mod hosts;
+mod ports;
 mod restrict;
 
 pub use catalog::Catalog;
 pub use hosts::{Ingress, host_of};
+pub use ports::Port;
 
 use super::Outcome::{Changed, Refused};
 use super::interpolate::{Reference, references};
@@ -25,6 +27,7 @@ use super::{Error, KeyReport, Options, Source, names};
 use crate::dotenv::Variables;
 use generate::Generator;
 use hosts::{Exposure, Hosts};
+use nodectl_model::app::secret::VALUE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,10 +60,26 @@ pub struct Record {
     pub variables: Variables,
     /// Replaces the first host, unless it is empty.
     pub host: String,
+    /// The text of the template or Compose file, compressed. Empty if the cluster does not have it.
+    #[serde(default)]
+    pub files: String,
+    /// The random secrets so far, by their place in the template.
+    #[serde(default)]
+    pub generated: BTreeMap<String, String>,
+    /// Those of `variables` that replace a fixed value in the services' `environment`.
+    #[serde(default)]
+    pub overridden: BTreeSet<String>,
+    /// The public port by [`Port::key`].
+    #[serde(default)]
+    pub published: BTreeMap<String, String>,
+    /// It has secret arguments and files, and routes to second ports. These would restart an older project, which
+    /// therefore gets them with an update.
+    #[serde(default)]
+    pub uses_level_5: bool,
 }
 
 /// Everything that decides a project.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Request {
     pub project: String,
     pub template: Template,
@@ -68,11 +87,21 @@ pub struct Request {
     pub ingress: Ingress,
     /// The project's existing apps, by service.
     pub apps: BTreeMap<String, String>,
+    /// The TLS mode of each host that they have.
+    pub tls: BTreeMap<String, String>,
+    /// The stored record. If there is one, the deploy replaces it with `record` once its plan is accepted.
+    pub previous: Option<Record>,
+    pub backs_up_first: bool,
 }
 
 pub struct Instance {
     pub source: Source,
     pub inputs: Vec<Input>,
+    pub ports: Vec<Port>,
+    /// For [`Record::generated`].
+    pub generated: BTreeMap<String, String>,
+    /// The content of the template's files, by relative path.
+    pub files: BTreeMap<PathBuf, String>,
     /// By service.
     pub urls: BTreeMap<String, Vec<String>>,
 }
@@ -89,6 +118,8 @@ pub struct Input {
 /// A template in terms that both formats share. Its hosts are still placeholders.
 #[derive(Default)]
 struct Draft {
+    /// A second HTTP port gets a host of its own.
+    routes_ports: bool,
     compose: String,
     variables: Variables,
     references: Vec<Reference>,
@@ -114,6 +145,17 @@ pub fn record_name(project: &str) -> String {
     names::distinct(&format!("{project}-template"), &format!("template/{project}"))
 }
 
+impl Instance {
+    /// Whether both give the same project, wherever their files are.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let text = |source: &Source| {
+            let root = source.root.as_deref().and_then(Path::to_str).unwrap_or_default();
+            source.document.to_string().replace(root, "")
+        };
+        self.files == other.files && text(&self.source) == text(&other.source)
+    }
+}
+
 impl Request {
     /// Writes the project's files into the empty directory `dir`, and reads them.
     pub fn instantiate(&self, dir: &Path) -> Result<Instance, Error> {
@@ -124,18 +166,26 @@ impl Request {
 
     fn instantiate_in(&self, root: &Path) -> Result<Instance, String> {
         let mut generator = Generator::new(self.record.seed, self.record.created_at_ms);
-        let draft = self.draft(&mut generator)?;
+        generator.kept.clone_from(&self.record.generated);
+        let mut draft = self.draft(&mut generator)?;
+        for mut exposure in std::mem::take(&mut draft.exposures) {
+            if self.record.uses_level_5 && exposure.rival(&draft.exposures).is_some() {
+                exposure.take_own_host(&mut generator);
+            }
+            draft.exposures.push(exposure);
+        }
         let hosts = Hosts::choose(self, &draft.exposures, &generator.hosts)?;
         let inputs = draft.inputs();
         let missing = || inputs.iter().filter(|input| input.is_required).map(|input| &input.name);
 
         let compose =
             File { path: Path::new(PROJECT_DIR).join(COMPOSE_FILE), content: Some(draft.compose.clone()) };
+        let mut contents = BTreeMap::new();
         for File { path, content } in &draft.files {
-            write(
-                root,
-                &File { path: path.clone(), content: content.as_deref().map(|it| hosts.substitute(it)) },
-            )?;
+            let file =
+                File { path: path.clone(), content: content.as_deref().map(|it| hosts.substitute(it)) };
+            write(root, &file)?;
+            contents.extend(file.content.map(|content| (path.clone(), content)));
         }
         write(root, &compose)?;
 
@@ -153,14 +203,31 @@ impl Request {
 
         source.secret_values = generator.secrets;
         source.hide_passwords(&self.record.variables);
-        if self.record.template.is_empty() {
-            return Ok(Instance { source, inputs, urls: BTreeMap::new() });
+        source.uses_placeholders = self.record.uses_level_5;
+        let mut urls = BTreeMap::new();
+        let mut ports = Vec::new();
+        if !self.record.template.is_empty() {
+            draft.complete(&mut source);
+            find_password_files(&mut source, root, &contents);
+            hosts.substitute_all(&mut source.document);
+            ports = ports::apply(&mut source, &draft.exposures, &self.record.published);
+            urls = restrict::apply(&mut source, &draft.exposures, &hosts, self.record.uses_level_5);
         }
 
-        draft.complete(&mut source);
-        hosts.substitute_all(&mut source.document);
-        let urls = restrict::apply(&mut source, &draft.exposures, &hosts);
-        Ok(Instance { source, inputs, urls })
+        self.override_environment(&mut source);
+        Ok(Instance { source, inputs, urls, ports, generated: generator.kept, files: contents })
+    }
+
+    fn override_environment(&self, source: &mut Source) {
+        for (_, service) in yaml::entries_mut(&mut source.document["services"]) {
+            for (name, value) in service.get_mut("environment").into_iter().flat_map(yaml::entries_mut) {
+                if let Some(given) =
+                    self.record.variables.get(name).filter(|_| self.record.overridden.contains(name))
+                {
+                    *value = given.as_str().into();
+                }
+            }
+        }
     }
 
     fn draft(&self, generator: &mut Generator) -> Result<Draft, String> {
@@ -174,7 +241,7 @@ impl Request {
                 ..Draft::default()
             }),
             Some(settings) => dokploy::read(compose, settings, given, generator),
-            None => coolify::read(compose, given, generator),
+            None => coolify::read(compose, self.record.uses_level_5, given, generator),
         }
     }
 }
@@ -225,15 +292,24 @@ impl Draft {
                 }
             }
         }
+    }
+}
 
-        for file in self
-            .files
-            .iter()
-            .filter(|file| file.content.as_deref().is_some_and(|it| source.has_secret(it)))
-            .collect::<Vec<_>>()
-        {
+fn find_password_files(source: &mut Source, root: &Path, contents: &BTreeMap<PathBuf, String>) {
+    for (path, content) in contents {
+        if !source.has_secret(content) {
+            continue;
+        }
+        let absolute = root.join(path);
+        // A build would copy the placeholder.
+        let is_built = source
+            .services()
+            .any(|(_, it)| it["build"]["context"].as_str().is_some_and(|dir| absolute.starts_with(dir)));
+        if source.uses_placeholders && !is_built && content.len() <= VALUE_BYTES_MAX {
+            source.password_files.insert(absolute, content.clone());
+        } else {
             let outcome = Changed("the file has a password, and is stored unencrypted".into());
-            source.keys.push(KeyReport::new(file.path.display().to_string(), outcome));
+            source.keys.push(KeyReport::new(path.display().to_string(), outcome));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Limits a template to its own project: it publishes only its hosts, and gets nothing of the node or the tenant.
 
 use super::hosts::{Exposure, Hosts};
-use crate::compose::Outcome::{self, Changed, Refused, Unsupported};
+use crate::compose::Outcome::{self, Refused, Unsupported};
 use crate::compose::app::push;
 use crate::compose::directory::is_file_name;
 use crate::compose::storage::is_system_path;
@@ -15,6 +15,7 @@ pub fn apply(
     source: &mut Source,
     exposures: &[Exposure],
     hosts: &Hosts<'_>,
+    routes_ports: bool,
 ) -> BTreeMap<String, Vec<String>> {
     let mounts = source.services().flat_map(|(_, service)| items(&service["volumes"]));
     let written = mounts.filter(|mount| !is_true(&mount["read_only"]));
@@ -35,9 +36,6 @@ pub fn apply(
         if !take(service, "x-nodectl").is_null() {
             report("x-nodectl", Refused("a template cannot set manifest keys".into()));
         }
-        if let Some(outcome) = unpublish(service, !exposures.is_empty()) {
-            report("ports", outcome);
-        }
         for mount in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(outcome) = replace_host_path(mount, &written) {
                 report("volumes", outcome);
@@ -47,7 +45,7 @@ pub fn apply(
 
     let mut urls = BTreeMap::<String, Vec<String>>::new();
     for exposure in exposures {
-        match publish(source, exposure, hosts) {
+        match publish(source, exposure, hosts, routes_ports) {
             Ok(url) if urls.get(&exposure.service).is_some_and(|known| known.contains(&url)) => {}
             Ok(url) => urls.entry(exposure.service.clone()).or_default().push(url),
             Err(outcome) => reports.push((format!("services.{}", exposure.service), outcome)),
@@ -56,28 +54,6 @@ pub fn apply(
 
     source.keys.extend(reports.into_iter().map(|(key, outcome)| KeyReport::new(key, outcome)));
     urls
-}
-
-/// Turns `ports` into `expose`.
-fn unpublish(service: &mut Value, has_url: bool) -> Option<Outcome> {
-    let mut fixed = BTreeSet::new();
-    for port in items(&take(service, "ports")) {
-        let target = port["target"].as_str().unwrap_or_default();
-        if port["protocol"] == "tcp" {
-            push(service, "expose", target.into());
-        }
-        if port["published"] != "" && port["host_ip"] == "0.0.0.0" {
-            fixed.insert(target.to_owned());
-        }
-    }
-
-    let ports = Some(Vec::from_iter(fixed).join(", ")).filter(|ports| !ports.is_empty())?;
-    Some(match has_url {
-        true => Changed(format!("a template publishes only its URLs, and not port {ports}")),
-        false => Refused(format!(
-            "it has no URL and needs the public port {ports}, but a template publishes only URLs"
-        )),
-    })
 }
 
 /// A directory of the node that the template writes becomes a volume. The translation reports system paths.
@@ -96,18 +72,27 @@ fn replace_host_path(mount: &mut Value, written: &BTreeSet<String>) -> Option<Ou
 }
 
 /// Returns the URL.
-fn publish(source: &mut Source, exposure: &Exposure, hosts: &Hosts<'_>) -> Result<String, Outcome> {
+fn publish(
+    source: &mut Source,
+    exposure: &Exposure,
+    hosts: &Hosts<'_>,
+    routes_ports: bool,
+) -> Result<String, Outcome> {
     let Some(service) = source.document["services"].get_mut(&exposure.service).filter(|it| it.is_object())
     else {
         return Err(Unsupported("the template gives it a host, but has no such service".into()));
     };
     let port = *source.http_ports.entry(exposure.service.clone()).or_insert(exposure.port);
-    if let Some(other) = exposure.port.filter(|_| exposure.port != port) {
-        return Err(Unsupported(format!("port {other} gets no URL: a service has one HTTP port")));
+    let target_port = exposure.port.filter(|_| exposure.port != port);
+    if let Some(other) = target_port.filter(|_| !routes_ports) {
+        return Err(Unsupported(format!(
+            "port {other} gets a URL with `nodectl project update`, once all nodes run 0.5"
+        )));
     }
 
-    if let Some(route) =
-        hosts.route(exposure).filter(|route| !items(&service["x-nodectl"]["route"]).contains(route))
+    if let Some(route) = hosts
+        .route(exposure, target_port)
+        .filter(|route| !items(&service["x-nodectl"]["route"]).contains(route))
     {
         push(&mut service["x-nodectl"], "route", route);
     }

@@ -237,3 +237,34 @@ fn a_catalogue_has_both_formats_but_no_withdrawn_or_linked_template() {
     assert_eq!(catalog.templates["my-shop"].description, "A shop");
     assert_eq!(catalog.skipped.len(), 1, "{:?}", catalog.skipped);
 }
+
+#[test]
+fn passwords_in_arguments_and_files_become_secrets_and_keep_their_value() {
+    let compose =
+        "services: { web: { image: a, command: [serve, $PW], volumes: ['../files/a.conf:/a.conf:ro'] } }";
+    let settings = "variables.pw = '${password:32}'\nconfig.env = ['PW=${pw}']\nconfig.mounts = [{ filePath = 'a.conf', content = 'is ${pw}' }]";
+    let mut request = request(compose, Some(settings));
+    request.record.uses_level_5 = true;
+    request.record.generated.insert("variables.pw#1".into(), "hunter2".into());
+    let (project, _dir) = deploy(&request);
+
+    let web = project.app("web");
+    assert!(project.losses().is_empty(), "{:?}", project.keys);
+    assert!(!web.text().unwrap().contains("hunter2"));
+    assert_eq!(secret(&project, "web", "ARGUMENT_1_OF_COMMAND"), "hunter2");
+    assert!(web.secrets.iter().any(|secret| secret.value == b"is hunter2"));
+    assert_eq!(web.placeholders.len(), 1);
+}
+
+#[test]
+fn a_second_http_port_gets_a_host_and_a_chosen_port_is_published() {
+    let compose = "services: { web: { image: a, ports: ['2222:22'], environment: [SERVICE_URL_API_80, SERVICE_URL_UI_9001] } }";
+    let mut request = request(compose, None);
+    request.record.uses_level_5 = true;
+    request.record.published.insert("web:22".into(), "2200".into());
+    let (project, _dir) = deploy(&request);
+
+    assert_eq!(project.app("web").manifest["env"]["SERVICE_URL_UI_9001"], "https://shop-1.apps.test");
+    assert_eq!(project.spec("web").routes[0].options.target_port, Some(9001));
+    assert_eq!(project.app("web").ports(), ["80 (HTTP)", "22 (public as 2200)"]);
+}

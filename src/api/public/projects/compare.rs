@@ -1,0 +1,348 @@
+//! Applies a request's values to a record, and compares the resulting project with the one that runs.
+
+use super::record::text_of;
+use nodectl_model::app::Release;
+use nodectl_model::app::edit::Edit;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::tenant::hosts::LOCALHOST;
+use nodectl_project::compose::template::{self, Instance, Port, Request};
+use nodectl_project::compose::{App, Deployed, Outcome, Project, Target};
+use nodectl_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Each changed value costs several conversions.
+const CHANGED_VALUES_MAX: usize = 200;
+
+pub(super) struct Running {
+    pub release: Arc<Release>,
+    /// By variable.
+    pub secrets: BTreeMap<String, SecretValue>,
+    /// The variables of the app's config, which override the project's.
+    pub own_variables: BTreeSet<String>,
+}
+
+pub(super) struct Comparison {
+    pub message: v1::DeployProjectRequest,
+    /// By service.
+    pub running: BTreeMap<String, Running>,
+    pub is_update: bool,
+}
+
+impl Comparison {
+    /// Also returns the request with its new record.
+    pub fn summarize(&self, mut request: Request) -> (v1::ProjectSummary, Request) {
+        let mut summary = v1::ProjectSummary { project: request.project.clone(), ..Default::default() };
+        if let Err(problem) = self.describe(&mut request, &mut summary) {
+            summary.refusals.push(problem.to_string());
+        }
+
+        let is_local = |url: &String| url.contains(&format!(".{}", request.ingress.domain));
+        let has_local_url = summary.services.iter().flat_map(|service| &service.urls).any(is_local);
+        if request.ingress.domain.ends_with(LOCALHOST) && has_local_url {
+            let advice = "give a --host, or set a cluster domain with `nodectl ingress set --domain`";
+            summary.warnings.push(format!("a URL under localhost works only on a node: {advice}"));
+        }
+        (summary, request)
+    }
+
+    fn describe(&self, request: &mut Request, summary: &mut v1::ProjectSummary) -> Result<()> {
+        self.keep_passwords(request);
+        self.apply_values(request)?;
+        let (instance, project) = convert(request)?;
+        request.record.generated.clone_from(&instance.generated);
+        if let Some(previous) = request.previous.clone().filter(|_| self.message.compose.is_empty()) {
+            let template = text_of(&previous).unwrap_or_else(|| request.template.clone());
+            // An update may be the remedy for a text that no longer converts.
+            if let Ok(old) = convert(&Request { template, record: previous, ..request.clone() })
+                && !self.running.is_empty()
+            {
+                self.compare(&old, &instance, &project, summary);
+            }
+            self.check_running(request, &project, summary);
+        }
+
+        let Instance { inputs, mut urls, ports, .. } = instance;
+        summary.variables.extend(inputs.into_iter().map(|input| v1::ProjectVariable {
+            name: input.name,
+            default_value: input.default,
+            is_required: input.is_required,
+            is_generated: input.is_generated,
+        }));
+        summary.services.extend(project.apps.iter().map(|app| {
+            v1::ProjectService {
+                name: app.service.clone(),
+                image: app.image().unwrap_or_default().to_owned(),
+                ports: app.ports(),
+                volumes: app.volumes(),
+                urls: urls.remove(&app.service).unwrap_or_default(),
+                closed_ports: ports
+                    .iter()
+                    .filter(|it| it.service == app.service && !it.is_published)
+                    .map(Port::argument)
+                    .collect(),
+            }
+        }));
+        for report in project.keys {
+            let is_chosen_port = !ports.is_empty() && report.key.contains(".ports[");
+            match report.outcome {
+                Outcome::Unsupported(reason) if !is_chosen_port => {
+                    summary.warnings.push(format!("{}: {reason}", report.key))
+                }
+                Outcome::Refused(reason) | Outcome::Unsupported(reason) => {
+                    summary.refusals.push(format!("{}: {reason}", report.key))
+                }
+                Outcome::Kept | Outcome::Changed(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// A secret that the record lacks takes the value that a service already has in its place. That covers records
+    /// of version 0.4, and a template that renames a password.
+    fn keep_passwords(&self, request: &mut Request) {
+        if self.running.is_empty() {
+            return;
+        }
+        // The conversion with the new values reports any error.
+        let Ok((instance, project)) = convert(request) else { return };
+        let mut pairs: Vec<(String, &str)> = Vec::new();
+        for app in &project.apps {
+            let Some(running) = self.running.get(&app.service.to_lowercase()) else { continue };
+            for (name, new) in app.variables() {
+                pairs.extend(
+                    running.secrets.get(&name).and_then(SecretValue::as_variable).map(|old| (new, old)),
+                );
+            }
+        }
+
+        // A variable that holds only the password is the best evidence.
+        pairs.sort_by_key(|(new, _)| new.len());
+        for (place, value) in instance.generated {
+            if let Some(old) = pairs.iter().find_map(|(new, old)| counterpart(&value, new, old)) {
+                request.record.generated.entry(place).or_insert_with(|| old.to_owned());
+            }
+        }
+    }
+
+    fn apply_values(&self, request: &mut Request) -> Result<()> {
+        let message = &self.message;
+        let record = &mut request.record;
+        if !message.compose.is_empty() {
+            record.variables.clear();
+        }
+        let given =
+            message.variables.iter().filter(|(_, value)| message.compose.is_empty() && !value.is_empty());
+        let given: Vec<&String> = given.map(|(name, _)| name).collect();
+        if given.len() > CHANGED_VALUES_MAX {
+            return Err(format!("set at most {CHANGED_VALUES_MAX} variables at a time").into());
+        }
+        record.variables.extend(message.variables.clone());
+        record.variables.retain(|_, value| !value.is_empty());
+        record.overridden.retain(|name| record.variables.contains_key(name));
+
+        if !message.host.is_empty() {
+            record.host = template::host_of(message.host.trim()).to_lowercase();
+            if instantiate(request)?.urls.is_empty() {
+                return Err(
+                    "the project has no URL that the host could replace: use `nodectl domain add`".into()
+                );
+            }
+        }
+        if !message.publish.is_empty() || !message.unpublish.is_empty() {
+            let ports = instantiate(request)?.ports;
+            for argument in &message.unpublish {
+                request.record.published.remove(&Port::choose(&ports, argument)?.0);
+            }
+            for argument in &message.publish {
+                let (key, public) = Port::choose(&ports, argument)?;
+                request.record.published.insert(key, public);
+            }
+        }
+
+        for name in given {
+            if has_effect(request, name)? {
+                continue;
+            }
+            request.record.overridden.insert(name.clone());
+            // A misspelt password would silently be replaced by a generated one.
+            if !has_effect(request, name)? {
+                return Err(format!("the template has no variable {name} that reaches a service").into());
+            }
+        }
+        Ok(())
+    }
+
+    fn compare(
+        &self,
+        (old_instance, old): &(Instance, Project),
+        instance: &Instance,
+        new: &Project,
+        summary: &mut v1::ProjectSummary,
+    ) {
+        for app in old.apps.iter().filter(|app| find(new, &app.service).is_none()) {
+            summary.changes.push(format!("{}: no longer in the template", app.service));
+        }
+        for (path, _) in
+            instance.files.iter().filter(|(path, text)| old_instance.files.get(*path) != Some(*text))
+        {
+            summary.changes.push(format!("the file {} changes", path.display()));
+        }
+
+        for app in &new.apps {
+            let service = &app.service;
+            let Some(before) = find(old, service) else {
+                summary.changes.push(format!("{service}: a new service"));
+                continue;
+            };
+            summary
+                .changes
+                .extend(app.changed_keys(before).iter().map(|key| format!("{service}: {key} changes")));
+
+            let old_variables = before.variables();
+            let variables = app.variables();
+            let names: BTreeSet<&String> = variables.keys().chain(old_variables.keys()).collect();
+            for name in names.into_iter().filter(|name| variables.get(*name) != old_variables.get(*name)) {
+                let running =
+                    self.running.get(&service.to_lowercase()).filter(|it| it.own_variables.contains(name));
+                let Some(running) = running else {
+                    summary.changes.push(format!("{service}: variable {name} changes"));
+                    continue;
+                };
+                let list = if self.message.variables.contains_key(name) {
+                    &mut summary.refusals
+                } else {
+                    &mut summary.warnings
+                };
+                list.push(format!(
+                    "{service} keeps its own {name} until `nodectl config unset {name} -a {}`",
+                    running.release.app
+                ));
+            }
+        }
+    }
+
+    /// Only an update may change an image, which may have migrated the data, and none may abandon a volume.
+    fn check_running(&self, request: &Request, project: &Project, summary: &mut v1::ProjectSummary) {
+        let update = format!("nodectl project update {}", request.project);
+        for (service, Running { release, .. }) in &self.running {
+            let metadata = &release.spec.metadata;
+            let app = find(project, service);
+            let old = metadata.source.as_ref().map_or("", |source| source.image.as_str());
+            let is_overridden = metadata.edits.iter().any(Edit::is_image) && !self.message.discard_edits;
+            if let Some(new) =
+                app.and_then(App::image).filter(|new| !old.is_empty() && *new != old && !is_overridden)
+            {
+                summary.changes.push(format!("{service}: image {old} becomes {new}"));
+                let is_given = self.message.variables.keys().any(|name| sets_image(request, name, service));
+                if !(self.is_update || is_given || self.message.discard_edits) {
+                    summary.refusals.push(format!(
+                        "{service} runs {old}, but the project's text has {new}: run `{update}` first"
+                    ));
+                }
+            }
+
+            // An orphan of an earlier update has been checked then.
+            if self.message.leave_volumes || (app.is_none() && !self.is_update) {
+                continue;
+            }
+            for mount in release.spec.processes.values().flat_map(|process| &process.mounts) {
+                let Some(name) = mount.volume_name() else { continue };
+                let is_edit = metadata.edits.iter().any(|edit| edit.path.contains(&mount.path));
+                if !is_edit && is_abandoned(project, app, name, &mount.path) {
+                    summary.refusals.push(format!("{service} would lose the data of volume {name} at {}: see `{update} --help` for --leave-volumes", mount.path));
+                }
+            }
+        }
+    }
+}
+
+/// A volume may move to another path, or to a renamed service.
+fn is_abandoned(project: &Project, app: Option<&App>, name: &str, path: &str) -> bool {
+    let prefix = format!("{name}:");
+    let mounts_it = |app: &App| app.volumes().iter().any(|volume| volume.starts_with(&prefix));
+    let Some(app) = app else { return !project.apps.iter().any(mounts_it) };
+    if name.starts_with("anon-") {
+        // The image asks for it, so it stays unless another volume covers its path.
+        let covers = |volume: &String| {
+            volume.split_once(':').is_some_and(|(_, at)| std::path::Path::new(path).starts_with(at))
+        };
+        return !mounts_it(app) && app.volumes().iter().any(covers);
+    }
+    !mounts_it(app)
+}
+
+/// The part of `old` that stands where `new` has `value`.
+fn counterpart<'a>(value: &str, new: &str, old: &'a str) -> Option<&'a str> {
+    let (before, after) = new.split_once(value)?;
+    old.strip_prefix(before)?.strip_suffix(after).filter(|part| !part.is_empty())
+}
+
+/// Whether the project would differ with another value, or with none.
+fn has_effect(request: &Request, name: &str) -> Result<bool> {
+    let instance = instantiate(request)?;
+    let mut unset = request.clone();
+    unset.record.variables.remove(name);
+    Ok(![with_other_value(request, name), unset]
+        .iter()
+        .all(|other| instantiate(other).is_ok_and(|it| it.is_same(&instance))))
+}
+
+fn sets_image(request: &Request, name: &str, service: &str) -> bool {
+    let image = |request: &Request| -> Option<String> {
+        let (_, project) = convert(request).ok()?;
+        find(&project, service)?.image().map(str::to_owned)
+    };
+    image(&with_other_value(request, name)).is_some_and(|other| Some(other) != image(request))
+}
+
+fn with_other_value(request: &Request, name: &str) -> Request {
+    let mut other = request.clone();
+    other.record.variables.entry(name.to_owned()).or_default().push('0');
+    other
+}
+
+fn find<'a>(project: &'a Project, service: &str) -> Option<&'a App> {
+    project.apps.iter().find(|app| app.service.eq_ignore_ascii_case(service))
+}
+
+fn instantiate(request: &Request) -> Result<Instance> {
+    let dir = tempfile::tempdir()?;
+    Ok(request.instantiate(dir.path())?)
+}
+
+fn convert(request: &Request) -> Result<(Instance, Project)> {
+    let dir = tempfile::tempdir()?;
+    let instance = request.instantiate(dir.path())?;
+    let project = instance.source.translate(Target::Cluster(&Deployed::default()))?;
+    Ok((instance, project))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_password_is_found_inside_a_url() {
+        assert_eq!(counterpart("new", "db://u:new@db", "db://u:older@db"), Some("older"));
+        assert_eq!(counterpart("new", "db://u:new@db", "db://u:older@other"), None);
+    }
+
+    #[test]
+    fn value_reaches_a_service_or_is_refused() {
+        let set = |name: &str| {
+            let mut request = Request { project: "shop".into(), ..Request::default() };
+            request.record.template = "local/shop".into();
+            request.template.compose = "services: { web: { image: a, environment: [SIGNUP=true] } }".into();
+            let message = v1::DeployProjectRequest {
+                variables: [(name.to_owned(), "false".to_owned())].into(),
+                ..Default::default()
+            };
+            Comparison { message, running: BTreeMap::new(), is_update: false }.summarize(request)
+        };
+        assert_eq!(convert(&set("SIGNUP").1).unwrap().1.apps[0].variables()["SIGNUP"], "false");
+        assert_eq!(set("image").0.refusals, ["the template has no variable image that reaches a service"]);
+    }
+}

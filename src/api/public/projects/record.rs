@@ -1,0 +1,188 @@
+//! The record of a project: its text, values and passwords. It is a secret of the tenant, and outlasts the apps.
+
+use super::{catalogs, to_json};
+use crate::{Api, Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
+use nodectl_model::tenant::rights::Role;
+use nodectl_project::compose::template::{self, Record, Template};
+use nodectl_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::project_records_server::ProjectRecords for Api {
+    async fn get(
+        &self,
+        request: Request<v1::GetProjectRequest>,
+    ) -> Result<Response<v1::ProjectRecord>, Status> {
+        let key = project_key(&request.get_ref().tenant, &request.get_ref().project)?;
+        let state = self.view(false).await?.state;
+        let record = self.stored_record(&state, &key)?.unwrap_or_default();
+
+        let mut overrides = Vec::new();
+        for (service, release) in members(&state, &key) {
+            let edits = state.edits_of(&release).into_iter().filter(|edit| !edit.is_adopted());
+            overrides.extend(edits.map(|edit| format!("{service}: {edit}")));
+            overrides.extend(
+                own_variables(&state, &release.app).iter().map(|name| format!("{service}: variable {name}")),
+            );
+        }
+        Ok(Response::new(v1::ProjectRecord {
+            is_stored: !record.files.is_empty() || !record.template.is_empty(),
+            has_update: has_update(&state, &record),
+            template: record.template,
+            host: record.host,
+            variables: record.variables.into_keys().collect(),
+            overrides,
+        }))
+    }
+}
+
+impl Api {
+    pub(crate) fn stored_record(
+        &self,
+        state: &ClusterState,
+        project: &AppKey,
+    ) -> Result<Option<Record>, Fault> {
+        let id = record_id(project)?;
+        let Some(secret) = state.secret(&id) else { return Ok(None) };
+        let value = self.vault()?.open(state, &id, secret.newest()).ok();
+        let record = value.and_then(|value| serde_json::from_slice(value.expose()).ok());
+        let unreadable = || {
+            Fault::Conflict(format!(
+                "the secret {id}, which has the passwords of project {}, is unreadable",
+                project.app
+            ))
+        };
+        record.map(Some).ok_or_else(unreadable)
+    }
+
+    /// Fails if the record has changed since `state`.
+    pub(super) async fn store_record(
+        &self,
+        state: &ClusterState,
+        project: &AppKey,
+        record: &Record,
+    ) -> Result<(), Fault> {
+        let actions =
+            self.actions_to_set(state, &record_id(project)?, &SecretValue::new(to_json(record)?))?;
+        Ok(self.propose_all(actions).await?)
+    }
+
+    /// Gives the projects of version 0.4 their template's text, before a catalogue changes.
+    pub(super) async fn adopt_projects(&self) -> Result<(), Fault> {
+        let state = self.view(false).await?.state;
+        if state.feature_level < LEVEL_5 {
+            return Ok(());
+        }
+        let keys: BTreeSet<AppKey> = state.apps.keys().filter_map(|key| project_of(&state, key)).collect();
+        for key in keys {
+            // One tenant's record must not keep the catalogues from changing.
+            if let Err(error) = self.adopt_project(&state, &key).await {
+                tracing::warn!(project = key.qualified(), %error, "could not store a project's template");
+            }
+        }
+        Ok(())
+    }
+
+    async fn adopt_project(&self, state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+        let record =
+            self.stored_record(state, key)?.filter(|it| it.files.is_empty() && !it.template.is_empty());
+        let Some(record) = record else { return Ok(()) };
+        let (_, template) = catalogs::find(state, &record.template)?;
+        let files = catalogs::pack_text(&template.compose, template.settings.as_deref())?;
+        tracing::info!(project = key.qualified(), "storing a project's template");
+        self.store_record(state, key, &Record { files, ..record }).await
+    }
+
+    /// After a deploy from other files, setting a value must not bring the stored Compose text back.
+    pub(crate) async fn drop_project_text(&self, project: &AppKey) -> Result<(), Fault> {
+        if !auth::has_role(&project.tenant, None, Role::Deployer) {
+            return Ok(());
+        }
+        let state = self.view(false).await?.state;
+        let record =
+            self.stored_record(&state, project)?.filter(|it| it.template.is_empty() && !it.files.is_empty());
+        let Some(record) = record else { return Ok(()) };
+        self.store_record(&state, project, &Record { seed: record.seed, ..Record::default() }).await
+    }
+}
+
+pub(crate) fn project_key(tenant: &str, name: &str) -> Result<AppKey, Fault> {
+    let tenant = auth::tenant(tenant)?;
+    let invalid =
+        |_| Fault::Invalid(format!("invalid project name {name:?}: use up to 40 of a-z, 0-9 and hyphens"));
+    Ok(AppKey { tenant, app: AppName::new(name).map_err(invalid)? })
+}
+
+/// The current release of each of the project's apps, by service.
+pub(crate) fn members(state: &ClusterState, project: &AppKey) -> BTreeMap<String, Arc<Release>> {
+    let mut members = BTreeMap::new();
+    for release in state.apps_of(&project.tenant).filter_map(|app| state.base_release(app)) {
+        let membership = release.spec.network.project.as_ref().filter(|it| it.name == project.app);
+        members
+            .extend(membership.and_then(|it| it.names.first()).map(|name| (name.clone(), release.clone())));
+    }
+    members
+}
+
+/// The names from `config set` and `secret set`.
+pub(crate) fn own_variables(state: &ClusterState, app: &AppKey) -> BTreeSet<String> {
+    let key = ConfigKey::of_app(app);
+    state.config(&key).into_iter().flat_map(|it| it.values.keys().chain(it.secrets.keys())).cloned().collect()
+}
+
+pub(super) fn text_of(record: &Record) -> Option<Template> {
+    let (compose, settings) = catalogs::unpack(&record.files)?;
+    Some(Template { compose, settings, ..Template::default() })
+}
+
+pub(super) fn has_update(state: &ClusterState, record: &Record) -> bool {
+    let texts = text_of(record).zip(catalogs::find(state, &record.template).ok());
+    texts.is_some_and(|(old, (_, new))| old.compose != new.compose || old.settings != new.settings)
+}
+
+pub(crate) fn project_of(state: &ClusterState, app: &AppKey) -> Option<AppKey> {
+    Some(AppKey { tenant: app.tenant.clone(), app: state.project_of(app)? })
+}
+
+/// Whether the app's project has a record. Its user then has no file in which to change the image.
+pub(crate) fn has_record(state: &ClusterState, app: &AppKey) -> bool {
+    let id = project_of(state, app).and_then(|project| record_id(&project).ok());
+    state.feature_level >= LEVEL_5 && id.is_some_and(|id| state.secret(&id).is_some())
+}
+
+/// Refuses to remove the only copy of a project's passwords, which no release names.
+pub(crate) fn check_secret_removable(state: &ClusterState, id: &SecretId) -> Result<(), Fault> {
+    match projects(state, &id.tenant).find(|name| template::record_name(name.as_str()) == id.name.as_str()) {
+        Some(name) => Err(Fault::Conflict(format!(
+            "the secret {id} has the passwords of project {name}: remove its apps and volumes first"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Whether the project has apps or volumes.
+pub(crate) fn exists(state: &ClusterState, project: &AppKey) -> bool {
+    projects(state, &project.tenant).any(|name| name == project.app)
+}
+
+/// The project of each of the tenant's apps and volumes.
+fn projects<'a>(state: &'a ClusterState, tenant: &'a TenantName) -> impl Iterator<Item = AppName> + 'a {
+    let owners = state.apps.keys().chain(state.volumes.keys().map(|volume| &volume.app));
+    owners.filter(move |key| key.tenant == *tenant).filter_map(move |key| state.project_of(key))
+}
+
+pub(crate) fn record_id(project: &AppKey) -> Result<SecretId, Fault> {
+    let name = SecretName::new(&template::record_name(project.app.as_str()));
+    Ok(SecretId {
+        tenant: project.tenant.clone(),
+        name: name.map_err(|error| Fault::Invalid(error.to_string()))?,
+    })
+}

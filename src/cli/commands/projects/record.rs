@@ -1,0 +1,181 @@
+//! `nodectl project set` and `update`, and the part that a server's deploy has in keeping a project's record.
+
+use super::step::{State, Step};
+use super::{secrets, template};
+use crate::client::{Client, request};
+use crate::failure::{from_status, may_be_unsupported};
+use crate::output::{Out, OutputArguments, plain};
+use anyhow::Context;
+use clap::Args;
+use nodectl_project::compose::Secret;
+use nodectl_project::compose::template::{Record, Request, record_name};
+use nodectl_project::label::label_from;
+use nodectl_proto::v1::{self, project_records_client::ProjectRecordsClient};
+use serde_json::{Value, json};
+
+#[derive(Args, Debug)]
+pub struct SetArguments {
+    /// The project
+    project: String,
+    /// Values of its variables; an empty value returns to the default
+    #[arg(value_name = "NAME=VALUE")]
+    values: Vec<String>,
+    /// Serve the template's first URL at this host
+    #[arg(long)]
+    host: Option<String>,
+    /// Open a port of the template, as PUBLIC:PORT (repeatable)
+    #[arg(long, value_name = "PORT")]
+    publish: Vec<String>,
+    /// Close a published port (repeatable)
+    #[arg(long, value_name = "PORT")]
+    unpublish: Vec<String>,
+    /// Only show the changes
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct UpdateArguments {
+    #[command(flatten)]
+    set: SetArguments,
+    /// Do not back up first
+    #[arg(long)]
+    no_backup: bool,
+    /// Update even if a service loses a volume; `volume export` and `volume import` can move its data
+    #[arg(long)]
+    leave_volumes: bool,
+    /// Remove the services that the template no longer has
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Drop the edits of the project's apps, including their images
+    #[arg(long)]
+    discard_edits: bool,
+}
+
+impl SetArguments {
+    fn message(self) -> anyhow::Result<v1::DeployProjectRequest> {
+        Ok(v1::DeployProjectRequest {
+            project: label_from(&self.project).unwrap_or(self.project),
+            variables: crate::commands::apps::exec::environment(&self.values)?,
+            host: self.host.unwrap_or_default(),
+            publish: self.publish,
+            unpublish: self.unpublish,
+            dry_run: self.dry_run,
+            yes: self.yes,
+            ..Default::default()
+        })
+    }
+}
+
+pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output).surviving_reader();
+    template::deploy(&out, args.message()?, client).await
+}
+
+pub async fn update(args: UpdateArguments, client: &Client) -> anyhow::Result<()> {
+    let UpdateArguments { set, no_backup, leave_volumes, remove_orphans, discard_edits } = args;
+    let out = Out::new(set.output).surviving_reader();
+    let message = v1::DeployProjectRequest {
+        update: true,
+        no_backup,
+        leave_volumes,
+        remove_orphans,
+        discard_edits,
+        ..set.message()?
+    };
+    template::deploy(&out, message, client).await
+}
+
+/// Empty on an older server, and for a caller who sees only some apps.
+pub async fn get(project: &str, client: &Client) -> anyhow::Result<v1::ProjectRecord> {
+    let message = request(v1::GetProjectRequest { tenant: String::new(), project: project.to_owned() });
+    match ProjectRecordsClient::new(client.channel().await?).get(message).await {
+        Err(status) if may_be_unsupported(&status) => Ok(v1::ProjectRecord::default()),
+        reply => Ok(reply.map_err(from_status)?.into_inner()),
+    }
+}
+
+pub fn view(record: &v1::ProjectRecord) -> Option<Value> {
+    record.is_stored.then(|| {
+        json!({
+            "template": record.template,
+            "update_available": record.has_update,
+            "host": record.host,
+            "variables": record.variables,
+            "overrides": record.overrides,
+        })
+    })
+}
+
+pub fn show(out: &Out, project: &str, record: &v1::ProjectRecord) -> anyhow::Result<()> {
+    let variables = record.variables.join(", ");
+    let mut lines = vec![("template", &record.template), ("host", &record.host), ("values", &variables)];
+    lines.extend(record.overrides.iter().map(|text| ("override", text)));
+    for (label, text) in lines.into_iter().filter(|(_, text)| record.is_stored && !text.is_empty()) {
+        out.line(format!("{label:<9} {}", plain(text)))?;
+    }
+    if record.has_update {
+        out.line(format!("an update is available: nodectl project update {project}"))?;
+    }
+    Ok(())
+}
+
+/// Comes between the plan and the first change, so that a refused deploy leaves the record as it was.
+pub async fn begin(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<()> {
+    if stored.backs_up_first {
+        out.note(format!("backing up {} before the update", stored.project));
+        back_up(stored, client)
+            .await
+            .context("the backup failed, so nothing was updated; `project update --no-backup` skips it")?;
+    }
+    if stored.previous.as_ref().is_some_and(|previous| *previous != stored.record) {
+        store(&stored.project, &stored.record, client).await?;
+    }
+    Ok(())
+}
+
+/// If the project still runs as before, the next change must not repeat the failed one.
+pub async fn handle_failure(stored: &Request, steps: &[Step], client: &Client) -> anyhow::Result<()> {
+    let is_as_before = steps.iter().any(|step| step.was_up)
+        && steps.iter().all(|step| matches!(step.state, State::Unchanged | State::Failed | State::Skipped));
+    match stored.previous.as_ref().filter(|_| is_as_before) {
+        Some(previous) => store(&stored.project, previous, client).await,
+        None => Ok(()),
+    }
+}
+
+async fn back_up(stored: &Request, client: &Client) -> anyhow::Result<()> {
+    let mut backups = v1::backups_client::BackupsClient::new(client.channel().await?);
+    let mut apps = super::manage::list_volumes(client).await?;
+    apps.retain(|view| view.project == stored.project);
+    let apps: std::collections::BTreeSet<String> =
+        apps.into_iter().filter_map(|view| Some(view.record?.app?.app)).collect();
+    for volume in apps {
+        let mut reply = backups.run(request(v1::BackupSelection { volume, ..Default::default() })).await;
+        loop {
+            let operations = reply.map_err(from_status)?.into_inner().operations;
+            if let Some(failed) = operations.iter().find(|it| !it.error.is_empty()) {
+                anyhow::bail!("{}", plain(&failed.error));
+            }
+            if operations.iter().all(|it| it.finished_at_ms.is_some()) {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(250)).await;
+            let ids = operations.into_iter().map(|it| it.id).collect();
+            reply = backups
+                .get_operations(request(v1::GetBackupOperationsRequest { ids, tenant: String::new() }))
+                .await;
+        }
+    }
+    Ok(())
+}
+
+async fn store(project: &str, record: &Record, client: &Client) -> anyhow::Result<()> {
+    let secret = Secret { name: record_name(project), value: serde_json::to_vec(record)? };
+    secrets::set(&secret, false, client).await.map(drop)
+}
