@@ -168,3 +168,54 @@ fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
         assert_eq!(inside("echo $TITLE $PW; cat /data/row"), format!("b {password}\nkept\n"));
     });
 }
+
+const BLOG: &str = "services:
+  web:
+    image: box:1
+    command: sh -c 'wget -qO- db/row && exec httpd -f -p 80 -h /data'
+    stop_grace_period: 1s
+    depends_on: [db]
+    environment: [SERVICE_URL_WEB_80, VERSION=1, PW=$SERVICE_PASSWORD_DB]
+    volumes: ['uploads:/data']
+  db:
+    image: box:1
+    command: sh -c 'touch /data/row; exec httpd -f -p 80 -h /data'
+    stop_grace_period: 1s
+    expose: [80]
+    volumes: ['rows:/data']";
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_an_update_is_undone_with_its_data_and_the_project_passes_its_drill() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let store = node.data.with_file_name("store");
+        fs::create_dir(&store).unwrap();
+        node.ok(&["backups", "set", "--store", store.to_str().unwrap()]);
+        let inside = |app: &str, script: &str| node.ok(&["exec", "-a", app, "--", "sh", "-c", script]);
+        let facts = |app: &str| inside(app, "echo $VERSION $(wget -qO- db/row) $PW");
+
+        add(&node, &[("blog.yaml", BLOG)]);
+        deploy(&node, &["blog"]);
+        inside("blog-db", "echo old >/data/row");
+        let before = facts("blog-web");
+        assert!(before.starts_with("1 old "), "{before}");
+        add(&node, &[("blog.yaml", &BLOG.replace("VERSION=1", "VERSION=2"))]);
+        node.ok(&["project", "update", "blog"]);
+        inside("blog-db", "echo new >/data/row");
+
+        node.ok(&["project", "restore", "blog", "--to", "copy"]);
+        assert_eq!(facts("copy-web"), before);
+        assert!(inside("copy-web", "echo $SERVICE_URL_WEB_80").contains("copy-web"));
+        assert_eq!(facts("blog-web"), before.replace("1 old", "2 new"));
+
+        node.ok(&["project", "restore", "blog"]);
+        assert_eq!(facts("blog-web"), before);
+        node.ok(&["backups", "drill", "blog-web"]);
+
+        node.ok(&["project", "rm", "blog", "--volumes"]);
+        node.ok(&["project", "restore", "blog"]);
+        assert_eq!(facts("blog-web"), before);
+    });
+}

@@ -110,7 +110,11 @@ impl Host {
             return Err("it is starting".into());
         }
         let users = self.volume_users(keys);
-        if users.len() > 1 && !is_shared {
+        // The volumes of a project have several users, and those of a stopped service can get one at any time.
+        let counts: Vec<usize> =
+            keys.iter().map(|key| self.volume_users(std::slice::from_ref(key)).len()).collect();
+        pause.is_shared |= counts.contains(&0);
+        if counts.iter().any(|count| *count > 1) && !is_shared {
             return Err("several instances use the volumes".into());
         }
 

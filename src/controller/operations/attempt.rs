@@ -140,6 +140,7 @@ impl Attempt {
         let kind = match operation.plan {
             _ if operation.is_advancing() => return None,
             Plan::ProjectRollout(_) => return None,
+            Plan::ProjectData(_) => EventKind::VolumeChanged,
             Plan::DatabaseReplacement(_) | Plan::DatabasePassword(_) => EventKind::Database,
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => EventKind::NodeChanged,
             Plan::VolumeMove(_) => EventKind::VolumeChanged,

@@ -71,7 +71,11 @@ pub(crate) async fn run(store: Arc<dyn Store>, performer: Arc<dyn Performer>, te
 }
 
 async fn expire(store: &dyn Store) {
-    let changes = store.view().state.expired_operations(store.now());
+    let state = store.view().state;
+    let mut changes = state.expired_operations(store.now());
+    if !crate::backups::is_reading_store(&state) {
+        changes.extend(state.expired_project_backups(store.now().unix_ms));
+    }
     if !changes.is_empty()
         && let Err(error) = store.propose("controller", Action::ChangeSettings(changes)).await
     {

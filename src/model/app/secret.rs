@@ -173,7 +173,8 @@ impl AppSpec {
     }
 
     /// Mutable references to every secret that the spec names.
-    pub(crate) fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
+    #[doc(hidden)]
+    pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
         let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
         let own = self.processes.values_mut().chain(jobs).flat_map(|process| {
             process.secrets.values_mut().chain(process.secret_files.iter_mut().map(|file| &mut file.secret))

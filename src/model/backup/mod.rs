@@ -11,6 +11,8 @@
 //! ```
 
 mod lineage;
+#[doc(hidden)]
+pub mod project;
 mod repository;
 #[doc(hidden)]
 pub mod source;

@@ -22,7 +22,8 @@ pub(crate) const REHEARSAL_KEY: &str = "cluster/rehearsal";
 pub const REHEARSAL_GROUP: &str = "rehearsal";
 
 /// The settings whose secrets only serve clients, or read from elsewhere.
-const READABLE_IN_REHEARSAL: [&str; 8] = [
+const READABLE_IN_REHEARSAL: [&str; 9] = [
+    crate::backup::project::CONTENT,
     crate::backup::source::SOURCES,
     crate::operation::DATA,
     crate::ingress::certificates::CERTIFICATES,

@@ -63,6 +63,8 @@ const AREAS: &[(&str, Owner)] = &[
     ("operation/active/", Owner::Tenant),
     ("operation/data/", Owner::Tenant),
     (operation::FINISHED, Owner::Tenant),
+    (backup::project::INDEX, Owner::Tenant),
+    (backup::project::CONTENT, Owner::Tenant),
     ("registry/tenant-login/", Owner::Tenant),
     ("scheduler/priority/", Owner::Tenant),
     ("sign-in/role/", Owner::Tenant),

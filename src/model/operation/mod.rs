@@ -20,6 +20,7 @@ mod volume_move;
 
 pub use plan::{
     CopyProgress, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave, NodeRestart, Plan,
+    ProjectData,
 };
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;
@@ -281,7 +282,8 @@ impl Operation {
         if matches!(&self.plan, Plan::VolumeMove(plan) if plan.has_moved) {
             return None;
         }
-        let begun = self.steps.iter().take(self.position + 1).rev();
+        let had_no_effect = matches!(&self.plan, Plan::ProjectData(plan) if plan.has_failed_cleanly);
+        let begun = self.steps.iter().take(self.position + usize::from(!had_no_effect)).rev();
         begun.map(|step| step.undo()).collect::<Option<Vec<_>>>().map(|steps| steps.concat())
     }
 

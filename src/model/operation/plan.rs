@@ -2,6 +2,7 @@
 
 use super::project_rollout::ProjectRollout;
 use super::{Step, VolumeMove};
+use crate::backup::project::ProjectBackup;
 use crate::database::admin::LogicalDatabase;
 use crate::database::{Database, origin};
 use crate::ids::{AppName, NodeId, NodeName};
@@ -22,6 +23,7 @@ pub enum Plan {
     DatabaseReplacement(DatabaseReplacement),
     DatabasePassword(DatabasePassword),
     ProjectRollout(ProjectRollout),
+    ProjectData(Box<ProjectData>),
     NodeRestart(NodeRestart),
     NodeLeave(NodeLeave),
     VolumeMove(VolumeMove),
@@ -118,6 +120,27 @@ pub struct DatabasePassword {
     pub changed_at: Option<String>,
 }
 
+/// The backup or the restore of a project. Its releases and secrets are in the operation's encrypted input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectData {
+    pub name: String,
+    pub is_restore: bool,
+    pub backup: ProjectBackup,
+    /// The app of each service in the backup.
+    pub services: BTreeMap<String, AppName>,
+    /// The running apps that it stops.
+    pub stopped: Vec<AppName>,
+    /// The apps that a restore creates, and those that it removes because the backup lacks them.
+    pub created: Vec<AppName>,
+    pub removed: Vec<AppName>,
+    /// The app that gets each volume of a restore.
+    pub owners: Vec<AppName>,
+    pub restored_volumes: usize,
+    pub failed_jobs: u32,
+    /// The restore of the first volume has failed, so no data was replaced.
+    pub has_failed_cleanly: bool,
+}
+
 /// A reboot or an upgrade. The steps repeat for each node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRestart {
@@ -162,6 +185,8 @@ impl Plan {
             Plan::DatabaseReplacement(plan) if plan.restore.is_some() => "database-restore",
             Plan::DatabaseReplacement(_) => "database-upgrade",
             Plan::DatabasePassword(_) => "database-password",
+            Plan::ProjectData(plan) if plan.is_restore => "project-restore",
+            Plan::ProjectData(_) => "project-backup",
             Plan::ProjectRollout(_) => "project-rollout",
             Plan::NodeRestart(restart) if restart.sha256.is_some() => "cluster-upgrade",
             Plan::NodeRestart(_) => "node-reboot",
@@ -174,6 +199,7 @@ impl Plan {
         match self {
             Plan::DatabaseReplacement(upgrade) => upgrade.source.as_str(),
             Plan::DatabasePassword(password) => password.database.as_str(),
+            Plan::ProjectData(plan) => &plan.name,
             Plan::ProjectRollout(project) => &project.name,
             Plan::NodeRestart(restart) => restart.node(),
             Plan::NodeLeave(leave) => leave.name.as_str(),
@@ -191,6 +217,11 @@ impl Plan {
             Plan::DatabasePassword(_) => {
                 vec![AddTemporaryLogin, RollOutApps, ChangePassword, RollOutApps, DropTemporaryLogin]
             }
+            Plan::ProjectData(plan) if plan.is_restore => {
+                vec![StopServices, CreateServices, RestoreVolumes, RestoreReleases, StartServices]
+            }
+            Plan::ProjectData(plan) if plan.stopped.is_empty() => vec![BackUpVolumes],
+            Plan::ProjectData(_) => vec![StopServices, BackUpVolumes, StartServices],
             Plan::ProjectRollout(_) => vec![DeployServices],
             // Instances keep running while a node replaces its binary.
             Plan::NodeRestart(restart) if restart.sha256.is_some() => vec![AwaitJobs, Restart, Uncordon],
@@ -208,6 +239,7 @@ impl Plan {
                 restart.timeout
             }
             (_, Step::CopyData | Step::RollOutApps | Step::DeployServices | Step::Drain) => LONG_TIMEOUT,
+            (_, Step::BackUpVolumes | Step::RestoreVolumes) => LONG_TIMEOUT,
             (_, Step::RestoreData | Step::CopyVolumes | Step::StopInstances | Step::SwitchVolumes) => {
                 LONG_TIMEOUT
             }
@@ -236,6 +268,9 @@ impl Plan {
             (Plan::NodeRestart(old), Plan::NodeRestart(new)) => {
                 old.sha256 == new.sha256 && new.nodes.iter().all(|node| old.nodes.contains(node))
             }
+            (Plan::ProjectData(old), Plan::ProjectData(new)) => {
+                old.name == new.name && old.is_restore == new.is_restore && old.backup.id == new.backup.id
+            }
             (Plan::NodeLeave(old), Plan::NodeLeave(new)) => old.node == new.node,
             (Plan::VolumeMove(old), Plan::VolumeMove(new)) => {
                 old.destination == new.destination && new.keys().all(|key| old.contains(key))
@@ -248,6 +283,7 @@ impl Plan {
         match self {
             Plan::DatabaseReplacement(upgrade) => vec![&upgrade.source, &upgrade.target],
             Plan::DatabasePassword(password) => vec![&password.database],
+            Plan::ProjectData(plan) => plan.services.values().chain(&plan.removed).collect(),
             Plan::ProjectRollout(project) => project.services.iter().map(|service| &service.app).collect(),
             Plan::VolumeMove(plan) => plan.apps.iter().collect(),
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => Vec::new(),

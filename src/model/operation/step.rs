@@ -29,6 +29,13 @@ pub enum Step {
     RollOutApps,
 
     DeployServices,
+    StopServices,
+    BackUpVolumes,
+    CreateServices,
+    RestoreVolumes,
+    RestoreReleases,
+    StartServices,
+    RemoveServices,
 
     AwaitJobs,
     SwitchOver,
@@ -56,7 +63,9 @@ impl Step {
     pub fn undo(self) -> Option<&'static [Step]> {
         match self {
             Step::MoveAttachments | Step::ChangePassword | Step::RemoveNode => None,
-            Step::SwapData => None,
+            Step::SwapData | Step::RestoreVolumes => None,
+            Step::StopServices => Some(&[Step::StartServices]),
+            Step::CreateServices => Some(&[Step::RemoveServices]),
             Step::StopDatabases => Some(&[Step::RestartDatabase]),
             Step::CreateDatabase | Step::RestoreData => Some(&[Step::RemoveCopy]),
             Step::CloseDatabase => Some(&[Step::ReopenDatabase]),

@@ -32,7 +32,7 @@ mod values;
 mod volumes;
 
 pub use app::{App, Data, Secret};
-pub use names::is_secret_of;
+pub use names::{is_secret_of, label as app_label, secret as secret_name};
 pub use source::{Options, Source, is_compose_file};
 
 use serde::Serialize;

@@ -133,6 +133,23 @@ const MOVE_CASES: [Case; 2] = [
     },
 ];
 
+const PROJECT_CASES: [Case; 2] = [
+    Case {
+        command: "project backup site --stop",
+        disturbance: Disturbance::None,
+        steps: "stop-services back-up-volumes start-services",
+        end: "done",
+        databases: &[],
+    },
+    Case {
+        command: "project restore site",
+        disturbance: Disturbance::None,
+        steps: "stop-services create-services restore-volumes restore-releases start-services",
+        end: "done",
+        databases: &[],
+    },
+];
+
 const SHOP: &str = "app = 'shop'\nimage = 'postgres:test'\n[process.idle]\nmemory = '32MB'\n\
                     command = 'trap exit TERM; sleep 1000 & wait'\n";
 const SITE: &str = "services:
@@ -184,6 +201,25 @@ fn project_rollout_survives_the_loss_of_its_client_and_leader_at_every_step() {
     with_lab(|lab| {
         let mut cluster = Cluster::start(lab, None);
         cluster.run(CASES.iter().find(|case| case.command.starts_with("deploy")).unwrap());
+        assert_eq!(cluster.first().wait_for("exec site-web -- cat /data/runs", "ran\n"), "ran\n");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_project_is_restored_when_the_client_and_leader_are_killed_at_every_step() {
+    if !cfg!(debug_assertions) {
+        return crate::skipped::skipped("only a debug build has failpoints");
+    }
+
+    with_lab(|lab| {
+        let mut cluster = Cluster::start(lab, None);
+        cluster.run(CASES.iter().find(|case| case.command.starts_with("deploy")).unwrap());
+        cluster.first().shell("mkdir -p store");
+        cluster.first().ok("backups set --store store");
+        cluster.run(&PROJECT_CASES[0]);
+        cluster.first().wait_for("exec site-web -- sh -c 'echo later | tee /data/runs'", "later");
+        cluster.run(&PROJECT_CASES[1]);
         assert_eq!(cluster.first().wait_for("exec site-web -- cat /data/runs", "ran\n"), "ran\n");
     });
 }

@@ -7,6 +7,7 @@ mod database_swap;
 mod database_upgrade;
 mod node_leave;
 mod node_restart;
+mod project_data;
 mod project_rollout;
 mod roll_out;
 mod service;
@@ -38,6 +39,7 @@ impl Performer for Api {
             Plan::DatabaseReplacement(plan) => database_upgrade::perform(self, attempt, plan, step).boxed(),
             Plan::DatabasePassword(plan) => database_password::perform(self, attempt, plan, step).boxed(),
             Plan::ProjectRollout(plan) => project_rollout::perform(self, attempt, plan).boxed(),
+            Plan::ProjectData(plan) => project_data::perform(self, attempt, plan, step).boxed(),
             Plan::NodeRestart(plan) => node_restart::perform(self, attempt, plan, step).boxed(),
             Plan::NodeLeave(plan) => node_leave::perform(self, attempt, plan, step).boxed(),
             Plan::VolumeMove(plan) => volume_move::perform(self, attempt, plan, step).boxed(),

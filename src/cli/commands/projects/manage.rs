@@ -1,6 +1,6 @@
 //! `nodectl project ls`, `status` and `rm`. A project is the set of apps that name it.
 
-use super::{record, secrets};
+use super::{backups, record, secrets};
 use crate::client::{Client, request};
 use crate::commands::apps::status::{ready_text, release_text};
 use crate::commands::apps::{app, volume};
@@ -32,6 +32,15 @@ pub enum ProjectVerb {
     /// Back up a project, and give it the catalogue's version of its template
     #[command(after_help = "Example:\n  nodectl project update wiki --dry-run")]
     Update(record::UpdateArguments),
+    /// Back up a project's volumes, releases and passwords together
+    #[command(after_help = "Example:\n  nodectl project backup wiki")]
+    Backup(backups::BackupArguments),
+    /// List the backups of a project
+    #[command(after_help = "Example:\n  nodectl project backups wiki")]
+    Backups(backups::ProjectArguments),
+    /// Return a project to a backup, or make a copy from one
+    #[command(after_help = "Example:\n  nodectl project restore wiki --to wiki-copy")]
+    Restore(backups::RestoreArguments),
     /// Remove a project's apps, and wait until they are gone
     #[command(after_help = "Example:\n  nodectl project rm shop --volumes")]
     Rm(RmArguments),
@@ -98,6 +107,9 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
         }
         ProjectVerb::Set(args) => Box::pin(record::set(args, &client)).await?,
         ProjectVerb::Update(args) => Box::pin(record::update(args, &client)).await?,
+        ProjectVerb::Backup(args) => Box::pin(backups::back_up(args, &client)).await?,
+        ProjectVerb::Backups(args) => backups::list(args, &client).await?,
+        ProjectVerb::Restore(args) => Box::pin(backups::restore(args, &client)).await?,
         ProjectVerb::Rm(args) => {
             let (name, apps) = find(&projects, &args.project)?;
             if apps.iter().any(|status| status.has_hidden_project_apps) {

@@ -3,6 +3,7 @@
 //! `deploy.rs` checks a whole project with the steps of `step.rs`, and `operation.rs` has the leader deploy them.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
+mod backups;
 mod checkout;
 mod data;
 pub(crate) mod deploy;

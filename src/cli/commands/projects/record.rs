@@ -129,9 +129,13 @@ pub fn show(out: &Out, project: &str, record: &v1::ProjectRecord) -> anyhow::Res
 pub async fn begin(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<()> {
     if stored.backs_up_first {
         out.note(format!("backing up {} before the update", stored.project));
-        back_up(stored, client)
+        let id = super::backups::create(&stored.project, false, client, out)
             .await
             .context("the backup failed, so nothing was updated; `project update --no-backup` skips it")?;
+        out.note(format!(
+            "to undo the update with its data: nodectl project restore {} --id {id}",
+            stored.project
+        ));
     }
     if stored.previous.as_ref().is_some_and(|previous| *previous != stored.record) {
         store(&stored.project, &stored.record, client).await?;
@@ -147,32 +151,6 @@ pub async fn handle_failure(stored: &Request, steps: &[Step], client: &Client) -
         Some(previous) => store(&stored.project, previous, client).await,
         None => Ok(()),
     }
-}
-
-async fn back_up(stored: &Request, client: &Client) -> anyhow::Result<()> {
-    let mut backups = v1::backups_client::BackupsClient::new(client.channel().await?);
-    let mut apps = super::manage::list_volumes(client).await?;
-    apps.retain(|view| view.project == stored.project);
-    let apps: std::collections::BTreeSet<String> =
-        apps.into_iter().filter_map(|view| Some(view.record?.app?.app)).collect();
-    for volume in apps {
-        let mut reply = backups.run(request(v1::BackupSelection { volume, ..Default::default() })).await;
-        loop {
-            let operations = reply.map_err(from_status)?.into_inner().operations;
-            if let Some(failed) = operations.iter().find(|it| !it.error.is_empty()) {
-                anyhow::bail!("{}", plain(&failed.error));
-            }
-            if operations.iter().all(|it| it.finished_at_ms.is_some()) {
-                break;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(250)).await;
-            let ids = operations.into_iter().map(|it| it.id).collect();
-            reply = backups
-                .get_operations(request(v1::GetBackupOperationsRequest { ids, tenant: String::new() }))
-                .await;
-        }
-    }
-    Ok(())
 }
 
 async fn store(project: &str, record: &Record, client: &Client) -> anyhow::Result<()> {

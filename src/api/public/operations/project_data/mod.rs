@@ -1,0 +1,233 @@
+//! The ProjectBackups service, which plans the backup or the restore of a project. `steps.rs` performs both, and
+//! `content.rs` saves and installs everything but the volumes.
+
+mod content;
+mod steps;
+
+pub(super) use steps::perform;
+
+use super::start::check_size;
+use crate::public::projects::record::{self, project_key};
+use crate::{Api, Fault, auth};
+use content::Content;
+use nodectl_controller::backups::retention::reached_manual_limit;
+use nodectl_model::ClusterState;
+use nodectl_model::backup::Subject;
+use nodectl_model::backup::project::{ProjectBackup, Volume};
+use nodectl_model::command::Action;
+use nodectl_model::ids::AppKey;
+use nodectl_model::operation::{Plan, ProjectData};
+use nodectl_proto::v1;
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl v1::project_backups_server::ProjectBackups for Api {
+    async fn create(&self, request: Request<v1::BackUpProjectRequest>) -> Reply<v1::Operation> {
+        let request = request.into_inner();
+        let project = project_key(&request.tenant, &request.project)?;
+        let state = self.state_for_operations().await?;
+        let content = Content::capture(self, &state, &project)?;
+        let plan = plan_backup(&state, &project, &content, request.stop, self.store.now().unix_ms)?;
+        self.start_project_operation(&project, plan, &content).await
+    }
+
+    async fn list(&self, request: Request<v1::GetProjectRequest>) -> Reply<v1::ListProjectBackupsReply> {
+        let project = project_key(&request.get_ref().tenant, &request.get_ref().project)?;
+        let state = self.view(false).await?.state;
+        let view = |backup: ProjectBackup| v1::ProjectBackupView {
+            status: match missing_volume(&state, &backup) {
+                Some(_) => "incomplete".into(),
+                None if backup.is_consistent => "ok".into(),
+                None => "torn".into(),
+            },
+            volumes: u32::try_from(backup.volumes.len()).unwrap_or(u32::MAX),
+            id: backup.id,
+            at_ms: backup.at_ms,
+            images: backup.images.into_values().collect(),
+        };
+        Ok(Response::new(v1::ListProjectBackupsReply {
+            backups: state.project_backups(&project).into_iter().map(view).collect(),
+        }))
+    }
+
+    async fn restore(&self, request: Request<v1::RestoreProjectRequest>) -> Reply<v1::Operation> {
+        let request = request.into_inner();
+        let source = project_key(&request.tenant, &request.project)?;
+        let name = if request.new_name.is_empty() { &request.project } else { &request.new_name };
+        let target = project_key(&request.tenant, name)?;
+        self.await_catalogues().await?;
+        let state = self.state_for_operations().await?;
+
+        let backup = find_backup(&state, &source, request.id.trim())?;
+        let mut content = Content::load(self, &state, &source, &backup.id)?;
+        content.retarget(&state, &source, &target)?;
+        let mut plan = plan_restore(&state, &target, &content, backup);
+        let same = Plan::ProjectData(Box::new(plan.clone()));
+        if let Some(active) = self.join_operation(&state, Some(&target.tenant), &same).await? {
+            return Ok(Response::new(active));
+        }
+        if target != source && record::exists(&state, &target) {
+            return Err(
+                Fault::Conflict(format!("project {name} has apps or volumes: choose another name")).into()
+            );
+        }
+
+        self.rehearse_restore(&state, &target, &content, &mut plan)?;
+        let mut pins = Vec::new();
+        for service in content.services.values() {
+            pins.extend(Box::pin(self.restore_images(&service.release)).await?);
+        }
+        self.start_project_operation(&target, plan, &content).await
+    }
+}
+
+impl Api {
+    async fn start_project_operation(
+        &self,
+        project: &AppKey,
+        plan: ProjectData,
+        content: &Content,
+    ) -> Reply<v1::Operation> {
+        let plan = Plan::ProjectData(Box::new(plan));
+        check_size(&plan, content.services.len())?;
+        let input = content.encode()?;
+        Ok(Response::new(self.start_operation(Some(&project.tenant), plan, &input).await?))
+    }
+
+    /// Installs the releases in a copy of the state, so that a refusal comes before anything stops. That also shows
+    /// the owner of each volume.
+    fn rehearse_restore(
+        &self,
+        state: &ClusterState,
+        project: &AppKey,
+        content: &Content,
+        plan: &mut ProjectData,
+    ) -> Result<(), Fault> {
+        let mut transaction = self.transaction(state);
+        content.install(self, &mut transaction, project, &plan.created)?;
+        for app in &plan.removed {
+            transaction.add(Action::RemoveApp {
+                app: AppKey { tenant: project.tenant.clone(), app: app.clone() },
+                volumes: false,
+            })?;
+        }
+        content.install(self, &mut transaction, project, &Vec::from_iter(plan.services.values().cloned()))?;
+
+        let members = record::members(transaction.state(), project);
+        for volume in &plan.backup.volumes {
+            let key = members.get(&volume.service).and_then(|release| {
+                release
+                    .spec
+                    .processes
+                    .values()
+                    .flat_map(|it| it.volume_keys(&release.app, volume.slot))
+                    .find(|key| key.name == volume.name)
+            });
+            let key = key
+                .ok_or_else(|| Fault::Internal(format!("no service of the backup mounts {}", volume.name)))?;
+            plan.owners.push(key.app.app);
+        }
+        Ok(())
+    }
+}
+
+fn new_plan(project: &AppKey, content: &Content) -> ProjectData {
+    let services =
+        content.services.iter().map(|(name, service)| (name.clone(), service.release.app.app.clone()));
+    ProjectData { name: project.app.to_string(), services: services.collect(), ..ProjectData::default() }
+}
+
+fn plan_backup(
+    state: &ClusterState,
+    project: &AppKey,
+    content: &Content,
+    stops: bool,
+    now_ms: u64,
+) -> Result<ProjectData, Fault> {
+    let off = || {
+        Fault::Conflict("backups are off: an administrator turns them on with `nodectl backups set`".into())
+    };
+    let store = state.backup_store().filter(|store| store.is_on).ok_or_else(off)?;
+    let mut plan = new_plan(project, content);
+    let backup = &mut plan.backup;
+    backup.at_ms = now_ms;
+    backup.expires_at_ms = now_ms.saturating_add(store.retention_ms);
+    backup.is_consistent = true;
+
+    for (name, service) in &content.services {
+        let release = &service.release;
+        plan.stopped.extend((stops && !service.is_stopped).then(|| release.app.app.clone()));
+        let image = release.image_name.split('@').next().unwrap_or_default();
+        backup.images.insert(name.clone(), format!("{image}@{}", release.image));
+        backup.digests.extend(release.runtime_images().map(ToString::to_string));
+
+        for key in state.volumes.keys().filter(|key| {
+            release.spec.processes.values().any(|it| it.mounts_volume(&release.app, key.slot, key))
+        }) {
+            let subject = Subject::Volume(key.clone());
+            let repository = state.repository_path(&subject);
+            if state.backup_policy(&store, &subject).spec.is_opted_out
+                || backup.volumes.iter().any(|it| it.repository == repository)
+            {
+                continue;
+            }
+            let earlier = state.catalogue(&state.repository(&store, &subject));
+            if let Some(limit) = reached_manual_limit(&earlier, auth::is_administrator(), now_ms) {
+                return Err(Fault::Conflict(format!("{key} has {limit} manual backups, which is the limit")));
+            }
+            backup.volumes.push(Volume {
+                service: name.clone(),
+                name: key.name.clone(),
+                slot: key.slot,
+                repository,
+                backup_id: String::new(),
+            });
+        }
+    }
+    Ok(plan)
+}
+
+fn plan_restore(
+    state: &ClusterState,
+    project: &AppKey,
+    content: &Content,
+    backup: ProjectBackup,
+) -> ProjectData {
+    let mut plan = ProjectData { is_restore: true, backup, ..new_plan(project, content) };
+    plan.created = plan.services.values().cloned().collect();
+    for release in record::members(state, project).into_values() {
+        let name = &release.app.app;
+        plan.created.retain(|app| app != name);
+        if state.app(&release.app).is_some_and(|app| !app.stopped) {
+            plan.stopped.push(name.clone());
+        }
+        if plan.services.values().all(|app| app != name) {
+            plan.removed.push(name.clone());
+        }
+    }
+    plan
+}
+
+fn find_backup(state: &ClusterState, project: &AppKey, id: &str) -> Result<ProjectBackup, Fault> {
+    let advice = format!("see `nodectl project backups {}`", project.app);
+    let mut found = state.project_backups(project).into_iter().filter(|backup| backup.id.starts_with(id));
+    let backup = found
+        .next()
+        .ok_or_else(|| Fault::NotFound(format!("project {} has no such backup: {advice}", project.app)))?;
+    if !id.is_empty() && found.next().is_some() {
+        return Err(Fault::Invalid(format!("several backups begin with {id:?}: {advice}")));
+    }
+    if let Some(Volume { service, name, .. }) = missing_volume(state, &backup) {
+        return Err(Fault::Conflict(format!(
+            "volume {name} of {service} is damaged or missing in backup {}: {advice}",
+            backup.id
+        )));
+    }
+    Ok(backup)
+}
+
+fn missing_volume<'a>(state: &ClusterState, backup: &'a ProjectBackup) -> Option<&'a Volume> {
+    backup.volumes.iter().find(|volume| state.source_of_backup(volume).is_none())
+}

@@ -1,0 +1,270 @@
+//! The steps of a project's backup and restore. The leader's backup loop copies the volumes.
+
+use super::content::Content;
+use crate::public::operations::{unknown_step, waiting};
+use crate::public::workloads::target;
+use crate::{Api, Fault, StoreError};
+use nodectl_controller::backups::operation::{Operation as Job, Task, enqueue};
+use nodectl_controller::backups::restore;
+use nodectl_controller::operations::{Attempt, Progress};
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::{SecretValue, VALUE_BYTES_MAX};
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::backup::Subject;
+use nodectl_model::backup::project::{CONTENT, INDEX, KEPT_MAX, ProjectBackup, path};
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_model::ids::{AppKey, AppName, NodeId};
+use nodectl_model::operation::{Plan, ProjectData, Status, Step};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Databases start first, since many apps exit without theirs. One may also wait for another service.
+const HEAD_START: Duration = Duration::from_secs(30);
+/// A blocked operation would keep the user from deploying a fix, so a longer start is only a warning.
+const READY_WAIT: Duration = Duration::from_mins(5);
+
+pub(crate) async fn perform(
+    api: &Api,
+    attempt: &mut Attempt,
+    mut plan: Box<ProjectData>,
+    step: Step,
+) -> Result<Progress, Fault> {
+    let project = attempt.operation.app_key(&target::app_name(&plan.name)?);
+    let result = match step {
+        Step::StopServices => stop(api, attempt).await,
+        Step::BackUpVolumes => back_up(api, attempt, &project, &mut plan).await,
+        Step::RestoreVolumes => restore_volume(api, attempt, &mut plan).await,
+        Step::CreateServices | Step::RestoreReleases => install(api, attempt, &project, &plan, step).await,
+        Step::StartServices => start(api, attempt, &plan).await,
+        Step::RemoveServices => remove(api, attempt, &plan.created).await,
+        _ => unknown_step(step),
+    };
+    attempt.operation.plan = Plan::ProjectData(plan);
+    result
+}
+
+async fn stop(api: &Api, attempt: &Attempt) -> Result<Progress, Fault> {
+    let state = &attempt.state;
+    let mut progress = Progress::Done;
+    for app in attempt.operation.apps() {
+        let is_up = |node: NodeId| nodectl_controller::backups::series::is_up(state, node);
+        if state.instances_of(&app).any(|it| is_up(it.node) && !it.observed.has_exited()) {
+            progress = Progress::Waiting(format!("stopping {app}"));
+        }
+        if state.app(&app).is_some_and(|it| !it.stopped && !it.removing) {
+            progress = Progress::Waiting(format!("stopping {app}"));
+            api.store.propose(&api.by(), Action::SetStopped { app, stopped: true }).await?;
+        }
+    }
+    Ok(progress)
+}
+
+/// One job has all volumes of a node, and pauses their containers together.
+async fn back_up(
+    api: &Api,
+    attempt: &mut Attempt,
+    project: &AppKey,
+    plan: &mut ProjectData,
+) -> Result<Progress, Fault> {
+    let mut by_node = BTreeMap::<NodeId, Vec<Subject>>::new();
+    for volume in plan.backup.volumes.iter().filter(|it| it.backup_id.is_empty()) {
+        let subject = attempt.state.repository_subject(&volume.repository).unwrap_or_default();
+        let node = subject.volume().and_then(|key| attempt.state.volumes.get(key)).map(|it| it.node);
+        let node = node.ok_or_else(|| Fault::NotFound(format!("volume {} was removed", volume.name)))?;
+        by_node.entry(node).or_default().push(subject);
+    }
+    if by_node.is_empty() {
+        return store_backup(api, attempt, project, plan).await;
+    }
+
+    plan.backup.is_consistent &= by_node.len() == 1 || !plan.stopped.is_empty();
+    for (node, subjects) in by_node {
+        let id = format!("{}-{node}", attempt.operation.id);
+        let Some(job) = Job::get(&attempt.state, &id) else {
+            queue(api, attempt, &id, Task::BackUp(subjects)).await?;
+            break;
+        };
+        if job.finished_at_ms.is_none() {
+            continue;
+        }
+        if job.backups.len() != subjects.len() || job.task.subjects() != subjects {
+            return Err(Fault::Conflict(format!(
+                "could not back up the volumes: {}{}",
+                job.error,
+                job.warnings.join("; ")
+            )));
+        }
+        for (subject, backup) in subjects.iter().zip(job.backups) {
+            let repository = attempt.state.repository_path(subject);
+            plan.backup.is_consistent &= backup.consistency.is_consistent();
+            if let Some(volume) = plan.backup.volumes.iter_mut().find(|it| it.repository == repository) {
+                volume.backup_id = backup.id;
+            }
+        }
+    }
+    waiting("copying the volumes")
+}
+
+async fn store_backup(
+    api: &Api,
+    attempt: &mut Attempt,
+    project: &AppKey,
+    plan: &ProjectData,
+) -> Result<Progress, Fault> {
+    let backup = ProjectBackup { id: attempt.operation.id.clone(), ..plan.backup.clone() };
+    let own = path(project, &backup.id);
+    let mut writes = vec![SettingWrite::json(format!("{INDEX}{own}"), &backup)];
+    for (index, part) in api.operation_input(attempt)?.chunks(VALUE_BYTES_MAX).enumerate() {
+        writes.push(
+            SettingWrite::set(format!("{CONTENT}{own}/{index:04}"), "")
+                .with_secret(SecretValue::new(part.to_vec())),
+        );
+    }
+    for old in
+        attempt.state.project_backups(project).iter().filter(|it| it.id != backup.id).skip(KEPT_MAX - 1)
+    {
+        writes.extend(attempt.state.project_backup_removal::<SecretValue>(&path(project, &old.id)));
+    }
+    api.write_settings(writes).await?;
+
+    if !backup.is_consistent {
+        attempt
+            .operation
+            .note("warning: the volumes are not of one moment; `nodectl project backup --stop` ensures that");
+    }
+    Ok(Progress::Done)
+}
+
+/// One at a time, so that each new volume is placed beside the earlier ones of its instance.
+async fn restore_volume(api: &Api, attempt: &Attempt, plan: &mut ProjectData) -> Result<Progress, Fault> {
+    let state = &attempt.state;
+    let index = plan.restored_volumes;
+    let Some((volume, owner)) = plan.backup.volumes.get(index).zip(plan.owners.get(index)) else {
+        return Ok(Progress::Done);
+    };
+    let target =
+        VolumeKey { app: attempt.operation.app_key(owner), name: volume.name.clone(), slot: volume.slot };
+    let id = format!("{}-{index}-{}", attempt.operation.id, plan.failed_jobs);
+
+    match Job::get(state, &id) {
+        None => {
+            let subject = state.repository_subject(&volume.repository).unwrap_or_default();
+            let request = restore::Request {
+                sources: Vec::from_iter(subject.volume().cloned()),
+                backup_id: volume.backup_id.clone(),
+                to: Some(target.clone()),
+                ..Default::default()
+            };
+            let planned = restore::plan(state, &state.backup_store().unwrap_or_default(), &request);
+            plan.has_failed_cleanly = planned.is_err() && index == 0 && plan.failed_jobs == 0;
+            let task = planned?
+                .tasks
+                .pop()
+                .ok_or_else(|| Fault::NotFound(format!("the backups of {target} are gone")))?;
+            queue(api, attempt, &id, task).await?;
+        }
+        Some(job) if job.finished_at_ms.is_none() => {}
+        Some(job) if job.error.is_empty() => plan.restored_volumes += 1,
+        Some(job) => {
+            let modified = state.volumes.get(&target).map_or(0, |record| record.modified);
+            let is_intact =
+                matches!(&job.task, Task::Restore(all) if all.iter().all(|it| it.replaces == modified));
+            plan.has_failed_cleanly = is_intact && index == 0 && plan.failed_jobs == 0;
+            plan.failed_jobs += 1;
+            return Err(Fault::Conflict(format!("could not restore {target}: {}", job.error)));
+        }
+    }
+    waiting(format!("restoring {target}"))
+}
+
+/// The id follows from the operation, so a new leader finds the job. After a lost race, the next attempt queues it.
+async fn queue(api: &Api, attempt: &Attempt, id: &str, task: Task) -> Result<(), Fault> {
+    let (jobs, changes) = enqueue(&attempt.state, vec![task], || id.to_owned(), attempt.now().unix_ms)?;
+    if jobs.iter().any(|job| job.id != id) {
+        return Ok(());
+    }
+    match api.store.propose(&api.by(), Action::ChangeSettings(changes)).await {
+        Ok(_) | Err(StoreError::Rejected(Rejection::Conflict(_))) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Missing apps are created before their volumes, and the others change only after theirs.
+async fn install(
+    api: &Api,
+    attempt: &mut Attempt,
+    project: &AppKey,
+    plan: &ProjectData,
+    step: Step,
+) -> Result<Progress, Fault> {
+    let content = Content::decode(&api.operation_input(attempt)?)?;
+    let mut transaction = api.transaction(&attempt.state);
+    let mut apps = plan.created.clone();
+    if step == Step::RestoreReleases {
+        if remove(api, attempt, &plan.removed).await? != Progress::Done {
+            return waiting("removing the services that the backup lacks");
+        }
+        content.install_record(api, &mut transaction, project)?;
+        apps = plan.services.values().cloned().collect();
+    }
+    content.install(api, &mut transaction, project, &apps)?;
+    api.commit(transaction).await?;
+    Ok(Progress::Done)
+}
+
+async fn remove(api: &Api, attempt: &mut Attempt, apps: &[AppName]) -> Result<Progress, Fault> {
+    let mut progress = Progress::Done;
+    for name in apps {
+        let app = attempt.operation.app_key(name);
+        if attempt.state.app(&app).is_some_and(|it| !it.removing) {
+            api.store.propose(&api.by(), Action::RemoveApp { app, volumes: false }).await?;
+            attempt.operation.note(format!("removed {name}; its volumes stay"));
+            progress = Progress::Waiting(format!("removing {name}"));
+        }
+    }
+    Ok(progress)
+}
+
+async fn start(api: &Api, attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
+    let is_restored = plan.is_restore && attempt.operation.status == Status::Running;
+    let names: Vec<AppName> =
+        if is_restored { plan.services.values().cloned().collect() } else { plan.stopped.clone() };
+    let mut unready: Vec<AppKey> = names.iter().map(|name| attempt.operation.app_key(name)).collect();
+    unready.retain(|app| !is_ready(&attempt.state, app));
+    let Some(first) = unready.first().cloned() else { return Ok(Progress::Done) };
+
+    if attempt.elapsed() < HEAD_START && unready.iter().any(|app| is_backend(&attempt.state, app)) {
+        unready.retain(|app| is_backend(&attempt.state, app));
+    }
+    for app in unready {
+        if attempt.state.app(&app).is_some_and(|it| it.stopped) {
+            api.store.propose(&api.by(), Action::SetStopped { app, stopped: false }).await?;
+        }
+    }
+    if attempt.elapsed() < READY_WAIT {
+        return waiting(format!("starting {first}"));
+    }
+    attempt.operation.note(format!("warning: {first} is not ready: see `nodectl why {first}`"));
+    Ok(Progress::Done)
+}
+
+fn is_backend(state: &ClusterState, key: &AppKey) -> bool {
+    let release = state.app(key).and_then(|app| state.base_release(app));
+    release.is_some_and(|it| it.spec.processes.keys().any(|name| name.as_str() == "server"))
+}
+
+/// Also true for an app that has nothing to start.
+fn is_ready(state: &ClusterState, key: &AppKey) -> bool {
+    let Some(app) = state.app(key).filter(|app| !app.removing) else { return true };
+    let Some(release) = app.target.and_then(|number| state.release(key, number)) else { return true };
+    let wanted: u32 = release.spec.processes.iter().map(|(name, spec)| app.count(name, spec)).sum();
+    let instances = state
+        .instances_of(key)
+        .filter(|it| it.release == release.number && it.desired == nodectl_model::instance::Desired::Run);
+    !app.stopped
+        && instances
+            .filter(|it| it.is_ready() || (it.observed.has_exited() && it.observed.failures == 0))
+            .count()
+            >= wanted as usize
+}

@@ -1,0 +1,137 @@
+//! `nodectl project backup`, `backups` and `restore`.
+
+use super::{record, template};
+use crate::client::operation::Follower;
+use crate::client::{Client, request};
+use crate::confirm;
+use crate::failure::from_status;
+use crate::output::{Out, OutputArguments, Table, plain, units};
+use clap::Args;
+use nodectl_project::label::label_from;
+use nodectl_proto::v1::{self, project_backups_client::ProjectBackupsClient};
+use serde_json::json;
+
+#[derive(Args, Debug)]
+pub struct ProjectArguments {
+    /// The project
+    project: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct BackupArguments {
+    #[command(flatten)]
+    common: ProjectArguments,
+    /// Stop the project meanwhile, so that volumes on several nodes are of one moment too
+    #[arg(long)]
+    stop: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct RestoreArguments {
+    #[command(flatten)]
+    common: ProjectArguments,
+    /// The backup [default: the newest]
+    #[arg(long)]
+    id: Option<String>,
+    /// Make a new project of this name, and leave the original alone
+    #[arg(long, value_name = "NAME")]
+    to: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub async fn back_up(args: BackupArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.common.output).surviving_reader();
+    let project = label(args.common.project);
+    let id = create(&project, args.stop, client, &out).await?;
+    if out.is_json() {
+        return out.json(&json!({ "project": project, "id": id }));
+    }
+    out.line(format!("made backup {id} of project {project}"))
+}
+
+/// Returns the backup's id.
+pub async fn create(project: &str, stop: bool, client: &Client, out: &Out) -> anyhow::Result<String> {
+    let message =
+        request(v1::BackUpProjectRequest { tenant: String::new(), project: project.to_owned(), stop });
+    let started = ProjectBackupsClient::new(client.channel().await?).create(message).await;
+    follow(started.map_err(from_status)?.into_inner(), client, out).await
+}
+
+pub async fn list(args: ProjectArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = request(v1::GetProjectRequest { tenant: String::new(), project: label(args.project) });
+    let reply = ProjectBackupsClient::new(client.channel().await?).list(message).await;
+
+    let mut table = Table::new(&["ID", "TIME", "STATUS", "IMAGES"]);
+    let mut views = Vec::new();
+    for v1::ProjectBackupView { id, at_ms, status, images, volumes } in
+        reply.map_err(from_status)?.into_inner().backups
+    {
+        let at = units::rfc3339(at_ms);
+        views.push(json!({ "id": id, "at": at, "status": status, "images": images, "volumes": volumes }));
+        let names: Vec<&str> = images.iter().filter_map(|image| image.split('@').next()).collect();
+        table.row(vec![id.into(), at.into(), status.into(), plain(&names.join(" ")).into()]);
+    }
+    if out.is_json() {
+        out.json(&json!({ "backups": views }))
+    } else if views.is_empty() {
+        out.line("no backups yet")
+    } else {
+        out.table(&table)
+    }
+}
+
+pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.common.output).surviving_reader();
+    let project = label(args.common.project);
+    let target = args.to.map_or_else(|| project.clone(), label);
+    let is_copy = target != project;
+    if !is_copy && !args.yes && confirm::is_interactive(&out) {
+        confirm::require(&format!("stop project {project}, and replace its data and releases?"))?;
+    }
+
+    let message = v1::RestoreProjectRequest {
+        tenant: String::new(),
+        project,
+        id: args.id.unwrap_or_default(),
+        new_name: target.clone(),
+    };
+    // It has no deadline, since the server may have to pull images.
+    let started = ProjectBackupsClient::new(client.channel().await?).restore(message).await;
+    let operation = follow(started.map_err(from_status)?.into_inner(), client, &out).await?;
+    if is_copy && !record::get(&target, client).await?.template.is_empty() {
+        out.note(format!("giving {target} its own URLs; if that fails, run `nodectl project set {target}`"));
+        template::deploy(
+            &out,
+            v1::DeployProjectRequest { project: target.clone(), yes: true, ..Default::default() },
+            client,
+        )
+        .await?;
+    }
+
+    if out.is_json() {
+        return out.json_line(&json!({ "project": target, "operation": operation }));
+    }
+    out.line(format!("restored project {target}"))
+}
+
+async fn follow(started: v1::Operation, client: &Client, out: &Out) -> anyhow::Result<String> {
+    let mut follower = Follower::new(out, client, started).announced();
+    let followed = tokio::select! {
+        result = follower.until_over() => Some(result),
+        _ = tokio::signal::ctrl_c() => None,
+    };
+    if followed.transpose()?.is_none() {
+        follower.cancel(false).await?;
+    }
+    follower.check_done()?;
+    Ok(follower.operation.id)
+}
+
+fn label(name: String) -> String {
+    label_from(&name).unwrap_or(name)
+}

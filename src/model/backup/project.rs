@@ -1,0 +1,113 @@
+//! Backups of whole projects. Each names one backup of every volume, and has the project's releases and secrets
+//! in encrypted settings, which reach the store with the cluster's state.
+
+use super::Subject;
+use crate::ClusterState;
+use crate::cluster::records::Record;
+use crate::cluster::settings::SettingChange;
+use crate::ids::{AppKey, Digest};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Both continue with `TENANT/PROJECT/ID`.
+pub const INDEX: &str = "project/backup/";
+pub const CONTENT: &str = "project/backup-content/";
+/// For each project. Every backup keeps its images on disk.
+pub const KEPT_MAX: usize = 20;
+
+static BACKUP: Record<ProjectBackup> = Record::new(INDEX);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectBackup {
+    pub id: String,
+    pub at_ms: u64,
+    /// It stays beyond this time while the store has all its volumes.
+    pub expires_at_ms: u64,
+    pub is_consistent: bool,
+    /// `NAME@DIGEST` by service.
+    pub images: BTreeMap<String, String>,
+    /// Those of the images, their variants and the uploaded files.
+    pub digests: BTreeSet<String>,
+    pub volumes: Vec<Volume>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    /// A service that mounts it.
+    pub service: String,
+    pub name: String,
+    pub slot: u32,
+    /// The path in the store, which a rename of the app keeps.
+    pub repository: String,
+    /// Empty until it is backed up.
+    pub backup_id: String,
+}
+
+/// The part of a backup's keys after [`INDEX`] or [`CONTENT`].
+pub fn path(project: &AppKey, id: &str) -> String {
+    format!("{}/{}/{id}", project.tenant, project.app)
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The newest first.
+    pub fn project_backups(&self, project: &AppKey) -> Vec<ProjectBackup> {
+        let settings = self.settings_under(&format!("{INDEX}{}", path(project, "")));
+        let mut backups: Vec<ProjectBackup> = settings.filter_map(|(_, it)| it.readable(&BACKUP)).collect();
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.at_ms));
+        backups
+    }
+
+    /// The volume whose repository has this backup, unless the backup is gone or damaged.
+    pub fn source_of_backup(&self, volume: &Volume) -> Option<Subject> {
+        let subject = self.repository_subject(&volume.repository)?;
+        let backups = self.catalogue(&self.repository(&self.backup_store()?, &subject));
+        backups.iter().any(|it| it.id == volume.backup_id && !it.is_damaged).then_some(subject)
+    }
+
+    pub fn project_backup_removal<S>(&self, path: &str) -> Vec<SettingChange<S>> {
+        let prefix = format!("{CONTENT}{path}/");
+        let parts = self.settings_under(&prefix).map(|(part, _)| format!("{prefix}{part}"));
+        parts.chain([format!("{INDEX}{path}")]).map(SettingChange::remove).collect()
+    }
+
+    pub fn expired_project_backups(&self, now_ms: u64) -> Vec<SettingChange> {
+        let is_expired = |it: ProjectBackup| {
+            it.expires_at_ms < now_ms
+                && (it.volumes.is_empty()
+                    || it.volumes.iter().any(|volume| self.source_of_backup(volume).is_none()))
+        };
+        let expired =
+            self.settings_under(INDEX).filter(|(_, it)| it.readable(&BACKUP).is_some_and(is_expired));
+        expired.flat_map(|(path, _)| self.project_backup_removal(path)).collect()
+    }
+
+    pub(crate) fn project_backup_images(&self) -> BTreeSet<Digest> {
+        let backups = self.settings_under(INDEX).filter_map(|(_, it)| it.readable(&BACKUP));
+        backups.flat_map(|backup| backup.digests).filter_map(|digest| Digest::new(&digest).ok()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn project_backup_keeps_its_images_until_it_expires() {
+        let digest = format!("sha256:{:064}", 1);
+        let backup =
+            ProjectBackup { expires_at_ms: 10, digests: [digest.clone()].into(), ..ProjectBackup::default() };
+        let mut state = ClusterState::default();
+        state
+            .change_settings(&[
+                SettingChange::json("project/backup/default/shop/a", &backup),
+                SettingChange::set("project/backup-content/default/shop/a/0000", ""),
+            ])
+            .unwrap();
+        assert!(state.is_image_needed(&Digest::new(&digest).unwrap()));
+        assert!(state.expired_project_backups(9).is_empty());
+
+        state.change_settings(&state.expired_project_backups(11)).unwrap();
+        assert!(state.settings.is_empty());
+    }
+}
