@@ -1,5 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod companions;
 mod delays;
 mod listeners;
 mod member;
@@ -22,9 +23,9 @@ use nodectl_base::background;
 pub use pause::VolumePause;
 #[doc(hidden)]
 pub use peers::Peers;
-pub(crate) use scratch::Dump;
 #[doc(hidden)]
 pub use scratch::ScratchOutcome;
+pub(crate) use scratch::{Dump, Scratch};
 pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};

@@ -244,16 +244,26 @@ impl Runtime {
     /// # Cancel safety
     /// If the future is dropped, the start completes and the container is then removed.
     pub async fn start(&self, launch: Launch) -> Result<Container, Error> {
-        self.start_with(launch, false).await
+        self.start_with(launch, Connection::Node).await
     }
 
     /// Like [`start`](Self::start), but the container never has a network interface besides loopback.
     #[doc(hidden)]
     pub async fn start_offline(&self, launch: Launch) -> Result<Container, Error> {
-        self.start_with(launch, true).await
+        self.start_with(launch, Connection::Offline(None)).await
     }
 
-    async fn start_with(&self, launch: Launch, is_offline: bool) -> Result<Container, Error> {
+    /// Like [`start_offline`](Self::start_offline), but on a private network if `port` is given.
+    #[doc(hidden)]
+    pub async fn start_private(
+        &self,
+        launch: Launch,
+        port: Option<crate::network::private::Port>,
+    ) -> Result<Container, Error> {
+        self.start_with(launch, Connection::Offline(port)).await
+    }
+
+    async fn start_with(&self, launch: Launch, connection: Connection) -> Result<Container, Error> {
         if launch.lease.is_some_and(|asked_at| asked_at.age() >= EXCLUSIVE_LIFE) {
             return Err(Error::WordTooOld);
         }
@@ -261,7 +271,7 @@ impl Runtime {
         let (sender, receiver) = oneshot::channel();
         let inner = self.inner.clone();
         self.inner.under_way.spawn(async move {
-            let started = inner.start(launch, is_offline).await;
+            let started = inner.start(launch, connection).await;
             if let Err(Ok(unwanted)) = sender.send(started) {
                 let _ = unwanted.remove().await;
             }
@@ -317,8 +327,14 @@ impl Runtime {
     }
 }
 
+/// The network that a container joins.
+enum Connection {
+    Node,
+    Offline(Option<crate::network::private::Port>),
+}
+
 impl Inner {
-    async fn start(self: Arc<Self>, launch: Launch, is_offline: bool) -> Result<Container, Error> {
+    async fn start(self: Arc<Self>, launch: Launch, connection: Connection) -> Result<Container, Error> {
         let key = format!("{}.{}", launch.instance, launch.attempt);
         let mut order = self.order(&launch, &key)?;
         let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, &order.mounts).await;
@@ -335,7 +351,7 @@ impl Inner {
         }
         let mut remains = self.remains(&key, None);
         let mut shim_ended = None;
-        let started = self.clone().run(&mut order, &mut remains, &launch, is_offline, &mut shim_ended).await;
+        let started = self.clone().run(&mut order, &mut remains, &launch, connection, &mut shim_ended).await;
         // The first container creates the cgroup that has the cap.
         cgroup::protection::apply(&self.base, false);
         if started.is_err() {
@@ -356,7 +372,7 @@ impl Inner {
         order: &mut ContainerConfig,
         remains: &mut Leftovers,
         launch: &Launch,
-        is_offline: bool,
+        connection: Connection,
         shim_ended: &mut Option<JoinHandle<()>>,
     ) -> Result<Container, Error> {
         let failed =
@@ -382,7 +398,7 @@ impl Inner {
             .await
             .unwrap_or_else(|_| Err("the host took too long".to_owned()))
             .map_err(&failed)?;
-        let attachment = self.plug(&remains.key, snapshot.pid, is_offline).await.map_err(&failed)?;
+        let attachment = self.plug(&remains.key, snapshot.pid, connection).await.map_err(&failed)?;
         let address = attachment.map(|a| a.address);
         if let Some(address) = address {
             let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
@@ -407,9 +423,13 @@ impl Inner {
         Ok(Container::new(self.clone(), order.clone(), remains.clone(), &snapshot, address, link))
     }
 
-    async fn plug(&self, key: &str, pid: i32, is_offline: bool) -> Result<Option<Attachment>, String> {
-        if is_offline {
-            let set_up = tokio::task::spawn_blocking(move || crate::network::loopback::set_up(pid)).await;
+    async fn plug(&self, key: &str, pid: i32, connection: Connection) -> Result<Option<Attachment>, String> {
+        if let Connection::Offline(port) = connection {
+            let set_up = tokio::task::spawn_blocking(move || {
+                crate::network::loopback::set_up(pid)?;
+                port.map_or(Ok(()), |port| port.connect(pid))
+            })
+            .await;
             let set_up = set_up.unwrap_or_else(|panic| Err(panic.into()));
             return set_up.map(|()| None).map_err(|error| format!("could not set up its loopback: {error}"));
         }

@@ -1,6 +1,6 @@
 //! Runs the scratch instance of a restore drill, with its health check and uptests, and loads its dumps.
 //!
-//! The container has no network interface but loopback, so it reaches nothing and nothing reaches it; probes
+//! The container has only loopback, and at most a private network with its `companions`; probes
 //! use a socket inside its namespace. It holds a lease, so its shim kills it if this process dies.
 
 use super::tasks::TASK_BIT;
@@ -14,7 +14,8 @@ use nodectl_model::project::Assignment;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{BootTime, Container, ExecSpec, Launch, Mount};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,20 @@ const FAULTY_DUMP: i32 = 65;
 /// A dump that takes longer counts as not loaded.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const LOAD_OUTPUT_BYTES_MAX: u64 = 4096;
+
+/// A container of a drill.
+pub(crate) struct Scratch {
+    /// It opens this container's secrets.
+    pub host: Host,
+    pub name: String,
+    pub assignment: Assignment,
+    pub volumes: Vec<Mount>,
+    pub dumps: Vec<Dump>,
+    pub secrets: Given,
+    pub port: Option<nodectl_runtime::network::private::Port>,
+    /// The names of the containers on its private network.
+    pub peers: Vec<(IpAddr, String)>,
+}
 
 /// A restored dump.
 pub(crate) struct Dump {
@@ -61,7 +76,8 @@ impl ScratchOutcome {
 }
 
 impl Host {
-    /// Starts the instance with `volumes` added to its mounts, checks it and removes it.
+    /// Starts the instance with its volumes, checks it and removes it. A companion has `is_healthy`, which is set once
+    /// its check passes, and keeps running after that.
     ///
     /// # Errors
     /// The node interrupted the run, which therefore says nothing about the instance.
@@ -70,43 +86,46 @@ impl Host {
     /// Must be polled to completion. Use `cancel` to end it early.
     pub(crate) async fn run_scratch(
         &self,
-        drill: u32,
-        assignment: &Assignment,
-        volumes: Vec<Mount>,
-        dumps: &[Dump],
-        secrets: &Given,
+        scratch: &Scratch,
+        is_healthy: Option<&AtomicBool>,
         cancel: &CancellationToken,
     ) -> Result<ScratchOutcome, String> {
+        let Scratch { name, assignment, volumes, dumps, secrets, port, peers, .. } = scratch;
         let began = Instant::now();
         let process = &with_secret_check(assignment, secrets)?;
         let mut launch = self.prepare_task(assignment).await?;
-        launch.mounts.extend(volumes);
+        launch.mounts.extend(volumes.iter().cloned());
         launch.hosts.push((OWN_ADDRESS, launch.hostname.clone()));
         for (address, _) in launch.hosts.iter_mut().filter(|(address, _)| *address == OWN_ADDRESS) {
-            *address = Ipv4Addr::LOCALHOST.into();
+            *address = port.as_ref().map_or(Ipv4Addr::LOCALHOST, |port| port.address()).into();
         }
+        launch.hosts.extend(peers.iter().cloned());
 
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
             return Err("the node is stopping".into());
         }
-        // No app can have this name, so `nodectl logs` never lists the container.
-        let name = format!("_tasks/drill.{drill}");
         let launch = Launch {
             instance: InstanceId(clock::random_u64() | TASK_BIT),
             name: name.clone(),
             lease: Some(BootTime::now()),
             ..launch
         };
-        let container = match self.runtime.start_offline(launch).await {
+        let container = match self.runtime.start_private(launch, port.clone()).await {
             Ok(container) => container,
             Err(error) => {
                 return Ok(ScratchOutcome::failed(format!("it could not start: {}", start_failure(error))));
             }
         };
 
+        let address = port.as_ref().map_or(Ipv4Addr::LOCALHOST, |port| port.address());
         let checks = async {
-            let mut outcome = self.check_scratch(&container, assignment, process, began).await;
+            if let Some(is_healthy) = is_healthy {
+                is_healthy
+                    .store(wait_until_healthy(&container, process, address).await.is_ok(), Ordering::Relaxed);
+                std::future::pending::<()>().await;
+            }
+            let mut outcome = self.check_scratch(&container, assignment, process, address, began).await;
             load_dumps(&container, dumps, secrets, &mut outcome).await;
             outcome
         };
@@ -121,7 +140,7 @@ impl Host {
             outcome = checks => Ok(outcome),
         };
 
-        let log_dir = self.runtime.log_dir(&name).unwrap_or_default();
+        let log_dir = self.runtime.log_dir(name).unwrap_or_default();
         let log_tail = nodectl_runtime::logs::reader::last_words(&log_dir, container.key(), LAST_WORDS);
         remove(&container).await;
         let _ = tokio::fs::remove_dir_all(&log_dir).await;
@@ -139,9 +158,10 @@ impl Host {
         container: &Container,
         assignment: &Assignment,
         process: &ProcessSpec,
+        address: Ipv4Addr,
         began: Instant,
     ) -> ScratchOutcome {
-        if let Err(failure) = wait_until_healthy(container, process).await {
+        if let Err(failure) = wait_until_healthy(container, process, address).await {
             return ScratchOutcome::failed(failure);
         }
         let mut outcome = ScratchOutcome { start_time: began.elapsed(), ..ScratchOutcome::default() };
@@ -169,7 +189,7 @@ impl Host {
 }
 
 /// The process, with the secrets in the arguments of its health check.
-pub(super) fn with_secret_check(assignment: &Assignment, secrets: &Given) -> Result<ProcessSpec, String> {
+fn with_secret_check(assignment: &Assignment, secrets: &Given) -> Result<ProcessSpec, String> {
     let mut process = assignment.process().ok_or("its process is not defined in its release")?.clone();
     if let Check::Command { command } = &mut process.health.check {
         *command = with_secrets(command, secrets);
@@ -217,10 +237,14 @@ async fn hold_lease(container: &Container) -> nodectl_runtime::Exit {
     }
 }
 
-async fn wait_until_healthy(container: &Container, process: &ProcessSpec) -> Result<(), String> {
+async fn wait_until_healthy(
+    container: &Container,
+    process: &ProcessSpec,
+    address: Ipv4Addr,
+) -> Result<(), String> {
     let (health, began) = (&process.health, Instant::now());
     loop {
-        let reason = match probe(container, process).await {
+        let reason = match probe(container, process, address).await {
             Answer::Well | Answer::Degraded(_) => return Ok(()),
             Answer::Maintenance(reason) | Answer::Unwell(reason) | Answer::Failed(reason) => reason,
         };
@@ -233,7 +257,7 @@ async fn wait_until_healthy(container: &Container, process: &ProcessSpec) -> Res
     }
 }
 
-async fn probe(container: &Container, process: &ProcessSpec) -> Answer {
+async fn probe(container: &Container, process: &ProcessSpec, address: Ipv4Addr) -> Answer {
     let health = &process.health;
     if let Check::Command { command } = &health.check {
         let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
@@ -241,7 +265,7 @@ async fn probe(container: &Container, process: &ProcessSpec) -> Answer {
     }
     let Some(port) = health.target.port.or(process.port) else { return Answer::Well };
 
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let address = SocketAddr::from((address, port));
     let connecting = async { container.loopback_socket().await?.connect(address).await };
     match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
         (Err(error), _) => Answer::Failed(error.to_string()),

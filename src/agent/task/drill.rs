@@ -2,7 +2,7 @@
 
 use super::executor::to_run;
 use super::run::SentSecrets;
-use crate::containers::{Dump, Host, ScratchOutcome};
+use crate::containers::{Dump, Host, Scratch, ScratchOutcome};
 use nodectl_model::app::volume::Source;
 use nodectl_model::task::Task;
 use nodectl_proto::v1;
@@ -24,8 +24,31 @@ pub async fn run_drill(
     task: v1::DelegatedTask,
     (drill, slot): (u32, u32),
     dumps: BTreeMap<String, &'static str>,
+    companions: Vec<v1::DrillCompanion>,
     cancel: CancellationToken,
 ) -> Result<ScratchOutcome, String> {
+    let main = prepare(containers.clone(), task, (drill, slot), &dumps, &BTreeMap::new())?;
+    let mut others = Vec::new();
+    for v1::DrillCompanion { process, volumes } in companions {
+        others.push(prepare(
+            containers.clone(),
+            process.unwrap_or_default(),
+            (drill, 1),
+            &BTreeMap::new(),
+            &volumes,
+        )?);
+    }
+    main.run_with(others, &cancel).await
+}
+
+/// `scratch_names` has the scratch volumes whose names differ from those of the process's volumes.
+fn prepare(
+    containers: Host,
+    task: v1::DelegatedTask,
+    (drill, slot): (u32, u32),
+    dumps: &BTreeMap<String, &'static str>,
+    scratch_names: &BTreeMap<String, String>,
+) -> Result<Scratch, String> {
     let record = Task { id: task.id.clone(), ..Task::default() };
     let mut run = to_run(task).map_err(|failure| failure.0)?;
 
@@ -38,7 +61,14 @@ pub async fn run_drill(
     let (mut volumes, mut restored_dumps) = (Vec::new(), Vec::new());
     for mount in &process.mounts {
         let Some(name) = mount.volume_name() else { continue };
-        let folder = containers.volumes().scratch_folder(drill, name);
+        let scratch_name = scratch_names.get(name).map_or(name, String::as_str);
+        if mount.is_shared() {
+            containers
+                .volumes()
+                .share_scratch(drill, scratch_name)
+                .map_err(|error| format!("could not share a scratch volume: {error}"))?;
+        }
+        let folder = containers.volumes().scratch_folder(drill, scratch_name);
         let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
         let source = MountSource::Volume { folder };
         volumes.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
@@ -54,5 +84,16 @@ pub async fn run_drill(
     let secrets = run.secrets.unwrap_or_default();
     let containers = containers.with_secrets(Arc::new(SentSecrets(secrets.clone())));
 
-    containers.run_scratch(drill, &assignment, volumes, &restored_dumps, &secrets, &cancel).await
+    // No app can have this name, so `nodectl logs` never lists the container.
+    let name = format!("_tasks/drill.{drill}");
+    Ok(Scratch {
+        host: containers,
+        name,
+        assignment,
+        volumes,
+        dumps: restored_dumps,
+        secrets,
+        port: None,
+        peers: Vec::new(),
+    })
 }

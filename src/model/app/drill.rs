@@ -7,7 +7,7 @@ use super::volume::VolumeRecord;
 use super::{App, ProcessSpec, Release};
 use crate::ClusterState;
 use crate::backup::Backup;
-use crate::cluster::features::LEVEL_4;
+use crate::cluster::features::{LEVEL_4, LEVEL_5};
 use crate::cluster::records::DRILL;
 use crate::cluster::settings::SettingChange;
 use crate::database::Database;
@@ -32,7 +32,7 @@ pub struct DrillTarget {
     pub release: Arc<Release>,
     pub process: ProcessName,
     pub slot: u32,
-    /// Never empty. Each has its newest backup, if there is one.
+    /// Empty only for a companion. Each has its newest backup, if there is one.
     pub volumes: Vec<(Arc<VolumeRecord>, Option<Backup>)>,
 }
 
@@ -210,6 +210,42 @@ impl ClusterState {
             volumes,
         });
         targets.collect()
+    }
+
+    /// One instance of each other running service in the target's project. These may have no volumes.
+    pub fn drill_companions(&self, target: &DrillTarget) -> Vec<DrillTarget> {
+        let key = &target.release.app;
+        let project = target.release.spec.project_name();
+        if project.is_none() || self.feature_level < LEVEL_5 {
+            return Vec::new();
+        }
+
+        let mut companions = Vec::new();
+        for app in self.apps_of(&key.tenant).filter(|app| app.key != *key && !app.removing && !app.stopped) {
+            let release = app.serving.and_then(|number| self.release(&app.key, number));
+            let Some(release) = release.filter(|it| it.spec.project_name() == project) else { continue };
+            let Some(process) = release.spec.named_process() else { continue };
+            let spec = &release.spec.processes[process];
+            // A task that has finished must not run again on the restored data.
+            let has_finished =
+                self.instances_of(&app.key).any(|it| it.observed.has_exited() && it.observed.failures == 0);
+            if spec.once || has_finished || spec.backups.values().any(|it| it.skips_drills) {
+                continue;
+            }
+
+            let keys = spec.volume_keys(&app.key, 1);
+            let volumes = keys
+                .iter()
+                .filter_map(|key| Some((self.volumes.get(key)?.clone(), self.latest_backup(key))))
+                .collect();
+            companions.push(DrillTarget {
+                release: release.clone(),
+                process: process.clone(),
+                slot: 1,
+                volumes,
+            });
+        }
+        companions
     }
 
     /// The members share one archive, so they have one drill. Its base backup stands for the archive.

@@ -111,6 +111,7 @@ impl Drills {
             process,
             (number, request.slot),
             dumps,
+            request.companions,
             cancel,
         ));
         let outcome = background::spawn(async move {

@@ -36,6 +36,8 @@ mod links;
 pub(crate) mod loopback;
 mod netlink;
 mod nft;
+#[doc(hidden)]
+pub mod private;
 mod records;
 mod rule;
 mod rules;

@@ -1,6 +1,6 @@
 //! The throwaway volumes of a restore drill, in `.scratch/DRILL/NAME/`.
 
-use super::{CONTENT, DiskSpace, Volumes, remove_all};
+use super::{CONTENT, DiskSpace, SHARED, Volumes, remove_all};
 use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -20,6 +20,11 @@ impl Volumes {
         let _guard = SHARED_DIRECTORY.lock();
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         Ok(folder)
+    }
+
+    /// Lets several containers mount a scratch volume.
+    pub fn share_scratch(&self, drill: u32, name: &str) -> io::Result<()> {
+        fs::write(self.scratch_folder(drill, name)?.join(SHARED), "")
     }
 
     /// The path to restore a scratch volume's files to. It does not exist yet.

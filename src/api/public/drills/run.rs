@@ -7,12 +7,14 @@ use nodectl_controller::backups::Access;
 use nodectl_controller::drills::Driller;
 use nodectl_model::ClusterState;
 use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::Subject;
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_model::task::Limits;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::{self, node_drills_client::NodeDrillsClient};
 use nodectl_scheduler::task::{self, Requirements};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 /// The nodes to try. Only a node knows whether its disk has space.
@@ -30,12 +32,22 @@ impl Driller for Api {
         let size_bytes = target.backups().fold(0, |sum: u64, (_, it)| sum.saturating_add(it.size_bytes));
         tracing::info!(instance = target.name(), "starting a restore drill");
 
-        let work = Box::pin(self.drill_on_some_node(&state, target, size_bytes));
-        let (description, need) = (format!("restore drill of {}", target.name()), target.spec().need());
-        let drill = match self.within_quota(&target.release.app, description, need.memory_bytes, work).await {
+        let companions = state.drill_companions(target);
+        let mut result = self.drill_within_quota(&state, target, &companions).await;
+        // A project may not fit on one node. Without its companions, only a pass proves anything.
+        if result.is_err()
+            && !companions.is_empty()
+            && let Ok(alone) = self.drill_within_quota(&state, target, &[]).await
+            && alone.1.failure.is_empty()
+        {
+            result = Ok(alone);
+        }
+        let is_disturbed =
+            companions.iter().chain([target]).any(|it| self.has_job_on_repositories(&state, it));
+        let drill = match result {
             Err(message) => Drill { verdict: Verdict::NotRun, message, ..Drill::default() },
             // A restore takes no lock, so a prune can delete a file that it was about to read.
-            Ok((_, reply)) if reply.restore_ms == 0 && self.has_job_on_repositories(&state, target) => {
+            Ok((_, reply)) if reply.restore_ms == 0 && is_disturbed => {
                 let message = "another job changed the repository during the restore".into();
                 Drill { verdict: Verdict::NotRun, message, output: reply.output, ..Drill::default() }
             }
@@ -65,17 +77,36 @@ impl Driller for Api {
 }
 
 impl Api {
+    async fn drill_within_quota(
+        &self,
+        state: &ClusterState,
+        target: &DrillTarget,
+        companions: &[DrillTarget],
+    ) -> Result<(String, v1::NodeDrillReply), String> {
+        let memory_bytes: u64 =
+            companions.iter().chain([target]).map(|it| it.spec().need().memory_bytes).sum();
+        let work = Box::pin(self.drill_on_some_node(state, target, companions, memory_bytes));
+        self.within_quota(
+            &target.release.app,
+            format!("restore drill of {}", target.name()),
+            memory_bytes,
+            work,
+        )
+        .await
+    }
+
     /// Returns the name of the node that ran the drill and its reply, or the reasons that none did.
     async fn drill_on_some_node(
         &self,
         state: &ClusterState,
         target: &DrillTarget,
-        size_bytes: u64,
+        companions: &[DrillTarget],
+        memory_bytes: u64,
     ) -> Result<(String, v1::NodeDrillReply), String> {
-        let request = self.drill_request(state, target, size_bytes)?;
+        let request = self.drill_request(state, target, companions)?;
         let image = self.host.image(&target.release.image).await.map_err(|error| error.to_string())?;
         let mut needs = Requirements {
-            memory_bytes: target.spec().need().memory_bytes,
+            memory_bytes,
             placement: Some(target.spec().placement.clone()),
             platform: Some(image.platform),
             // Another node spares the live instance's disk, and is where a real recovery would run.
@@ -93,7 +124,10 @@ impl Api {
             };
 
             let name = state.nodes.get(&node).map(|node| node.name.to_string()).unwrap_or_default();
-            let images = Vec::from_iter(state.images_on(&target.release, node));
+            let mut images = Vec::from_iter(state.images_on(&target.release, node));
+            for companion in companions {
+                images.extend(state.images_on(&companion.release, node));
+            }
             match self.drill_on(node, &images, request.clone()).await {
                 Ok(reply) => return Ok((name, reply)),
                 Err(reason) => reasons.push(format!("{name}: {reason}")),
@@ -118,24 +152,43 @@ impl Api {
         &self,
         state: &ClusterState,
         target: &DrillTarget,
-        size_bytes: u64,
+        companions: &[DrillTarget],
     ) -> Result<v1::NodeDrillRequest, String> {
         let vault = self.vault.as_ref().ok_or("this node cannot decrypt secrets")?;
         let access = Access::open(state, vault).map_err(|failure| failure.message)?;
-        let restores = target.backups().map(|(record, backup)| {
+        // Two apps may use the same name for different volumes.
+        let scratch_name = |key: &VolumeKey| match target.volumes.iter().any(|(record, _)| record.key == *key)
+        {
+            true => key.name.clone(),
+            false => format!("{}.{}", key.app.app, key.name),
+        };
+        let backups = companions.iter().chain([target]).flat_map(|it| it.backups());
+        let backups: BTreeMap<_, _> = backups.map(|(record, backup)| (&record.key, backup)).collect();
+        let size_bytes = backups.values().fold(0, |sum: u64, it| sum.saturating_add(it.size_bytes));
+        let restores = backups.into_iter().map(|(key, backup)| {
             let restore = v1::RestoreDirectoryJob {
-                repository: state.repository_path(&Subject::Volume(record.key.clone())),
+                repository: state.repository_path(&Subject::Volume(key.clone())),
                 snapshot: backup.id.clone(),
                 directory: String::new(),
             };
             let job = access.unchecked_job(Operation::RestoreDirectory(restore));
-            (record.key.name.clone(), self.host.narrow_backup_job(job))
+            (scratch_name(key), self.host.narrow_backup_job(job))
+        });
+
+        let companions = companions.iter().map(|it| {
+            let run = Run::new(&it.release, &it.process, it.spec(), v1::ExecStart::default());
+            let keys = it.spec().volume_keys(&it.release.app, it.slot);
+            v1::DrillCompanion {
+                process: Some(self.delegated_task(state, TASK_ID, run, Limits::default())),
+                volumes: keys.iter().map(|key| (key.name.clone(), scratch_name(key))).collect(),
+            }
         });
 
         let run = Run::new(&target.release, &target.process, target.spec(), v1::ExecStart::default());
         Ok(v1::NodeDrillRequest {
             process: Some(self.delegated_task(state, TASK_ID, run, Limits::default())),
             slot: target.slot,
+            companions: companions.collect(),
             restores: restores.collect(),
             dumps: target
                 .backups()
