@@ -13,6 +13,7 @@ mod dialogs;
 mod edits;
 mod jobs;
 mod operations;
+mod project;
 mod projects;
 mod quota;
 mod receivers;
@@ -60,6 +61,8 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
         dependencies::open_dialog(action, context)
     } else if operations::ACTIONS.contains(&action) {
         operations::open_dialog(action, context)
+    } else if project::ACTIONS.contains(&action) {
+        Box::pin(project::open_dialog(action, context)).await
     } else if stacks::ACTIONS.contains(&action) {
         Box::pin(stacks::open_dialog(action, context)).await
     } else if volumes::ACTIONS.contains(&action) {
@@ -84,6 +87,10 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
             Err(error) => Err(error),
         },
         "plan" if projects::is_project(context) => match Box::pin(projects::plan(context)).await {
+            Ok(response) => return response,
+            Err(error) => Err(error),
+        },
+        _ if project::ACTIONS.contains(&action) => match Box::pin(project::perform(action, context)).await {
             Ok(response) => return response,
             Err(error) => Err(error),
         },

@@ -54,7 +54,7 @@ pub(super) async fn plan(context: &Context) -> Result<Response<Body>, Status> {
     Ok(super::respond(context, Ok(Outcome::Dialog(dialog))))
 }
 
-fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
+pub(super) fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
     let mut variables = deploy::variables(context.field("variables"))?;
     for (name, value) in &context.fields.0 {
         // An empty field keeps the default, the generated value or that of the last deploy.
@@ -76,7 +76,7 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
 }
 
 /// `shown` are the warnings that the user has confirmed.
-async fn record(
+pub(super) async fn record(
     build: Arc<Build>,
     shown: Vec<String>,
     mut replies: Replies<v1::DeployProjectOutput>,

@@ -34,7 +34,10 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
         let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
         let metrics = usage.apps.iter().find(|it| it.app == name).and_then(|it| it.figures);
         html! { tr id={ "app-" (name) } {
-            td { (link("apps", name)) }
+            td {
+                (link("apps", name))
+                @if let Some(project) = &status.project { span class="dim" { " in " (link("projects", &project.name)) } }
+            }
             td { (badge(states::app(status))) }
             td { (ready) " of " (wanted) }
             td { @if let Some(release) = &status.release { "v" (release.number) } }

@@ -21,6 +21,7 @@ mod new_app;
 mod nodes;
 mod operations;
 mod overview;
+mod project;
 pub(crate) mod projects;
 mod releases;
 mod rollout;
@@ -110,6 +111,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("apps", "") => apps::render(context).await,
         ("apps", target) => app::render(context, target).await,
         ("new", "") => new_app::render(context).await,
+        ("projects", name) if !name.is_empty() => Box::pin(project::render(context, name)).await,
         ("stacks", "") => Box::pin(stacks::render(context)).await,
         ("builds", id) => builds::render(context, id),
         ("tasks", id) => tasks::render(context, id).await,

@@ -75,6 +75,10 @@ async fn catalogue(context: &Context) -> Markup {
         return html! { div class="blank" {
             h2 { "No templates yet" }
             p { "An administrator adds a catalogue with " code { "nodectl template add URL" } "." }
+            @if context.identity().is_administrator {
+                (widgets::command("nodectl template add https://github.com/Dokploy/templates"))
+                (widgets::command("nodectl template add https://github.com/coollabsio/coolify"))
+            }
         } };
     }
 

@@ -217,6 +217,13 @@ impl Day<'_> {
         self.submit("main form", &[("variable.GREETING", "welcome")]);
         self.confirms_the_project("wiki");
         self.serves_with("wiki-web", "welcome");
+
+        self.open("projects/wiki");
+        self.browser.sees("Values: GREETING");
+        self.act("project-backup", &[], "Started operation");
+        self.open("projects/wiki");
+        self.browser.click("[data-dialog*='/do/project-restore']");
+        self.browser.sees("Its present data moves to the trash");
     }
 
     fn confirms_the_project(&self, project: &str) {

@@ -1,0 +1,74 @@
+//! The actions on a project's page: values, updates, backups and restores.
+
+use super::dialogs::{checkbox, dialog, dialog_url};
+use super::{Outcome, builds, is_checked, projects, respond};
+use crate::pages::{self, Context};
+use crate::widgets::{self, input, quote};
+use http::Response;
+use maud::{Markup, html};
+use nodectl_proto::{rpc, v1};
+use tonic::Status;
+use tonic::body::Body;
+
+pub(super) const ACTIONS: [&str; 4] = ["project-set", "project-update", "project-backup", "project-restore"];
+
+pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
+    let project = context.field("project");
+    let mut command = format!("{} {}", action.replace('-', " "), quote(project));
+    let (verb, body) = match action {
+        "project-backup" => ("Back up", checkbox("stop", "Stop the project meanwhile (--stop)", false)),
+        "project-restore" => {
+            command = format!("{command} --id {}", quote(context.field("id")));
+            let body = html! {
+                p { "The project stops, and starts as it was at the backup. Its present data moves to the trash." }
+                (input("Make a copy instead; its Set values then gives it its own URLs", "to", "", "a new name", false))
+            };
+            ("Restore", body)
+        }
+        _ => {
+            let summary =
+                context.client.write(rpc::projects::INSPECT, deploy_request(action, context)?).await?;
+            let body = html! {
+                (pages::projects::summary(&summary))
+                label { "Values" textarea name="variables" rows="3" spellcheck="false" placeholder="KEY=value, one a line" {} }
+                @if summary.template.is_some() { (input("Domain", "host", "", "unchanged", false)) }
+                pre class="output" role="log" tabindex="0" aria-label="Output" {}
+            };
+            (if action == "project-update" { "Update" } else { "Change" }, body)
+        }
+    };
+    Ok(dialog(&format!("{verb} {project}"), &dialog_url(context), body, &command, verb, verb == "Restore"))
+}
+
+pub(super) async fn perform(action: &str, context: &Context) -> Result<Response<Body>, Status> {
+    let field = |name: &str| context.field(name).trim().to_owned();
+    let project = field("project");
+    let tenant = String::new();
+    let operation = match action {
+        "project-backup" => {
+            let request = v1::BackUpProjectRequest { tenant, project, stop: is_checked(context, "stop") };
+            context.client.write(rpc::project_backups::CREATE, request).await?
+        }
+        "project-restore" => {
+            let request =
+                v1::RestoreProjectRequest { tenant, project, id: field("id"), new_name: field("to") };
+            context.client.write(rpc::project_backups::RESTORE, request).await?
+        }
+        _ => {
+            let replies =
+                context.client.start(rpc::projects::DEPLOY, deploy_request(action, context)?).await?;
+            let build = context.builds.begin(context, &project, None);
+            return Ok(builds::detach(
+                context,
+                build.clone(),
+                Box::pin(projects::record(build, Vec::new(), replies)),
+            ));
+        }
+    };
+    let message = format!("Started operation {}.", operation.id);
+    Ok(respond(context, Ok(Outcome::Moved(message, widgets::url("operations", &[])))))
+}
+
+fn deploy_request(action: &str, context: &Context) -> Result<v1::DeployProjectRequest, Status> {
+    Ok(v1::DeployProjectRequest { update: action == "project-update", ..projects::request(context)? })
+}
