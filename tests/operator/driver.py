@@ -285,6 +285,13 @@ class Driver:
         commit = self.after.apps[MEMBERS[0]].source
         self.nodectl("deploy", "-f", write_compose_file(Path("compose.yaml"), commit))
 
+    def project_backup(self, how: str) -> None:
+        options = ["--stop"] if how == "stopped" else []
+        self.nodectl("project", "backup", PROJECT, *options)
+
+    def project_restore(self, project: str) -> None:
+        self.nodectl("project", "restore", project)
+
     def project_rm(self, volumes: str) -> None:
         options = ["--volumes"] if volumes == "delete-volumes" else []
         self.nodectl("project", "rm", PROJECT, *options)

@@ -6,7 +6,16 @@ from typing import TypeVar
 
 from model import predict
 from state import State
-from steps import APPS, BACKUP, FEATURES, RELEASE, VERBS, Step
+from steps import (
+    APPS,
+    BACKUP,
+    FEATURES,
+    FIRST_SLOW_SEED,
+    RELEASE,
+    SLOW_VERBS,
+    VERBS,
+    Step,
+)
 
 T = TypeVar("T")
 # Most arguments make no sense in a given state, so a verb gets several attempts before another is chosen.
@@ -16,6 +25,8 @@ ATTEMPTS = 40
 def generate(seed: int, count: int, without: Collection[str] = ()) -> list[Step]:
     """`without` names verbs and features to leave out."""
     random = Random(seed)
+    if seed < FIRST_SLOW_SEED:
+        without = {*without, *SLOW_VERBS}
     # Leaving out some features and apps brings the others together more often.
     features = [it for it in FEATURES if it == "deploys" or random.random() < 0.6]
     absent = APPS[pick(random, [1, 2, 2]) :]

@@ -22,10 +22,10 @@ import trial
 from failure import Rule
 from generate import generate
 from shrink import shrink
-from steps import FEATURES, VERBS, Step, parse
+from steps import FEATURES, SLOW_VERBS, VERBS, Step, parse
 
 ROOT = Path(__file__).resolve().parents[2]
-# Together they use every verb, and take about two minutes on two cores.
+# Together they use every verb but the slow ones, and take about two minutes on two cores.
 FIXED_SEEDS = [7, 96, 259, 284, 285]
 STEPS = 35
 
@@ -86,7 +86,8 @@ def step_lists(options: argparse.Namespace) -> Iterator[tuple[str, list[Step]]]:
         yield from map(of_seed, options.seeds or FIXED_SEEDS)
     else:
         lists = [of_seed(seed) for seed in FIXED_SEEDS]
-        unused = set(VERBS) - {step.verb for _, steps in lists for step in steps}
+        used = {step.verb for _, steps in lists for step in steps}
+        unused = set(VERBS) - SLOW_VERBS - used
         if unused:
             sys.exit(f"the fixed seeds never use {sorted(unused)}: choose others")
         yield from lists

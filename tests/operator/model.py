@@ -355,6 +355,25 @@ class Rules:
         for name in MEMBERS:
             self.release(name, self.next_commit(name, change, FIRST_COMPOSE_FILE))
 
+    def project_backup(self, _how: str) -> None:
+        apps = {name: deepcopy(self.app(name)) for name in MEMBERS}
+        volume = self.mounted(MEMBERS[0], "data")
+        volume.newest_backup = None
+        self.state.project_backup = (apps, dict(volume.files))
+
+    def project_restore(self, _project: str) -> None:
+        """Unlike a rollback, it also takes back edits and secrets."""
+        if self.state.project_backup is None:
+            raise NotApplicable
+        apps, files = deepcopy(self.state.project_backup)
+        for name, app in apps.items():
+            variables = [*app.variables.values(), *app.release.variables.values()]
+            plain = {it.value for it in variables if not it.is_secret}
+            require(not plain & self.state.secrets)
+            app.history = {self.step.number: app.release}
+            self.state.apps[name] = app
+        self.state.volumes[MEMBERS[0], "data"] = Volume(files)
+
     def project_rm(self, volumes: str) -> None:
         for name in MEMBERS:
             self.remove(name, volumes)

@@ -94,6 +94,8 @@ class State:
     volumes: dict[VolumeName, Volume] = field(default_factory=dict)
     # By the number of the step that made each.
     backups: dict[int, Backup] = field(default_factory=dict)
+    # The members and their files in the project's newest backup.
+    project_backup: tuple[dict[str, App], dict[str, str]] | None = None
     # The apps, also removed ones, that have had a volume, and so have automatic backups.
     names_with_data: set[str] = field(default_factory=set)
     # The values that no command may print.

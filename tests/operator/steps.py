@@ -77,6 +77,8 @@ FEATURES: dict[str, dict[str, Verb]] = {
     "projects": {
         "compose": (4, [("page", "hostname")]),
         "project-rm": (1, [("keep-volumes", "delete-volumes")]),
+        "project-backup": (3, [("running", "stopped")]),
+        "project-restore": (3, [(PROJECT,)]),
     },
     "names": {
         "rename": (3, [APPS, APPS]),
@@ -88,6 +90,9 @@ FEATURES: dict[str, dict[str, Verb]] = {
     },
 }
 VERBS = {name: verb for verbs in FEATURES.values() for name, verb in verbs.items()}
+# These stop a whole project, so the low seeds of CI leave them out.
+SLOW_VERBS = {"project-backup", "project-restore"}
+FIRST_SLOW_SEED = 1000
 
 
 @dataclass(frozen=True)
