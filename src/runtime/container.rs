@@ -280,6 +280,14 @@ impl Container {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
+    /// Opens its network namespace; `None` if it has ended.
+    #[doc(hidden)]
+    pub fn network_namespace(&self) -> Option<crate::network::Namespace> {
+        let namespace = crate::network::Namespace::of_process(self.pid()).ok();
+        // Checked after the open, in case the pid has been reused.
+        namespace.filter(|_| crate::host::sys::is_alive(self.pid(), self.start_time()))
+    }
+
     /// Creates a socket in its network, through which to reach its loopback interface.
     #[doc(hidden)]
     pub async fn loopback_socket(&self) -> std::io::Result<tokio::net::TcpSocket> {

@@ -17,6 +17,7 @@ mod compose;
 mod containers;
 mod dashboard;
 mod deploys;
+mod direct;
 mod disasters;
 mod disks;
 mod dns;

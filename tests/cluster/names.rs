@@ -251,6 +251,9 @@ fn tcp_connections_survive_node_restart_and_reconnect_after_proxy_kill() {
         node.kill();
         echoes(&mut stream, b"while the node is away").expect("goes on");
         converses(&inside, db).expect("new ones too");
+        // Without the node, a new connection passes the proxy.
+        let mut proxied = inside.connect(db).expect("connects");
+        greeting(&mut proxied).expect("joined");
         inside.address("db");
         node.start_again(&[]);
         echoes(&mut stream, b"adopted").expect("goes on");
@@ -259,7 +262,7 @@ fn tcp_connections_survive_node_restart_and_reconnect_after_proxy_kill() {
         let proxy =
             node.processes().into_iter().find(|(_, line)| line.split_whitespace().nth(1) == Some("proxy"));
         signal(proxy.expect("a proxy").0, libc::SIGKILL);
-        let error = stream.read(&mut [0; 1]).expect_err("a reset, not an end").kind();
+        let error = proxied.read(&mut [0; 1]).expect_err("a reset, not an end").kind();
         assert_eq!(error, ErrorKind::ConnectionReset);
 
         wait_for("the next proxy", 20, || converses(&inside, db).map_err(|error| error.to_string()));

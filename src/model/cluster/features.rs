@@ -94,6 +94,10 @@ impl ClusterState {
 
         self.feature_level = level;
         self.start_audit_chains();
+        if level >= LEVEL_5 {
+            // Their entries in the routing table depend on the level.
+            fx.touched.apps.extend(self.apps.keys().cloned());
+        }
         if !self.nodes.is_empty() {
             fx.event(
                 EventKind::NodeChanged,

@@ -35,7 +35,7 @@ impl Changed {
     /// snapshot install. The cost is proportional to the change, and no change tracking is needed.
     pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
         let mut changed = Changed::default();
-        if crate::ingress::domain_differs(old, new) {
+        if crate::ingress::domain_differs(old, new) || old.feature_level != new.feature_level {
             changed.apps.extend(new.apps.keys().cloned());
         }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));

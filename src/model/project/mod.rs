@@ -12,10 +12,12 @@ use super::app::secret::SecretId;
 use super::app::trash;
 use super::app::volume::VolumeRecord;
 use super::app::{App, AppSpec, ProcessSpec, Release, Stage, Strategy};
+use super::cluster::features::LEVEL_5;
 use super::cluster::node::{Node, NodeStatus};
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion};
 use super::instance::{Desired, Instance, Phase};
 use super::internal::tcp_services;
+use super::routes::direct::DirectRules;
 use super::routes::internal::Internal;
 use super::routes::project::ProjectService;
 use super::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
@@ -269,6 +271,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         callers: state.caller_policy(key),
         egress: state.egress_ranges(app),
         slots: instances::named_slots(state, app),
+        direct: (state.feature_level >= LEVEL_5).then(|| direct_rules(spec)),
     };
     if let Some(database) = state.postgres(key) {
         databases::route_by_role(state, database, &mut services, &mut internal.slots);
@@ -280,6 +283,17 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     }
     rules.extend(state.domain_rules(key, spec));
     Some(AppPart { rules, internal, services })
+}
+
+fn direct_rules(spec: &AppSpec) -> DirectRules {
+    let mut rules = DirectRules::default();
+    for (name, process) in &spec.processes {
+        let policy = process.autoscale.as_ref();
+        if policy.is_some_and(|it| it.min == 0 || it.concurrency.is_some() || it.rate_milli.is_some()) {
+            rules.proxied.insert(name.clone());
+        }
+    }
+    rules
 }
 
 /// The target release comes first, because its instances may need their names to become ready.

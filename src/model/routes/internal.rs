@@ -2,6 +2,7 @@
 //! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
 use super::super::ids::{AppKey, ProcessName};
+use super::direct::DirectRules;
 use super::instances::NamedSlots;
 use super::policy::CallerPolicy;
 use super::project::ProjectService;
@@ -53,6 +54,10 @@ pub struct Internal {
     #[doc(hidden)]
     #[serde(default)]
     pub slots: NamedSlots,
+    /// `None` below feature level 5, where a node may return to a version that would never close a direct path.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct: Option<DirectRules>,
 }
 
 impl Internal {

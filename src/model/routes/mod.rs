@@ -6,6 +6,8 @@
 pub mod assets;
 pub mod counted;
 #[doc(hidden)]
+pub mod direct;
+#[doc(hidden)]
 pub mod instances;
 pub mod internal;
 pub mod matcher;

@@ -70,7 +70,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     if is_root && let Err(confined) = preflight::check_privileges() {
         checks.push(Check::new("root", confined.problem).fail_if(true, preflight::PRIVILEGES_FIX));
     } else if is_root {
-        checks.extend([runtime.block_on(user_namespaces(dir)), container_network()]);
+        checks.extend([runtime.block_on(user_namespaces(dir)), container_network(), direct_path()]);
         checks.extend(super::neighbours::network_checks());
         checks.push(binary());
         if crate::keys::is_wrapped(data_dir) {
@@ -188,6 +188,20 @@ fn container_network() -> Check {
     let problem = preflight::try_network().err().map(chain);
     Check::new("network", problem.as_deref().unwrap_or("bridges and nftables work"))
         .fail_if(problem.is_some(), "load the kernel modules bridge, veth and nf_tables")
+}
+
+fn direct_path() -> Check {
+    match network::probe_direct_path() {
+        Ok(()) => Check::new("direct", "containers on this node can connect to each other without the proxy"),
+        Err(error) => Check::new(
+            "direct",
+            format!("containers connect through the proxy, and only by TCP: {error}"),
+        )
+        .warn_if(
+            true,
+            "use a kernel with CONFIG_NFT_FWD_NETDEV, CONFIG_NF_CT_NETLINK and CONFIG_INET_DIAG_DESTROY",
+        ),
+    }
 }
 
 fn port(address: SocketAddr, is_node_running: bool) -> Check {

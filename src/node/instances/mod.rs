@@ -61,6 +61,11 @@ impl Instances {
         let adopted = containers.adopt().await;
         let in_use = adopted.iter().map(|found| format!("{}.{}", found.instance, found.attempt)).collect();
         context.network.sweep(&in_use).await?;
+        for found in &adopted {
+            if let Some(container) = containers.running(found.instance) {
+                context.direct.adopt(&container).await;
+            }
+        }
         Ok(Self { runtime, containers, leases, adopted, exits })
     }
 
@@ -83,7 +88,7 @@ impl Instances {
         let (agent, work) = nodectl_agent::spawn(
             nodectl_agent::Config { acted_file, drain: DRAIN },
             Arc::new(containers),
-            Arc::new(ProxyGate(context.supervisor.clone())),
+            Arc::new(ProxyGate::new(context)),
             Reports { state_source: source.clone(), node, name: context.name.clone() },
             adopted,
             assignments,
@@ -106,7 +111,7 @@ impl Instances {
 
 /// Takes every instance out of routing and stops it.
 pub(crate) async fn drain_and_stop(context: &Context, containers: &containers::Host) {
-    containers.drain_and_stop(&ProxyGate(context.supervisor.clone()), DRAIN).await;
+    containers.drain_and_stop(&ProxyGate::new(context), DRAIN).await;
 }
 
 /// Must precede the agent, which advances the `acted` file.

@@ -1,9 +1,10 @@
 //! Attaches the runtime's containers to the node's network.
 
+use super::direct::DirectPaths;
 use super::egress::Egress;
 use nodectl_model::routes::policy::Caller;
 use nodectl_proxy::Supervisor;
-use nodectl_runtime::network::Network;
+use nodectl_runtime::network::{Namespace, Network};
 use nodectl_runtime::wiring::{Attachment, Reply, Wiring};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 pub struct Bridge {
     pub network: Arc<Network>,
     pub egress: Arc<Egress>,
+    pub direct: Arc<DirectPaths>,
     pub proxy: Arc<Supervisor>,
     /// Whether DNS is served at the gateway address.
     pub answers_names: bool,
@@ -21,7 +23,9 @@ impl Wiring for Bridge {
     fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
         let key = key.to_owned();
         Box::pin(async move {
+            let namespace = Namespace::of_descriptor(netns.try_clone().map_err(chain)?);
             let attached = self.network.attach_namespace(&key, netns).await.map_err(chain)?;
+            self.direct.attach(&key, attached.address, namespace);
             Ok(Some(Attachment { address: attached.address, gateway: attached.gateway }))
         })
     }
@@ -37,6 +41,7 @@ impl Wiring for Bridge {
         let key = key.to_owned();
         Box::pin(async move {
             self.egress.add(&key, address, &caller).await.map_err(chain)?;
+            self.direct.identify(&key, caller).await;
             if must_wait {
                 self.proxy.callers().flush().await.map_err(chain)?;
             }
@@ -53,7 +58,10 @@ impl Wiring for Bridge {
         self.egress.remove(key);
         self.proxy.callers().remove(key);
         let key = key.to_owned();
-        Box::pin(async move { self.network.detach(&key).await.map_err(chain) })
+        Box::pin(async move {
+            self.direct.remove(&key).await;
+            self.network.detach(&key).await.map_err(chain)
+        })
     }
 
     fn isolation_socket(&self) -> Option<OwnedFd> {

@@ -1,6 +1,7 @@
 //! The container network, its firewall, and the proxy's public listeners.
 
 pub(crate) mod bridge;
+pub(crate) mod direct;
 pub(crate) mod egress;
 pub(crate) mod endpoints;
 pub(crate) mod floating;
@@ -51,7 +52,7 @@ pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Bridge, Vec<St
     }
 
     let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone()));
-    Ok((Bridge { network, egress, proxy, answers_names }, warnings))
+    Ok((Bridge { network, egress, direct: context.direct.clone(), proxy, answers_names }, warnings))
 }
 
 /// Maintains the firewall and the proxy's routes. `warnings` are those that the operator has seen already.
@@ -64,6 +65,7 @@ pub(crate) fn spawn(
 ) -> ProxyProgress {
     spawn_proxy_weight(tasks, runtime, context.supervisor.clone());
     spawn_firewall(tasks, context.network.clone(), warnings);
+    context.direct.clone().spawn(tasks);
 
     let served = spawn_served(tasks, context.network.clone());
     let supervisor = context.supervisor.clone();

@@ -1,6 +1,7 @@
 //! The resources that the steps of a node's start share.
 
 use crate::member::Cluster;
+use crate::network::direct::DirectPaths;
 use crate::state::source::StateSource;
 use nodectl_controller::vault::Vault;
 use nodectl_model::ids::NodeId;
@@ -28,6 +29,7 @@ pub(crate) struct Context {
     /// `None` on a worker.
     pub vault: Option<Vault>,
     pub network: Arc<Network>,
+    pub direct: Arc<DirectPaths>,
     pub supervisor: Arc<Supervisor>,
 }
 

@@ -4,6 +4,7 @@ use super::{Context, Node, Options, Part, Up, run_dir, systemd};
 use crate::instances::Instances;
 use crate::member::Cluster;
 use crate::member::keys::NodeKeys;
+use crate::network::direct::DirectPaths;
 use crate::network::frontend::Frontend;
 use crate::serve::local_host::LocalHost;
 use crate::setup::data_dir::DataDir;
@@ -134,6 +135,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
         state_source,
         cluster,
         vault,
+        direct: Arc::new(DirectPaths::new(network.clone(), supervisor.tables())),
         network,
         supervisor,
     };

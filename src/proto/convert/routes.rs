@@ -7,6 +7,7 @@ use nodectl_model::ids::{
     AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion, Zone,
 };
 use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::routes::direct::DirectRules;
 use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
@@ -187,6 +188,7 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> v1::WireInternal {
         tcp: internal.tcp.iter().map(|(port, process)| ((*port).into(), process.to_string())).collect(),
         target_ports: internal.target_ports.iter().map(|(port, to)| ((*port).into(), (*to).into())).collect(),
         project_json: ProjectService::encode(internal.project.as_deref()),
+        direct_json: DirectRules::encode(internal.direct.as_ref()),
         callers_json: internal.callers.encode(),
         slots: internal.slots.iter().map(slot_to_wire).collect(),
         egress: internal
@@ -241,6 +243,8 @@ fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, 
             tcp: tcp.collect::<Result<_, Error>>()?,
             target_ports: target_ports.collect::<Result<_, Error>>()?,
             project: project.map(Arc::new),
+            direct: DirectRules::decode(&wire.direct_json)
+                .map_err(|error| Error::new("direct_json", format!("is invalid: {error}")))?,
             callers: CallerPolicy::decode(&wire.callers_json)
                 .map_err(|error| Error::new("callers_json", format!("is invalid: {error}")))?,
             egress: wire.egress.map(egress).transpose()?,

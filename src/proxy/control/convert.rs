@@ -116,7 +116,8 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
             target_ports: target_ports.collect::<Result<_, Malformed>>()?,
             project: ProjectService::decode(&wire.project_json).map_err(Malformed::Policy)?.map(Arc::new),
             callers: CallerPolicy::decode(&wire.callers_json).map_err(Malformed::Policy)?,
-            // The firewall limits egress, so the proxy does not receive it.
+            // The firewall applies these two, so the proxy does not receive them.
+            direct: None,
             egress: None,
             slots: Arc::new(wire.slots.iter().map(slot_from_wire).collect::<Result<_, _>>()?),
         };
@@ -427,6 +428,7 @@ mod tests {
             })),
             tcp: [(5432, web)].into(),
             target_ports: [(5432, 22)].into(),
+            direct: None,
             callers,
             egress: None,
             slots,

@@ -33,7 +33,7 @@ pub struct Host {
     tag: String,
     pub bridge: String,
     bridge_index: u32,
-    table: String,
+    pub table: String,
     veth_prefix: String,
     source_filter: SourceFilter,
     allowed_gateway_ports: Vec<(Proto, u16)>,
@@ -357,6 +357,11 @@ impl Host {
             .map_err(kernel(format!("forget the neighbour behind {veth}")))
     }
 
+    /// The address of the container behind a link; `None` unless the link is a veth of this node.
+    pub fn address_behind(&self, link: &str) -> Option<Ipv4Addr> {
+        Some(self.subnet.address(link.strip_prefix(&self.veth_prefix)?.parse().ok()?))
+    }
+
     /// The slots that have a veth, recorded or not.
     pub fn connected_slots(&self) -> Result<Vec<u32>, Error> {
         let all = links::list(&mut route()?).map_err(kernel("list the network links"))?;
@@ -413,9 +418,9 @@ fn veth_prefix(tag: &str) -> String {
 
 fn remove(bridge: &str, table: &str) -> Result<(), Error> {
     links::delete(&mut route()?, bridge).map_err(kernel(format!("delete the bridge {bridge}")))?;
-    for family in [Family::Bridge, Family::Inet] {
+    for family in [Family::Netdev, Family::Bridge, Family::Inet] {
         match nft::delete(&mut netfilter()?, family, table) {
-            Err(error) if matches!(family, Family::Bridge) && is_unsupported(&error) => {}
+            Err(error) if family != Family::Inet && is_unsupported(&error) => {}
             result => result.map_err(kernel(format!("delete the nftables table {table}")))?,
         }
     }

@@ -11,6 +11,7 @@
 //!  records  state kept on kill -9           nft      tables of rules, as the kernel wants them
 //!  egress   limits on outside networks      watch    detects changes to the host's firewall
 //!  inspect  the checks of `doctor`          isolation  the table that survives a flush
+//!  direct   paths that bypass the proxy     conntrack  lists and ends connections
 //! ```
 //!
 //! `wires` and `slow` serve a different purpose: a private network between several machines simulated on one
@@ -20,6 +21,8 @@
 //! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
 //! elsewhere may hold for a while.
 
+mod conntrack;
+mod direct;
 pub(crate) mod docker_resolver;
 mod egress;
 mod firewalld;
@@ -54,6 +57,7 @@ mod shared;
 mod tests;
 
 use nodectl_base::errors::chain;
+use nodectl_model::routes::direct::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -62,12 +66,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 #[doc(hidden)]
+pub use direct::{Namespaces, probe_direct_path};
+#[doc(hidden)]
 pub use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
 #[doc(hidden)]
 pub use inbound::closed_port_advice;
-use inside::Namespace;
+#[doc(hidden)]
+pub use inside::Namespace;
 #[doc(hidden)]
 pub use inspect::{HostProblems, inspect_host};
 use records::{Records, is_key};
@@ -221,6 +228,14 @@ struct Shared {
     firewall: Mutex<Firewall>,
     /// The problems that [`Network::keep`] found last.
     problems: Mutex<Vec<String>>,
+    /// `None` after [`Network::close`]. Never locked while `firewall` is held.
+    bypass: Mutex<Option<Bypass>>,
+}
+
+/// The kernel's state for traffic that does not pass the proxy.
+#[derive(Debug, Default)]
+struct Bypass {
+    direct: direct::Direct,
 }
 
 /// Whether the node's firewall rules should be maintained.
@@ -422,6 +437,16 @@ impl Network {
             if *firewall == Firewall::TakenAway { Ok(()) } else { shared.records.put_egress(&limits) }
         })
         .await
+    }
+
+    /// Replaces the paths that bypass the proxy, and resets the connections that they no longer allow. Until the first
+    /// call, the connections of the previous node process stay open. Remove a container here before detaching it.
+    ///
+    /// # Errors
+    /// The kernel refuses a part. The affected containers use the proxy until a call succeeds.
+    #[doc(hidden)]
+    pub async fn set_paths(&self, paths: Arc<Paths>, namespaces: Namespaces) -> Result<(), Error> {
+        self.with(move |shared| shared.set_paths(&paths, &namespaces)).await
     }
 
     /// The limits that were set last, also by a previous node process.

@@ -177,6 +177,10 @@ impl Socket {
         Socket::open(SockProtocol::NetlinkNetFilter)
     }
 
+    pub fn diagnostics() -> io::Result<Socket> {
+        Socket::open(SockProtocol::NetlinkSockDiag)
+    }
+
     /// A socket that another process opened.
     pub fn adopt(fd: OwnedFd) -> Socket {
         Socket { fd, sequence: 0 }

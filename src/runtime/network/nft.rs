@@ -3,6 +3,9 @@
 //! `rules` defines the rules; this file only encodes them (linux/netfilter/nf_tables.h). The `nft` program is
 //! not needed, but `nft list ruleset` shows the result as if `nft` had created it.
 
+mod batch;
+
+pub use batch::{Batch, Elements, Map};
 use std::io;
 
 use super::netlink::{APPEND, Attributes, CREATE, Message, Socket, find, text};
@@ -32,6 +35,8 @@ const ELEMENTS_PER_MESSAGE: usize = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     Inet = 1,
+    Ipv4 = 2,
+    Netdev = 5,
     Bridge = 7,
 }
 
@@ -202,10 +207,14 @@ pub fn is_whole(socket: &mut Socket, wanted: &Table) -> io::Result<bool> {
     Ok(found.len() == wanted.chains.iter().map(|chain| chain.rules.len()).sum::<usize>())
 }
 
-/// Whether a kernel notification of this type concerns a table, chain or rule.
-pub fn changes_rules(message_type: u16) -> bool {
+/// Whether a kernel notification concerns a table, chain or rule.
+pub fn changes_rules(notification: u16, payload: &[u8]) -> bool {
+    // The chains of this family come and go with containers.
+    if payload.first() == Some(&(Family::Netdev as u8)) {
+        return notification == message_type(DELETE_TABLE);
+    }
     let kinds = [NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN, NEW_RULE, DELETE_RULES];
-    message_type >> 8 == SUBSYSTEM && kinds.contains(&(message_type & 0xff))
+    notification >> 8 == SUBSYSTEM && kinds.contains(&(notification & 0xff))
 }
 
 fn parse_chain(payload: &[u8]) -> Option<HookedChain> {

@@ -4,11 +4,26 @@
 use super::netlink::Attributes;
 use super::nft::LIST_ELEMENT;
 
+const META_PROTOCOL: u32 = 1;
+const META_INTERFACE_INDEX_IN: u32 = 4;
 const META_INTERFACE_IN: u32 = 6;
 const META_INTERFACE_OUT: u32 = 7;
 const META_NETWORK_PROTOCOL: u32 = 15;
 const META_TRANSPORT_PROTOCOL: u32 = 16;
 const NAME_LEN: usize = 16;
+
+// NFT_CT_*
+const CONNECTION_STATUS: u32 = 2;
+const CONNECTION_DESTINATION_PORT: u32 = 12;
+const CONNECTION_DESTINATION: u32 = 20;
+// Bits of a connection's status.
+const ASSURED: u32 = 1 << 2;
+const DESTINATION_NAT: u32 = 1 << 5;
+
+// TCP flags.
+pub const SYN: u8 = 0x02;
+pub const RST: u8 = 0x04;
+pub const ACK: u8 = 0x10;
 
 /// The first of sixteen 4-byte registers. A concatenated key uses consecutive ones.
 const REGISTER: u32 = 8;
@@ -137,20 +152,63 @@ impl Rule {
 
     /// Matches connections that were redirected (DNAT).
     pub fn led(self) -> Rule {
-        const DESTINATION_NAT: u32 = 1 << 5;
-        let load = Attributes::new().be32(1, REGISTER).be32(2, 2);
-        self.expression("ct", load).mask(&DESTINATION_NAT.to_ne_bytes()).compare(false, &[0; 4])
+        self.load_connection(CONNECTION_STATUS).mask(&DESTINATION_NAT.to_ne_bytes()).compare(false, &[0; 4])
+    }
+
+    /// Matches redirected connections whose handshake is incomplete.
+    pub fn led_and_opening(self) -> Rule {
+        self.load_connection(CONNECTION_STATUS)
+            .mask(&(DESTINATION_NAT | ASSURED).to_ne_bytes())
+            .compare(true, &DESTINATION_NAT.to_ne_bytes())
+    }
+
+    /// The connection's destination before NAT is in the set: see [`place_key`].
+    pub fn original_place_in_set(self, set: &str) -> Rule {
+        self.load_original(CONNECTION_DESTINATION, REGISTER)
+            .load_original(CONNECTION_DESTINATION_PORT, REGISTER + 1)
+            .in_set(set)
+    }
+
+    /// Matches an ethertype in the netdev family.
+    pub fn protocol_is(self, ethertype: u16) -> Rule {
+        self.load_meta(META_PROTOCOL, REGISTER).compare(true, &ethertype.to_be_bytes())
+    }
+
+    /// Matches TCP packets whose flags under `mask` differ from `flags`.
+    pub fn tcp_flags_are_not(self, mask: u8, flags: u8) -> Rule {
+        self.transport_is(libc::IPPROTO_TCP as u8)
+            .load_bytes(Layer::Transport, 13, 1, REGISTER)
+            .mask(&[mask])
+            .compare(false, &[flags])
     }
 
     /// Redirects the connection to this address and port (DNAT).
     pub fn lead_to(self, address: [u8; 4], port: u16) -> Rule {
-        const DESTINATION: u32 = 1;
-        let nat = Attributes::new()
-            .be32(1, DESTINATION)
-            .be32(2, libc::NFPROTO_IPV4 as u32)
-            .be32(3, REGISTER)
-            .be32(5, REGISTER + 1);
-        self.put(&address, REGISTER).put(&port.to_be_bytes(), REGISTER + 1).expression("nat", nat)
+        self.put(&address, REGISTER)
+            .put(&port.to_be_bytes(), REGISTER + 1)
+            .expression("nat", to_address_and_port())
+    }
+
+    /// DNAT by a map from address to address.
+    pub fn lead_by_address(self, address: (Layer, u32), map: &str) -> Rule {
+        self.load_bytes(address.0, address.1, 4, REGISTER).look_up(map).expression("nat", to_address())
+    }
+
+    /// DNAT by a map from one [`place_key`] to another.
+    pub fn lead_by_place(self, address: (Layer, u32), map: &str) -> Rule {
+        self.load_bytes(address.0, address.1, 4, REGISTER)
+            .load_bytes(Layer::Transport, 2, 2, REGISTER + 1)
+            .look_up(map)
+            .expression("nat", to_address_and_port())
+    }
+
+    /// Sends the frame out of the link that the map has for (incoming link, source, destination).
+    pub fn forward_by(self, source: (Layer, u32), destination: (Layer, u32), map: &str) -> Rule {
+        self.load_meta(META_INTERFACE_INDEX_IN, REGISTER)
+            .load_bytes(source.0, source.1, 4, REGISTER + 1)
+            .load_bytes(destination.0, destination.1, 4, REGISTER + 2)
+            .look_up(map)
+            .expression("fwd", Attributes::new().be32(1, REGISTER))
     }
 
     pub fn accept(self) -> Rule {
@@ -201,6 +259,15 @@ impl Rule {
         self.load_meta(key, register)
     }
 
+    fn load_connection(self, key: u32) -> Rule {
+        self.expression("ct", Attributes::new().be32(1, REGISTER).be32(2, key))
+    }
+
+    /// Loads a field of the connection's first packet, as it was before NAT.
+    fn load_original(self, key: u32, register: u32) -> Rule {
+        self.expression("ct", Attributes::new().be32(1, register).be32(2, key).attribute(3, &[0]))
+    }
+
     fn load_meta(self, key: u32, register: u32) -> Rule {
         self.expression("meta", Attributes::new().be32(1, register).be32(2, key))
     }
@@ -216,18 +283,18 @@ impl Rule {
         self.expression("immediate", Attributes::new().be32(1, register).nested(2, data))
     }
 
-    fn mask(self, mask: &[u8; 4]) -> Rule {
+    fn mask(self, mask: &[u8]) -> Rule {
         self.mask_register(mask, REGISTER)
     }
 
-    fn mask_register(self, mask: &[u8; 4], register: u32) -> Rule {
+    fn mask_register(self, mask: &[u8], register: u32) -> Rule {
         let value = |bytes: &[u8]| Attributes::new().attribute(1, bytes);
         let operation = Attributes::new()
             .be32(1, register)
             .be32(2, register)
-            .be32(3, 4)
+            .be32(3, mask.len() as u32)
             .nested(4, value(mask))
-            .nested(5, value(&[0; 4]));
+            .nested(5, value(&vec![0; mask.len()]));
         self.expression("bitwise", operation)
     }
 
@@ -240,10 +307,26 @@ impl Rule {
         self.expression("lookup", Attributes::new().string(1, set).be32(2, REGISTER))
     }
 
+    /// Replaces the key in the registers with its value. A missing key ends the rule.
+    fn look_up(self, map: &str) -> Rule {
+        self.expression("lookup", Attributes::new().string(1, map).be32(2, REGISTER).be32(3, REGISTER))
+    }
+
     fn expression(self, name: &str, data: Attributes) -> Rule {
         let expression = Attributes::new().string(1, name).nested(2, data);
         Rule(self.0.nested(LIST_ELEMENT, expression))
     }
+}
+
+/// DNAT to the address in the first register.
+fn to_address() -> Attributes {
+    const DESTINATION: u32 = 1;
+    Attributes::new().be32(1, DESTINATION).be32(2, libc::NFPROTO_IPV4 as u32).be32(3, REGISTER)
+}
+
+/// As [`to_address`], and to the port in the second register.
+fn to_address_and_port() -> Attributes {
+    to_address().be32(5, REGISTER + 1)
 }
 
 /// An interface name as the kernel compares it: zero-padded to its full 16 bytes.

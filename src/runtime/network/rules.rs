@@ -43,11 +43,11 @@ pub const MEMBER_LISTENERS: &str = "member_listeners";
 const LISTENERS: &str = "listeners";
 const WILDCARD_LISTENERS: &str = "wildcard_listeners";
 
-const ETHERTYPE_IPV4: u16 = 0x0800;
-const ETHERTYPE_ARP: u16 = 0x0806;
+pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
+pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERNET_SOURCE: (Layer, u32) = (Layer::Link, 6);
 const ARP_SENDER_MAC: (Layer, u32) = (Layer::Network, 8);
-const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
+pub(super) const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
 pub(super) const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
 pub(super) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
 const ICMP: u8 = 1;

@@ -4,7 +4,8 @@ use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
-use super::{SourceFilter, Warning, firewalld, kernel, subnet};
+use super::{Bypass, Namespaces, SourceFilter, Warning, firewalld, kernel, subnet};
+use nodectl_model::routes::direct::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -28,6 +29,7 @@ impl Shared {
             state: Mutex::new(state),
             firewall: Mutex::new(Firewall::Standing),
             problems: Mutex::default(),
+            bypass: Mutex::new(Some(Bypass::default())),
         };
         shared.adopt_unknown_links()?;
 
@@ -174,6 +176,22 @@ impl Shared {
         self.host.update_isolation()
     }
 
+    pub(super) fn set_paths(&self, paths: &Paths, namespaces: &Namespaces) -> Result<(), Error> {
+        let mut bypass = self.bypass();
+        let Some(bypass) = bypass.as_mut() else { return Ok(()) };
+        bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"))
+    }
+
+    fn repair_paths(&self) -> Result<(), Error> {
+        let mut bypass = self.bypass();
+        let Some(bypass) = bypass.as_mut() else { return Ok(()) };
+        bypass.direct.repair().map_err(kernel("restore the direct paths"))
+    }
+
+    fn bypass(&self) -> MutexGuard<'_, Option<Bypass>> {
+        self.bypass.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn repair(&self) -> Result<Vec<Warning>, Error> {
         let firewall = self.firewall();
         if *firewall == Firewall::TakenAway {
@@ -183,11 +201,13 @@ impl Shared {
         self.host.repair_forwarding(&self.records)?;
         self.host.update_isolation()?;
         // Also inserts this node's rules into other programs' chains.
-        let warnings = self.host.diagnose()?;
+        let warnings = self.host.diagnose();
 
         // Containers must not wait for firewalld to start.
         drop(firewall);
-        self.pass_firewalld(warnings)
+        let repaired = self.repair_paths();
+        let warnings = self.pass_firewalld(warnings?)?;
+        repaired.map(|()| warnings)
     }
 
     /// Lets containers through firewalld. If that fails, adds it to `warnings`.
@@ -201,6 +221,7 @@ impl Shared {
     }
 
     pub(super) fn close(&self) -> Result<(), Error> {
+        *self.bypass() = None;
         *self.firewall() = Firewall::TakenAway;
         self.host.close(&self.records)?;
         self.state().entries.clear();

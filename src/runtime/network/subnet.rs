@@ -58,6 +58,11 @@ impl Subnet {
         2..(!mask(self.prefix_len))
     }
 
+    /// The slot of a container's address; `None` for any other address.
+    pub fn slot_of(self, address: Ipv4Addr) -> Option<u32> {
+        Some(u32::from(address) ^ self.base).filter(|slot| self.slots().contains(slot))
+    }
+
     pub fn overlaps(self, other: Subnet) -> bool {
         let shorter = mask(self.prefix_len.min(other.prefix_len));
         self.base & shorter == other.base & shorter

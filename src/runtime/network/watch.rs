@@ -97,8 +97,9 @@ fn read_all(fd: &OwnedFd) -> io::Result<bool> {
         match recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             Ok(length) => {
                 any = true;
-                found |= frames(&buffer[..length])
-                    .any(|(kind, _, payload)| changes_rules(kind) || stops_forwarding(kind, payload));
+                found |= frames(&buffer[..length]).any(|(kind, _, payload)| {
+                    changes_rules(kind, payload) || stops_forwarding(kind, payload)
+                });
             }
             // The socket overflowed, so assume a change.
             Err(nix::Error::ENOBUFS) => return Ok(true),

@@ -1,6 +1,7 @@
 //! Rolling upgrades under load: no request fails and no container restarts.
 
 use super::{deploy_shop, is_level_raised, wait_for_new_level};
+use crate::direct::Pair;
 use crate::harness::{BINARY, Node, on_own_network, text, wait_for};
 use crate::people::People;
 use crate::stage::SOON;
@@ -199,6 +200,36 @@ mod from_release {
     #[ignore = "long: just test-full"]
     fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
         upgrade_by_restart_and_by_command(V0_4);
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn soak_open_connections_survive_upgrades_and_a_rollback() {
+        let Some(released) = V0_4.binary() else { return };
+        on_own_network(move || {
+            let mut nodes = cluster(&released, &["worker"]);
+            nodes[0].ok(&["node", "cordon", "node-2"]);
+            let pair = Pair::deploy(&nodes[0]);
+
+            // The worker keeps the feature level down, so the server can go back.
+            for binary in [Path::new(BINARY), released.as_path(), Path::new(BINARY)] {
+                let open = pair.call();
+                assert!(!open.is_direct());
+                install(binary, &nodes[0]);
+                assert!(nodes[0].end(libc::SIGTERM).success());
+                nodes[0].start_by(&RUN);
+                open.assert_open();
+            }
+
+            let proxied = pair.call();
+            restart_on_this_version(&mut nodes[1]);
+            let direct = pair.wait_for_direct_call();
+            proxied.assert_open();
+
+            upgrade_to_another_build(&nodes);
+            direct.assert_open();
+            nodes.reverse();
+        });
     }
 
     fn upgrade_by_restart_and_by_command(release: Release) {

@@ -92,7 +92,9 @@ fn allow_and_revoke(cli: &Cli, shop: &Inside) -> IpAddr {
     assert!(cli.ok("why shop --to billing/api").starts_with("shop may connect to billing/api"));
 
     cli.ok("--tenant billing network revoke api --from default/shop");
-    assert_eq!(tcp.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    // The proxy resets a connection, and the node aborts a direct one.
+    let error = tcp.read(&mut [0]).unwrap_err().kind();
+    assert!(matches!(error, ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted), "{error}");
     wait_for_status(&mut http, "403");
     for host in ["api.internal", "web.api.billing.tenant.internal", "api.billing.localhost", "shop.internal"]
     {

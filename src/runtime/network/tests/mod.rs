@@ -1,6 +1,7 @@
 //! The whole network, in namespaces: what gets through, what does not, and what is left behind.
 
 mod attacks;
+mod direct;
 mod egress;
 mod frames;
 mod inside;

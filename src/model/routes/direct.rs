@@ -1,0 +1,218 @@
+//! Decides which traffic of a node's containers bypasses the proxy. Pure; `runtime::network` writes the result to
+//! the kernel. Start at [`plan`].
+//!
+//! A destination is steered only if the proxy would have no choice to make: it leads to exactly one instance, and that
+//! instance runs on this node.
+
+#[cfg(test)]
+mod tests;
+
+use super::instances::{self, SERVICE_SLOT};
+use super::internal::Internal;
+use super::policy::Caller;
+use super::project::SERVICE_INDEX;
+use super::{BackendLocation, RoutingTable, Service};
+use crate::ids::{AppKey, InstanceId, ProcessKey, ProcessName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+
+/// Enough for 200 containers that may all call each other, which the kernel loads in half a second.
+const CALLS_MAX: usize = 40_000;
+/// Beyond this, only apps with a TCP service or a project get new paths. Other apps are mostly called over HTTP.
+const INSTANCE_CALLS_MAX: usize = 4_000;
+
+/// An app's rules for traffic that bypasses the proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DirectRules {
+    /// Processes that sleep or scale by their connections, which only the proxy counts.
+    pub proxied: BTreeSet<ProcessName>,
+}
+
+/// A container of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Container {
+    pub identity: Caller,
+    /// Its gate is closed, so it gets new connections only under its own name.
+    pub is_draining: bool,
+}
+
+pub type Containers = BTreeMap<Ipv4Addr, Container>;
+
+/// The direct paths of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Paths {
+    /// Has an entry for every container.
+    pub callers: BTreeMap<Ipv4Addr, Steering>,
+}
+
+/// The direct paths from one container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Steering {
+    /// The containers that it may call. Connections to any other are reset.
+    pub callees: BTreeSet<Ipv4Addr>,
+    /// TCP services, from the virtual address and port to the container's.
+    pub services: BTreeMap<SocketAddrV4, SocketAddrV4>,
+    /// The services whose refusal means a restart. The caller repeats its SYN, and then waits in the proxy.
+    pub awaited: BTreeSet<SocketAddrV4>,
+    /// Virtual addresses that lead to a container on all ports.
+    pub members: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// The address of a database's role, and a member that does not have the role. Such connections are reset.
+    pub deposed: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+}
+
+impl DirectRules {
+    /// The form in the workers' routing table: JSON, and empty for `None`.
+    pub fn encode(rules: Option<&Self>) -> String {
+        rules.map_or_else(String::new, |rules| serde_json::to_string(rules).expect("rules serialize to JSON"))
+    }
+
+    pub fn decode(json: &str) -> Result<Option<Self>, serde_json::Error> {
+        if json.is_empty() { Ok(None) } else { serde_json::from_str(json).map(Some) }
+    }
+}
+
+impl Container {
+    /// Whether its app has a TCP service or a name in a project.
+    pub fn is_service(&self, table: &RoutingTable) -> bool {
+        let app = self.app().and_then(|key| table.internal.get(&key));
+        app.is_some_and(|app| app.project.is_some() || !app.tcp.is_empty())
+    }
+
+    fn app(&self) -> Option<AppKey> {
+        Some(AppKey { tenant: self.identity.tenant.clone(), app: self.identity.app.clone()? })
+    }
+}
+
+/// Returns the paths for a node's table and containers. A stopping container, which the table no longer lists, keeps
+/// those of its `previous` callers that the policy does not deny.
+pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> Paths {
+    let mut paths = Paths::default();
+    paths.callers.extend(containers.keys().map(|address| (*address, Steering::default())));
+    let mut calls: usize = previous.callers.values().map(|steering| steering.callees.len()).sum();
+
+    for (address, container) in containers {
+        let Some(key) = container.app() else { continue };
+        let app = table.internal.get(&key);
+        let callee = app.and_then(|app| {
+            let rules = app.direct.as_ref()?;
+            Some(Callee { table, key: &key, app, rules, address: *address, container })
+        });
+        let offer = callee.as_ref().map(Callee::offer).unwrap_or_default();
+        let is_listed = callee.as_ref().is_some_and(Callee::is_listed);
+        let calls_max = if container.is_service(table) { CALLS_MAX } else { INSTANCE_CALLS_MAX };
+
+        for ((from, steering), caller) in paths.callers.iter_mut().zip(containers.values()) {
+            let is_open = previous.callers.get(from).is_some_and(|it| it.callees.contains(address));
+            let is_wanted = is_open || (is_listed && from != address && calls < calls_max);
+            if is_wanted && app.is_none_or(|app| app.callers.check(&caller.identity, &key).is_ok()) {
+                calls += usize::from(!is_open);
+                steering.add(*address, &offer);
+            }
+        }
+    }
+
+    paths
+}
+
+impl Steering {
+    fn add(&mut self, callee: Ipv4Addr, offer: &Steering) {
+        self.callees.insert(callee);
+        self.services.extend(&offer.services);
+        self.awaited.extend(&offer.awaited);
+        self.members.extend(&offer.members);
+        self.deposed.extend(&offer.deposed);
+    }
+}
+
+/// A container, with its app's part of the table.
+struct Callee<'a> {
+    table: &'a RoutingTable,
+    key: &'a AppKey,
+    app: &'a Internal,
+    rules: &'a DirectRules,
+    address: Ipv4Addr,
+    container: &'a Container,
+}
+
+impl Callee<'_> {
+    /// Jobs and one-off commands are reachable only in a project, whose services may call back.
+    fn is_listed(&self) -> bool {
+        let is_named = self.app.slots.values().filter_map(|slot| slot.instance).any(|(id, _)| self.runs(id));
+        let is_backend = self.app.tcp.values().flat_map(|it| self.candidates(it)).any(|id| self.runs(id));
+        is_named || is_backend || self.app.project.is_some()
+    }
+
+    /// The destinations that lead to this container.
+    fn offer(&self) -> Steering {
+        let mut offer = Steering::default();
+        for (port, process) in &self.app.tcp {
+            self.offer_service(&mut offer, SocketAddrV4::new(self.app.address(), *port), process);
+        }
+
+        for (index, slot) in self.app.slots.iter() {
+            let address = instances::address_of(self.app.number, *index);
+            if slot.slot == SERVICE_SLOT {
+                for port in self.app.tcp.keys() {
+                    self.offer_service(&mut offer, SocketAddrV4::new(address, *port), &slot.process);
+                }
+            } else if slot.instance.is_some_and(|(id, _)| self.runs(id)) {
+                offer.members.insert(address, self.address);
+            }
+        }
+
+        if let Some(project) = &self.app.project {
+            let address = instances::address_of(self.app.number, SERVICE_INDEX);
+            if self.is_only_choice(&project.process) {
+                offer.members.insert(address, self.address);
+            }
+        }
+        offer
+    }
+
+    fn offer_service(&self, offer: &mut Steering, destination: SocketAddrV4, process: &ProcessName) {
+        let Some(service) = self.service(process) else { return };
+        if service.chosen.as_ref().is_some_and(|chosen| !chosen.iter().any(|id| self.runs(*id))) {
+            offer.deposed.insert((*destination.ip(), self.address));
+            return;
+        }
+
+        let [backend] = &service.backends[..] else { return };
+        let BackendLocation::Here(SocketAddr::V4(own)) = backend.place else { return };
+        if *own.ip() != self.address || !self.is_only_choice(process) {
+            return;
+        }
+
+        let port = self.app.target_ports.get(&destination.port()).copied().unwrap_or(own.port());
+        offer.services.insert(destination, SocketAddrV4::new(self.address, port));
+        if port == own.port() {
+            offer.awaited.insert(destination);
+        }
+    }
+
+    fn is_only_choice(&self, process: &ProcessName) -> bool {
+        let needs_proxy = self.rules.proxied.contains(process)
+            || self.service(process).is_some_and(|service| service.on_demand || !service.shares.is_empty());
+        !needs_proxy
+            && !self.container.is_draining
+            && matches!(self.candidates(process)[..], [id] if self.runs(id))
+    }
+
+    /// The ready instances of a process on all nodes, or else those that are not ready.
+    fn candidates(&self, process: &ProcessName) -> Vec<InstanceId> {
+        if let Some(service) = self.service(process).filter(|service| !service.backends.is_empty()) {
+            return service.backends.iter().map(|backend| backend.instance).collect();
+        }
+        let wanted = self.app.slots.values().filter(|slot| slot.is_wanted && slot.process == *process);
+        wanted.filter_map(|slot| Some(slot.instance?.0)).collect()
+    }
+
+    fn service(&self, process: &ProcessName) -> Option<&Service> {
+        self.table.services.get(&ProcessKey { app: self.key.clone(), process: process.clone() })
+    }
+
+    fn runs(&self, instance: InstanceId) -> bool {
+        self.container.identity.instance == Some(instance)
+    }
+}

@@ -1,0 +1,138 @@
+//! The paths from a container of `web` to one of `db`.
+
+use super::*;
+use crate::ids::{AppName, NodeId, ReleaseNumber, TenantName};
+use crate::routes::Backend;
+use crate::routes::instances::NamedSlot;
+use crate::routes::project::ProjectService;
+use std::sync::Arc;
+
+const WEB: Ipv4Addr = Ipv4Addr::new(10, 209, 0, 2);
+const DB: Ipv4Addr = Ipv4Addr::new(10, 209, 0, 3);
+const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(240, 209, 0, 1), 6000);
+const IN_PROJECT: Ipv4Addr = Ipv4Addr::new(248, 0, 8, 0);
+const INSTANCE: Ipv4Addr = Ipv4Addr::new(248, 0, 8, 5);
+
+struct Node {
+    app: Internal,
+    service: Service,
+    containers: Containers,
+}
+
+type Change = fn(&mut Node);
+
+fn process() -> ProcessName {
+    ProcessName::new("server").unwrap()
+}
+
+fn container(app: &str, instance: u64) -> Container {
+    let mut identity = Caller::of_tenant(TenantName::default_tenant());
+    identity.app = Some(AppName::new(app).unwrap());
+    identity.instance = Some(InstanceId(instance));
+    Container { identity, is_draining: false }
+}
+
+fn backend(instance: u64, place: BackendLocation) -> Backend {
+    Backend { instance: InstanceId(instance), attempt: 1, place, release: ReleaseNumber(1) }
+}
+
+impl Node {
+    fn new() -> Self {
+        let instance = Some((InstanceId(7), NodeId(1)));
+        let slot = NamedSlot { process: process(), slot: 1, is_wanted: true, instance };
+        let project = AppName::new("shop").unwrap();
+        let app = Internal {
+            number: 1,
+            tcp: [(6000, process())].into(),
+            slots: Arc::new([(5, slot)].into()),
+            project: Some(Arc::new(ProjectService {
+                project,
+                names: Vec::new(),
+                process: process(),
+                port: None,
+            })),
+            direct: Some(DirectRules::default()),
+            ..Internal::default()
+        };
+        let backends = vec![backend(7, BackendLocation::Here((DB, 5432).into()))];
+        let containers = [(WEB, container("web", 6)), (DB, container("db", 7))].into();
+        Self { app, service: Service { backends, ..Service::default() }, containers }
+    }
+
+    fn plan(&self, previous: &Paths) -> Paths {
+        let app = self.containers[&DB].app().unwrap();
+        let mut table = RoutingTable::default();
+        table.internal.insert(app.clone(), self.app.clone());
+        table.services.insert(ProcessKey { app, process: process() }, self.service.clone());
+        plan(&table, &self.containers, previous)
+    }
+
+    fn steering(&self) -> Steering {
+        self.plan(&Paths::default()).callers[&WEB].clone()
+    }
+}
+
+#[test]
+fn a_destination_is_steered_only_if_the_proxy_has_no_choice() {
+    let cases: [(&str, Change, [bool; 3]); 9] = [
+        ("ready", |_| {}, [true, true, true]),
+        ("not ready", |it| it.service.backends.clear(), [false, true, true]),
+        (
+            "two",
+            |it| it.service.backends.push(backend(8, BackendLocation::On(NodeId(2)))),
+            [false, false, true],
+        ),
+        ("sleeps", |it| it.service.on_demand = true, [false, false, true]),
+        ("scales", |it| it.app.direct.as_mut().unwrap().proxied = [process()].into(), [false, false, true]),
+        ("drains", |it| it.containers.get_mut(&DB).unwrap().is_draining = true, [false, false, true]),
+        ("reused address", |it| _ = it.containers.insert(DB, container("db", 9)), [false; 3]),
+        ("denied", |it| it.app.callers.declared_only = true, [false; 3]),
+        ("level 4", |it| it.app.direct = None, [false; 3]),
+    ];
+    for (name, change, expected) in cases {
+        let mut node = Node::new();
+        change(&mut node);
+        let Steering { services, members, .. } = node.steering();
+        let found = [
+            services.contains_key(&SERVICE),
+            members.contains_key(&IN_PROJECT),
+            members.contains_key(&INSTANCE),
+        ];
+        assert_eq!(found, expected, "{name}");
+    }
+}
+
+#[test]
+fn only_a_refusal_at_the_own_port_of_a_process_is_waited_out() {
+    let mut node = Node::new();
+    assert_eq!(node.steering().services[&SERVICE], SocketAddrV4::new(DB, 5432));
+    assert!(node.steering().awaited.contains(&SERVICE));
+
+    node.app.target_ports.insert(6000, 22);
+    assert_eq!(node.steering().services[&SERVICE], SocketAddrV4::new(DB, 22));
+    assert!(node.steering().awaited.is_empty());
+}
+
+#[test]
+fn a_primary_keeps_its_connections_until_it_loses_its_role() {
+    let mut node = Node::new();
+    node.service.backends.clear();
+    node.service.chosen = Some(vec![InstanceId(7)]);
+    assert!(node.steering().deposed.is_empty());
+
+    node.service.chosen = Some(vec![InstanceId(8)]);
+    assert_eq!(node.steering().deposed, BTreeSet::from([(*SERVICE.ip(), DB)]));
+}
+
+#[test]
+fn an_open_path_outlives_its_app_but_not_a_revocation() {
+    let mut node = Node::new();
+    let open = node.plan(&Paths::default());
+    assert_eq!(open.callers[&DB], Steering::default());
+
+    let removed = plan(&RoutingTable::default(), &node.containers, &open);
+    assert_eq!(removed.callers[&WEB], Steering { callees: [DB].into(), ..Steering::default() });
+
+    node.app.callers.declared_only = true;
+    assert_eq!(node.plan(&open).callers[&WEB], Steering::default());
+}

@@ -1,0 +1,152 @@
+//! The caller's half of the direct path: translates virtual addresses inside its own network namespace.
+//!
+//! The table `steer` ends with the node process, so new connections then use the proxy. The table `keep` stays, so the
+//! kernel goes on translating the open connections.
+
+use crate::network::Proto;
+use crate::network::conntrack::{self, RECEIVING};
+use crate::network::inside::{Namespace, write_setting};
+use crate::network::loopback::within;
+use crate::network::netlink::Socket;
+use crate::network::nft::{Base, Batch, Chain, Elements, Family, Hook, Map};
+use crate::network::rule::{RST, Rule, SYN, place_key};
+use crate::network::rules::IPV4_DESTINATION;
+use crate::network::subnet::Subnet;
+use nodectl_model::routes::direct::Steering;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::{fs, io};
+
+const STEER: &str = "nodectl_steer";
+const KEEP: &str = "nodectl_keep";
+
+const PLACE: &[u32] = &[Map::ADDRESS, Map::PORT];
+const SERVICES: Map = Map { name: "services", key_types: PLACE, value_types: PLACE };
+const AWAITED: Map = Map { name: "awaited", key_types: PLACE, value_types: &[] };
+const MEMBERS: Map = Map { name: "members", key_types: &[Map::ADDRESS], value_types: &[Map::ADDRESS] };
+
+/// One container's tables. Drop it after an error, which ends its steering.
+#[derive(Debug)]
+pub struct Caller {
+    address: Ipv4Addr,
+    subnet: Subnet,
+    namespace: Arc<Namespace>,
+    /// Owns the table `steer`.
+    socket: Socket,
+    /// `None` until the container needs tables.
+    written: Option<Steering>,
+}
+
+impl Caller {
+    pub fn open(address: Ipv4Addr, subnet: Subnet, namespace: Arc<Namespace>) -> io::Result<Caller> {
+        let socket = within(&namespace, Socket::netfilter)?;
+        Ok(Caller { address, subnet, namespace, socket, written: None })
+    }
+
+    /// Steers new connections, and then ends the open ones that `new` does not allow.
+    pub fn steer(&mut self, new: &Steering) -> io::Result<()> {
+        if self.written.as_ref().map_or(new.callees.is_empty(), |old| old == new) {
+            return Ok(());
+        }
+        if self.written.is_none() {
+            self.create_tables()?;
+        }
+
+        let old = self.written.replace(new.clone()).unwrap_or_default();
+        let mut batch = Batch::new(Family::Ipv4, STEER);
+        batch.update(SERVICES, &services(&old), &services(new));
+        batch.update(AWAITED, &awaited(&old), &awaited(new));
+        batch.update(MEMBERS, &addresses(&old.members), &addresses(&new.members));
+        batch.commit(&mut self.socket)?;
+
+        let has_lost_paths = !old.callees.is_subset(&new.callees) || !new.deposed.is_subset(&old.deposed);
+        if has_lost_paths {
+            self.sweep(new)?;
+        }
+        Ok(())
+    }
+
+    /// Resets the direct connections that `steering` does not allow, idle ones too. An unanswered SYN is only
+    /// forgotten, so that its repetition reaches the proxy.
+    pub fn sweep(&mut self, steering: &Steering) -> io::Result<()> {
+        within(&self.namespace, || {
+            // A listing walks the connections of all namespaces.
+            if fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count")?.trim() == "0" {
+                return Ok(());
+            }
+
+            let mut diagnostics = Socket::diagnostics()?;
+            for flow in conntrack::list(&mut self.socket)? {
+                let dialled = *flow.original.destination.ip();
+                let callee = *flow.reply.source.ip();
+                let is_tcp = flow.protocol == Proto::Tcp.number();
+                let is_direct = callee != self.address && self.subnet.slot_of(callee).is_some();
+                let is_allowed =
+                    steering.callees.contains(&callee) && !steering.deposed.contains(&(dialled, callee));
+
+                if is_direct && !is_allowed {
+                    tracing::debug!(caller = %self.address, %callee, "ending a direct connection");
+                    if is_tcp {
+                        conntrack::abort(&mut diagnostics, flow.original, &RECEIVING)?;
+                    }
+                    conntrack::delete(&mut self.socket, &flow)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub fn create_tables(&mut self) -> io::Result<()> {
+        let nat = |priority, rules| Chain {
+            name: "output",
+            base: Some(Base { kind: "nat", hook: Hook::Output, priority }),
+            rules,
+        };
+
+        let mut keep = Batch::new(Family::Ipv4, KEEP);
+        keep.recreate();
+        // The kernel tracks connections only while some rule needs that.
+        keep.add_chain(&nat(-99, vec![Rule::new().led().accept()]));
+        keep.commit(&mut self.socket)?;
+        // A packet outside the tracked window would leave untranslated, and cause a reset.
+        within(&self.namespace, || write_setting("netfilter/nf_conntrack_tcp_be_liberal", "1"))?;
+
+        let mut steer = Batch::new(Family::Ipv4, STEER);
+        steer.recreate_owned();
+        for map in [SERVICES, AWAITED, MEMBERS] {
+            steer.add_map(map);
+        }
+        let translations = vec![
+            // A connection that is older than the tables stays in the proxy.
+            Rule::new().tcp_flags_are_not(SYN, SYN).accept(),
+            Rule::new().transport_is(Proto::Tcp.number()).lead_by_place(IPV4_DESTINATION, SERVICES.name),
+            Rule::new().lead_by_address(IPV4_DESTINATION, MEMBERS.name),
+        ];
+        steer.add_chain(&nat(-100, translations));
+
+        let refusal = Rule::new().tcp_flags_are_not(RST, 0).led_and_opening();
+        steer.add_chain(&Chain {
+            name: "input",
+            base: Some(Base { kind: "filter", hook: Hook::Input, priority: 0 }),
+            rules: vec![refusal.original_place_in_set(AWAITED.name).drop()],
+        });
+        steer.commit(&mut self.socket)
+    }
+}
+
+fn services(steering: &Steering) -> Elements {
+    steering.services.iter().map(|(from, to)| (place(from), place(to))).collect()
+}
+
+fn awaited(steering: &Steering) -> Elements {
+    steering.awaited.iter().map(|service| (place(service), Vec::new())).collect()
+}
+
+fn addresses(map: &BTreeMap<Ipv4Addr, Ipv4Addr>) -> Elements {
+    map.iter().map(|(from, to)| (from.octets().to_vec(), to.octets().to_vec())).collect()
+}
+
+fn place(address: &SocketAddrV4) -> Vec<u8> {
+    place_key(address.ip().octets(), address.port())
+}

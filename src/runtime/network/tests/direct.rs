@@ -1,0 +1,174 @@
+//! The direct path from the first container to the second. A listener at the gateway stands for the proxy.
+
+use super::*;
+use nodectl_model::routes::direct::Steering;
+use std::io::ErrorKind;
+
+const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(240, 209, 0, 7), 6000);
+pub(super) const MEMBER: Ipv4Addr = Ipv4Addr::new(248, 0, 8, 0);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Scene {
+    pub(super) fn address(&self, container: usize) -> Ipv4Addr {
+        let IpAddr::V4(address) = self.containers[container].1.address else { panic!("containers use IPv4") };
+        address
+    }
+
+    /// Applies paths that are empty except for what `fill` adds.
+    pub(super) fn set_paths(&self, fill: impl FnOnce(&mut Paths)) {
+        let mut paths = Paths::default();
+        let mut namespaces = Namespaces::new();
+        for (index, (space, _)) in self.containers.iter().enumerate() {
+            paths.callers.insert(self.address(index), Steering::default());
+            namespaces.insert(self.address(index), Arc::new(Namespace::of_process(space.pid).unwrap()));
+        }
+        fill(&mut paths);
+        self.host
+            .with(&self.network, async move |network| network.set_paths(Arc::new(paths), namespaces).await)
+            .unwrap();
+    }
+
+    pub(super) fn run_repair(&self) -> Vec<Warning> {
+        self.host.with(&self.network, async |network| network.with(Shared::repair).await).unwrap()
+    }
+
+    fn steer(&self, change: impl FnOnce(&mut Steering)) {
+        let mut steering = Steering {
+            callees: [self.address(1)].into(),
+            services: [(SERVICE, SocketAddrV4::new(self.address(1), 5432))].into(),
+            awaited: [SERVICE].into(),
+            members: [(MEMBER, self.address(1))].into(),
+            ..Steering::default()
+        };
+        change(&mut steering);
+        self.set_paths(|paths| _ = paths.callers.insert(self.address(0), steering));
+    }
+
+    /// Returns both ends of a connection from the first container.
+    fn call(&self, to: SocketAddrV4, listener: &TcpListener) -> [TcpStream; 2] {
+        let near = self.containers[0].0.run(move || TcpStream::connect_timeout(&to.into(), TIMEOUT));
+        [near.unwrap(), accept(listener)]
+    }
+}
+
+pub(super) fn has_direct_path() -> bool {
+    is_root()
+        && probe_direct_path()
+            .inspect_err(|_| crate::skipped::skipped("needs the kernel's direct path"))
+            .is_ok()
+}
+
+/// Returns the scene, the second container's listener and the proxy's.
+fn scene() -> Option<(Scene, TcpListener, TcpListener)> {
+    let scene = has_direct_path().then(|| Scene::with_containers(3))?;
+    scene.host.with(&scene.network, async |network| {
+        network.set_inside(Some(Inside { tcp: 7402, names: None })).await.unwrap();
+        network.set_served([SERVICE].into()).await.unwrap();
+    });
+    let server = scene.containers[1].0.run(|| TcpListener::bind("0.0.0.0:5432")).unwrap();
+    let proxy = scene.host.space.run(|| TcpListener::bind("0.0.0.0:7402")).unwrap();
+    Some((scene, server, proxy))
+}
+
+pub(super) fn accept(listener: &TcpListener) -> TcpStream {
+    socket2::SockRef::from(listener).set_read_timeout(Some(TIMEOUT)).unwrap();
+    listener.accept().unwrap().0
+}
+
+fn read(mut stream: &TcpStream) -> Result<usize, ErrorKind> {
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.read(&mut [0]).map_err(|error| error.kind())
+}
+
+pub(super) fn assert_carries([near, far]: &[TcpStream; 2]) {
+    for (mut from, to) in [(near, far), (far, near)] {
+        from.write_all(b"x").unwrap();
+        assert_eq!(read(to), Ok(1));
+    }
+}
+
+fn assert_reset(ends: &[TcpStream; 2]) {
+    assert_eq!(
+        ends.each_ref().map(read),
+        [Err(ErrorKind::ConnectionAborted), Err(ErrorKind::ConnectionReset)]
+    );
+}
+
+#[test]
+fn only_an_allowed_caller_connects_and_it_keeps_its_address() {
+    let Some((scene, server, proxy)) = scene() else { return };
+    let earlier = scene.call(SERVICE, &proxy);
+    scene.steer(|_| {});
+
+    assert_carries(&earlier);
+    assert_eq!(scene.call(SERVICE, &server)[1].peer_addr().unwrap().ip(), scene.address(0));
+    let closed = scene.containers[0].0.run(|| TcpStream::connect_timeout(&(MEMBER, 9).into(), TIMEOUT));
+    assert_eq!(closed.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
+    let is_blocked = |from: usize, to: usize| {
+        let to = SocketAddr::from((scene.address(to), 5432));
+        let result =
+            scene.containers[from].0.run(move || TcpStream::connect_timeout(&to, Duration::from_millis(200)));
+        result.is_err_and(|error| error.kind() == ErrorKind::TimedOut)
+    };
+    assert!(is_blocked(1, 0) && is_blocked(2, 1));
+    scene.set_paths(|_| {});
+    assert!(is_blocked(0, 1));
+}
+
+#[test]
+fn a_lost_role_and_a_revocation_reset_both_idle_ends() {
+    let Some((scene, server, proxy)) = scene() else { return };
+    scene.steer(|_| {});
+    let by_role = scene.call(SERVICE, &server);
+    let by_name = scene.call(SocketAddrV4::new(MEMBER, 5432), &server);
+
+    scene.steer(|steering| steering.services.clear());
+    let proxied = scene.call(SERVICE, &proxy);
+    assert_carries(&by_role);
+
+    scene.steer(|steering| steering.deposed = [(*SERVICE.ip(), scene.address(1))].into());
+    assert_reset(&by_role);
+    assert_carries(&by_name);
+
+    scene.set_paths(|_| {});
+    assert_reset(&by_name);
+    assert_carries(&proxied);
+}
+
+#[test]
+fn a_service_that_refuses_before_it_is_withdrawn_is_waited_for() {
+    let Some((scene, server, proxy)) = scene() else { return };
+    scene.steer(|_| {});
+    drop((scene.call(SERVICE, &server), server));
+
+    let client = scene.containers[0]
+        .0
+        .run(|| socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None))
+        .unwrap();
+    let pending = client.connect_timeout(&SERVICE.into(), Duration::from_millis(100));
+    assert_eq!(pending.unwrap_err().kind(), ErrorKind::TimedOut);
+
+    scene.steer(|steering| steering.services.clear());
+    assert_carries(&[client.into(), accept(&proxy)]);
+}
+
+#[test]
+fn connections_outlive_a_flush_and_the_node_process() {
+    let Some((mut scene, server, _proxy)) = scene() else { return };
+    scene.steer(|_| {});
+    let open = scene.call(SERVICE, &server);
+
+    scene
+        .host
+        .space
+        .run(|| nft::delete(&mut netlink::Socket::netfilter()?, nft::Family::Netdev, "nodectl-t"))
+        .unwrap();
+    scene.run_repair();
+    assert_carries(&open);
+
+    scene.network = Arc::new(scene.host.open("t"));
+    assert_carries(&open);
+    scene.set_paths(|_| {});
+    assert_reset(&open);
+}
