@@ -212,13 +212,14 @@ impl Process<'_> {
             }
         }
         candidates.sort_by_key(|(gain, ..)| std::cmp::Reverse(*gain));
-        let (_, instance, from, to) = candidates.into_iter().find(|(_, instance, from, to)| {
+        let (_, instance, from, to) = candidates.into_iter().find(|((gain, _), instance, from, to)| {
             let others = placed.iter().filter(|(other, _)| other.id != instance.id).map(|(_, node)| *node);
             let requirements =
                 PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
             let offer = Offer { node: to, free: to.capacity.saturating_sub(state.used_on(to.id)) };
             filter::check(&requirements, &offer).is_ok()
                 && platforms.include(to)
+                && (*gain > (0, 0) || !requirements.companions.nodes.contains(&from.id))
                 && !requirements.avoided.contains_key(&to.id)
                 && requirements.points(to) >= requirements.points(from)
         })?;

@@ -166,12 +166,32 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     /// Places the next instance and returns its node, or `None` if no node can take it.
     pub fn place(&mut self) -> Option<&'a Node> {
+        if let Some(id) = self.beside_companions() {
+            return self.place_on(id);
+        }
         while let Some((.., group)) = self.open.pop_first() {
             if let Some(at) = self.best_of(group) {
                 return Some(self.take(group, at));
             }
         }
         self.place_on(self.last_resort()?)
+    }
+
+    /// A node of the app's project or databases, unless that would worsen the spread or override a preference.
+    fn beside_companions(&self) -> Option<NodeId> {
+        let (fewest, ..) = self.open.first().filter(|_| !self.ranks_all)?;
+        let companions = &self.requirements.companions;
+        let is_suitable = |at: usize| {
+            let own = self.counts.get(&at).copied().unwrap_or_default();
+            let keeps_spread = match companions.is_single {
+                true => own.current == 0,
+                false => own.total == 0 && self.groups[self.pool.nodes[at].zone].count <= *fewest,
+            };
+            keeps_spread
+                && self.pool.nodes[at].node.accepts_instances()
+                && self.pool.welcomes(&self.requirements, at)
+        };
+        companions.nodes.iter().copied().find(|id| self.pool.at(*id).is_some_and(is_suitable))
     }
 
     /// The best of the other nodes: those whose room job tasks use, then the avoided ones, and last those where

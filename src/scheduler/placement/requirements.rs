@@ -1,6 +1,7 @@
 //! A process's placement requirements: resources, constraints and per-attribute limits. Built once
 //! per plan and updated as instances are placed.
 
+use super::companions::Companions;
 use crate::context::Context;
 use crate::extent;
 use nodectl_model::app::ProcessSpec;
@@ -20,6 +21,7 @@ pub(crate) struct PlacementRequirements<'a> {
     pub platforms: Platforms<'a>,
     pub limits: Vec<Limit<'a>>,
     pub relations: Vec<Relation<'a>>,
+    pub companions: Companions,
     /// The nodes that hold the slot's volumes. Empty if it can run anywhere.
     pub bound: BTreeSet<NodeId>,
     /// Nodes to use only as a last resort, and whether this very process failed there.
@@ -88,6 +90,7 @@ impl<'a> PlacementRequirements<'a> {
             platforms: Platforms::Unknown,
             limits: limits.collect(),
             relations,
+            companions: Companions::of(ctx.state, app, process, spec, placed),
             bound: BTreeSet::new(),
             avoided: ctx.suspects().avoided_by(app, process),
         }

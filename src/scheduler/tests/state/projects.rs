@@ -162,3 +162,64 @@ fn each_target_port_has_its_own_public_port() {
     let ports: Vec<(u16, u16)> = ports.iter().map(|(public, target)| (*public, target.port)).collect();
     assert_eq!(ports, [(2222, 22), (3000, 8080)]);
 }
+
+fn three_zones() -> World {
+    let mut world = world();
+    let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+    world.add_node("node-2", "b", capacity);
+    world.add_node("node-3", "c", capacity);
+    world.act(Action::RaiseFeatureLevel { level: 5 });
+    world
+}
+
+fn ready_nodes(world: &World, app: &str) -> Vec<u128> {
+    let ready = world.state.instances_of(&key(app)).filter(|instance| instance.is_ready());
+    let mut nodes: Vec<u128> = ready.map(|instance| instance.node.0).collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+#[test]
+fn a_project_stays_on_one_node_but_its_replicas_spread() {
+    let mut world = three_zones();
+    deploy(&mut world, "db", "shop/db", "").unwrap();
+    for keys in ["", "env = { RELEASE = '2' }"] {
+        deploy(&mut world, "cache", "shop/cache", keys).unwrap();
+        assert_eq!(ready_nodes(&world, "cache"), ready_nodes(&world, "db"), "{keys}");
+    }
+
+    deploy(&mut world, "blog", "blog/web", "").unwrap();
+    assert_ne!(ready_nodes(&world, "blog"), ready_nodes(&world, "db"));
+    deploy(&mut world, "web", "shop/web", "count = 3").unwrap();
+    assert_eq!(ready_nodes(&world, "web"), [1, 2, 3]);
+}
+
+#[test]
+fn an_app_runs_beside_its_database() {
+    let mut world = three_zones();
+    deploy(&mut world, "main", "", "").unwrap();
+    let mut spec = manifest::parse("nodectl.toml", "app = 'shop'\n[process.web]\nport = 80").unwrap().spec;
+    spec.network.attached.insert("DATABASE_URL".into(), key("main").app);
+
+    assert_eq!(world.deploy("shop", spec, false).result, None);
+    settle(&mut world);
+    assert_eq!(ready_nodes(&world, "shop"), ready_nodes(&world, "main"));
+}
+
+#[test]
+fn direct_paths_begin_when_no_node_can_return_to_an_older_version() {
+    use nodectl_model::project::common::{Changed, CommonTable};
+
+    let mut world = world();
+    deploy(&mut world, "db", "shop/db", "").unwrap();
+    let before = world.state.clone();
+    let mut table = CommonTable::of(&before);
+    let is_direct = |table: &CommonTable| {
+        table.table(nodectl_model::ids::NodeId(1), Default::default()).internal[&key("db")].direct.is_some()
+    };
+    assert!(!is_direct(&table));
+
+    assert!(world.act(Action::RaiseFeatureLevel { level: 5 }).touched.apps.contains(&key("db")));
+    table.follow(&world.state, &Changed::between(&before, &world.state));
+    assert!(is_direct(&table));
+}
