@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
-"""pgbench through nodectl beside a direct connection. Debian: postgresql busybox-static.
+"""pgbench and Redis through nodectl beside a Docker-style bridge. Debian: postgresql redis-server busybox-static iptables.
 
-The reference is the same Postgres on loopback, with synchronous replication to one of two standbys and nothing in
-between: the data path of Patroni. Ours has three members, and is reached from three places:
-
-- own address: on the primary's loopback, so that only replication passes the proxies
-- same node, other node: through `main.internal`
+The reference is the same Postgres on a bridge with br_netfilter, with synchronous replication to one of two standbys.
+Ours has three members on three nodes. Clients run in the network of an app's container, on the server's node or on
+another one.
 
 The places take turns, and each figure is the median of the rounds.
 
@@ -14,35 +12,69 @@ The places take turns, and each figure is the median of the rounds.
 import argparse
 import contextlib
 import itertools
+import json
 import re
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
+from bridge import bridge, enter
 from cluster import DISK, stage
-from common import machine, median, need, own_network, run
+from common import busybox_archive, machine, median, need, own_network, run
 from database_failover import POSTGRES, Ours
 
 LOADS = {"commits": "--builtin=tpcb-like", "select-only": "--builtin=select-only"}
-TARGETS = {"same node": 0.9, "other node": 0.75}
+TARGETS = {"commits": 0.85, "select-only": 0.95, "Redis GET": 0.95}
 SETTINGS = "-c shared_buffers=238MB -c wal_log_hints=on -c synchronous_standby_names='ANY 1 (*)'"
 
 
 @contextlib.contextmanager
-def reference() -> Iterator[str]:
+def reference(members: list[list[str]]) -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="bench-postgres-", dir=DISK) as folder, contextlib.ExitStack() as servers:
         shutil.chown(folder, "postgres")
 
-        def tool(name: str, *arguments: str) -> None:
-            run(str(POSTGRES / name), *arguments, user="postgres", cwd=folder)
+        def tool(member: list[str], name: str, *arguments: str) -> None:
+            run(*member, "runuser", "-u", "postgres", "--", str(POSTGRES / name), *arguments, cwd=folder)
 
-        tool("initdb", "--data-checksums", "--auth=trust", "5441")
-        for port in "5441", "5442", "5443":
+        tool([], "initdb", "--data-checksums", "--auth=trust", "5441")
+        Path(folder, "5441/pg_hba.conf").write_text("host all,replication all all trust\n")
+        for member, port in zip(members, ("5441", "5442", "5443"), strict=True):
             if port != "5441":
-                tool("pg_basebackup", "-h", "127.0.0.1", "-p", "5441", "-D", port, "--write-recovery-conf", "--checkpoint=fast")
-            tool("pg_ctl", "start", "-D", port, "-l", f"{port}.log", "-o", f"-p {port} -k {folder} {SETTINGS}")
-            servers.callback(tool, "pg_ctl", "stop", "-D", port, "-m", "immediate")
-        yield "postgresql://postgres@127.0.0.1:5441/postgres?sslmode=disable"
+                tool(member, "pg_basebackup", "-h", "172.17.0.2", "-p", "5441", "-D", port, "-R", "--checkpoint=fast")
+            tool(member, "pg_ctl", "start", "-D", port, "-l", f"{port}.log", "-o", f"-h 0.0.0.0 -p {port} -k {folder} {SETTINGS}")
+            servers.callback(tool, [], "pg_ctl", "stop", "-D", port, "-m", "immediate")
+        yield "postgresql://postgres@172.17.0.2:5441/postgres?sslmode=disable"
+
+
+def container(ours: Ours, app: str, node: str) -> list[str]:
+    """Deploys an idle app with a TCP service at Redis' port, and returns the command prefix for its network."""
+    manifest = Path(ours.nodes.data, "app.toml")
+    process = f"[process.web]\nport = 8080\nwhere = {{ node = '{node}' }}"
+    manifest.write_text(f"app = '{app}'\nimage = 'shop:1'\n{process}\n[[tcp]]\ntarget_port = 6379\n")
+    ours.run("deploy", "-f", str(manifest))
+
+    network = ours.run("exec", "-a", app, "--", "busybox", "readlink", "/proc/self/ns/net").strip()
+    for link in Path("/proc").glob("[0-9]*/ns/net"):
+        with contextlib.suppress(OSError):
+            if str(link.readlink()) == network:
+                return enter(link.parts[2])
+    raise SystemExit(f"{app} has no container")
+
+
+@contextlib.contextmanager
+def redis(prefix: list[str]) -> Iterator[None]:
+    with subprocess.Popen([*prefix, "redis-server", "--save", "", "--protected-mode", "no"], stdout=subprocess.DEVNULL) as server:
+        try:
+            yield
+        finally:
+            server.terminate()
+
+
+def redis_gets(prefix: list[str], address: str) -> float:
+    output = run(*prefix, "redis-benchmark", "-h", address, "-t", "get", "-c", "8", "-n", "200000", "--csv")
+    return float(re.findall(r'"GET","([\d.]+)"', output)[0])
 
 
 def pgbench(client: tuple[list[str], str], *arguments: str) -> str:
@@ -53,35 +85,41 @@ def pgbench(client: tuple[list[str], str], *arguments: str) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="of each pgbench run; a round has eight")
+    parser.add_argument("--seconds", type=int, default=5, help="of each pgbench run; a round has six")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale; 10 is 150 MB")
     options = parser.parse_args()
     own_network()
-    need("busybox", str(POSTGRES / "postgres"))
+    need("busybox", "iptables", "redis-server", "redis-benchmark", str(POSTGRES / "postgres"))
 
     results: dict[tuple[str, str], list[float]] = {}
-    with stage(3) as nodes, reference() as direct:
+    with stage(3) as nodes, bridge(4) as bridged, reference(bridged[:3]) as url, contextlib.ExitStack() as servers:
         ours = Ours(nodes)
         ours.wait_until_whole()
-        near = ours.client(near_primary=True)
+        busybox_archive(f"{nodes.data}/shop.tar")
+        ours.run("image", "load", f"{nodes.data}/shop.tar")
+        servers.enter_context(redis(bridged[0]))
+        servers.enter_context(redis(container(ours, "cache", ours.node_of("primary"))))
+        cache = json.loads(ours.run("status", "cache", "-o", "json"))["apps"][0]["internal"]["address"]
         places = {
-            "direct": ([], direct),
-            "own address": (near[0], ours.run("db", "url", "main", "--host", "127.0.0.1").strip()),
-            "same node": near,
-            "other node": ours.client(near_primary=False),
+            "bridge": (bridged[3], url),
+            "same node": (container(ours, "near", ours.node_of("primary")), ours.url),
+            "other node": (container(ours, "far", ours.node_of("standby")), ours.url),
         }
-        for place in "direct", "own address":
+        for place in "bridge", "same node":
             pgbench(places[place], "--initialize", f"--scale={options.scale}")
 
         for _, load, place in itertools.product(range(options.rounds), LOADS, places):
             output = pgbench(places[place], LOADS[load], "--no-vacuum", "--client=8", "--jobs=2", f"--time={options.seconds}")
             results.setdefault((load, place), []).append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
+        for _, place in itertools.product(range(options.rounds), places):
+            address = "172.17.0.2" if place == "bridge" else cache
+            results.setdefault(("Redis GET", place), []).append(redis_gets(places[place][0], address))
 
     print(machine())
     print(run(str(POSTGRES / "postgres"), "--version").strip())
     for (load, place), figures in results.items():
-        ratio = median(figures) / median(results[load, "direct"])
-        target = f" (target: at least {TARGETS[place]}×)" if place in TARGETS else ""
+        ratio = median(figures) / median(results[load, "bridge"])
+        target = f" (target: at least {TARGETS[load]}×)" if place == "same node" else ""
         print(f"{load}, {place}: {median(figures):.0f} tps ({min(figures):.0f} to {max(figures):.0f}); {ratio:.2f}×{target}")
 
 
