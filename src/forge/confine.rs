@@ -177,6 +177,11 @@ impl<'a> Confinement<'a> {
             ..Placement::default()
         });
 
+        let mut container = wanted.container.clone();
+        for port in std::mem::take(&mut container.public_udp).into_keys() {
+            omitted.insert(format!("the public UDP port {port}"));
+        }
+
         let can_sleep = wanted.port.is_some() && wanted.count > 0 && !wanted.once;
         let cpu_max_milli = lower_cap(wanted.cpu_max_milli, original.and_then(|it| it.cpu_max_milli));
         let cpu_milli = wanted.cpu_milli.min(original.map_or(0, |it| it.cpu_milli).max(CPU_MILLI_ALLOWED));
@@ -203,7 +208,7 @@ impl<'a> Confinement<'a> {
             secrets,
             secret_files,
             once: wanted.once,
-            container: wanted.container.clone(),
+            container,
             uptests: wanted.uptests.clone(),
             autoscale: can_sleep.then(|| self.sleep_policy(wanted)),
             priority: Some(nodectl_model::app::priority::LOW),

@@ -5,7 +5,7 @@ use super::image;
 use super::inside::{Inside, containers};
 use super::stage::SOON;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
@@ -99,5 +99,30 @@ fn direct_connections_outlive_the_node_process_and_end_with_a_revocation() {
         node.ok(&["network", "set", "--callers", "declared"]);
         let errors = open.0.each_mut().map(|end| end.read(&mut [0]).unwrap_err().kind());
         assert_eq!(errors, [ErrorKind::ConnectionAborted, ErrorKind::ConnectionReset]);
+    });
+}
+
+#[test]
+fn a_steady_udp_sender_is_heard_after_each_deploy() {
+    on_own_network(|| {
+        let added =
+            std::process::Command::new("ip").args(["address", "add", "192.0.2.1/32", "dev", "lo"]).status();
+        assert!(added.unwrap().success());
+        let node = Node::start();
+        load_image(&node);
+        let sender = UdpSocket::bind("192.0.2.1:0").unwrap();
+        let send = || sender.send_to(b"hello", "192.0.2.1:514").unwrap();
+        send();
+
+        for port in [5140_u16, 5141] {
+            let logs = deploy(&node, "logs", &format!("public_udp = '514:{port}'"));
+            let server = logs.run(move || UdpSocket::bind(("0.0.0.0", port))).unwrap();
+            server.set_nonblocking(true).unwrap();
+            let (_, from) = wait_for("a datagram", SOON, || {
+                send();
+                server.recv_from(&mut [0; 9]).map_err(|error| error.to_string())
+            });
+            assert_eq!(from, sender.local_addr().unwrap());
+        }
     });
 }

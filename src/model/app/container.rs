@@ -29,6 +29,9 @@ pub struct ContainerOptions {
     pub extra_hosts: Vec<(String, IpAddr)>,
     #[doc(hidden)]
     pub restart: Restart,
+    /// From a UDP port of the instance's node to the port in the container.
+    #[doc(hidden)]
+    pub public_udp: BTreeMap<u16, u16>,
     /// The part of the memory limit that placement counts; `None` is all of it.
     #[doc(hidden)]
     pub memory_reservation_bytes: Option<u64>,

@@ -218,14 +218,14 @@ impl ClusterState {
     /// Refuses a release that would take a public port or a cluster-domain host from another app.
     pub(super) fn check_ingress(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let others = || self.live_specs().filter(|(other, _)| *other != key);
-        for port in spec.tcp.iter().filter_map(|tcp| tcp.public_port) {
+        for (kind, port) in claimed_ports(spec) {
             if let Some((other, _)) =
-                others().find(|(_, spec)| spec.tcp.iter().any(|tcp| tcp.public_port == Some(port)))
+                others().find(|(_, spec)| claimed_ports(spec).any(|it| it == (kind, port)))
             {
                 let owner =
                     if other.tenant == key.tenant { format!("app {other}") } else { "another tenant".into() };
                 return Err(Rejection::Conflict(format!(
-                    "public port {port} belongs to {owner}: choose another"
+                    "public {kind} {port} belongs to {owner}: choose another"
                 )));
             }
         }
@@ -276,6 +276,13 @@ impl ClusterState {
 /// The hosts that `spec` routes as a whole, as opposed to under a path.
 fn root_hosts(spec: &AppSpec) -> impl Iterator<Item = &str> {
     spec.routes.iter().filter(|route| route.path == "/").filter_map(|route| route.host.as_deref())
+}
+
+/// Each public port, with its kind as messages name it.
+fn claimed_ports(spec: &AppSpec) -> impl Iterator<Item = (&'static str, u16)> {
+    let tcp = spec.tcp.iter().filter_map(|tcp| Some(("port", tcp.public_port?)));
+    let udp = spec.processes.values().flat_map(|process| process.container.public_udp.keys());
+    tcp.chain(udp.map(|port| ("UDP port", *port)))
 }
 
 fn domain_conflict(host: &str, owner: &AppKey, router: &AppKey) -> Rejection {

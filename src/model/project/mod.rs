@@ -288,6 +288,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
 fn direct_rules(spec: &AppSpec) -> DirectRules {
     let mut rules = DirectRules::default();
     for (name, process) in &spec.processes {
+        for (port, target) in &process.container.public_udp {
+            rules.public_udp.insert(*port, (name.clone(), *target));
+        }
         let policy = process.autoscale.as_ref();
         if policy.is_some_and(|it| it.min == 0 || it.concurrency.is_some() || it.rate_milli.is_some()) {
             rules.proxied.insert(name.clone());

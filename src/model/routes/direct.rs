@@ -28,6 +28,8 @@ const INSTANCE_CALLS_MAX: usize = 4_000;
 pub struct DirectRules {
     /// Processes that sleep or scale by their connections, which only the proxy counts.
     pub proxied: BTreeSet<ProcessName>,
+    /// From a public UDP port to a process and its port.
+    pub public_udp: BTreeMap<u16, (ProcessName, u16)>,
 }
 
 /// A container of this node.
@@ -45,6 +47,8 @@ pub type Containers = BTreeMap<Ipv4Addr, Container>;
 pub struct Paths {
     /// Has an entry for every container.
     pub callers: BTreeMap<Ipv4Addr, Steering>,
+    /// The node's public UDP ports, each with its destination.
+    pub public_udp: BTreeMap<u16, SocketAddrV4>,
 }
 
 /// The direct paths from one container.
@@ -58,6 +62,8 @@ pub struct Steering {
     pub awaited: BTreeSet<SocketAddrV4>,
     /// Virtual addresses that lead to a container on all ports.
     pub members: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// The addresses of projects' services, for UDP. The proxy carries none, so any local instance will do.
+    pub datagrams: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// The address of a database's role, and a member that does not have the role. Such connections are reset.
     pub deposed: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
 }
@@ -99,6 +105,7 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
             let rules = app.direct.as_ref()?;
             Some(Callee { table, key: &key, app, rules, address: *address, container })
         });
+        paths.public_udp.extend(callee.as_ref().map(Callee::public_udp).unwrap_or_default());
         let offer = callee.as_ref().map(Callee::offer).unwrap_or_default();
         let is_listed = callee.as_ref().is_some_and(Callee::is_listed);
         let calls_max = if container.is_service(table) { CALLS_MAX } else { INSTANCE_CALLS_MAX };
@@ -122,6 +129,7 @@ impl Steering {
         self.services.extend(&offer.services);
         self.awaited.extend(&offer.awaited);
         self.members.extend(&offer.members);
+        self.datagrams.extend(&offer.datagrams);
         self.deposed.extend(&offer.deposed);
     }
 }
@@ -164,6 +172,9 @@ impl Callee<'_> {
 
         if let Some(project) = &self.app.project {
             let address = instances::address_of(self.app.number, SERVICE_INDEX);
+            if self.takes_datagrams(&project.process) {
+                offer.datagrams.insert(address, self.address);
+            }
             if self.is_only_choice(&project.process) {
                 offer.members.insert(address, self.address);
             }
@@ -189,6 +200,22 @@ impl Callee<'_> {
         if port == own.port() {
             offer.awaited.insert(destination);
         }
+    }
+
+    fn public_udp(&self) -> Vec<(u16, SocketAddrV4)> {
+        let own = self.rules.public_udp.iter().filter(|(_, (process, _))| self.takes_datagrams(process));
+        own.map(|(port, (_, target))| (*port, SocketAddrV4::new(self.address, *target))).collect()
+    }
+
+    fn takes_datagrams(&self, process: &ProcessName) -> bool {
+        let has_no_share = self.service(process).is_some_and(|service| {
+            let own = service.backends.iter().find(|backend| self.runs(backend.instance));
+            !service.shares.is_empty()
+                && own.is_some_and(|it| service.shares.get(&it.release).is_none_or(|share| *share == 0))
+        });
+        !has_no_share
+            && !self.container.is_draining
+            && self.candidates(process).into_iter().any(|id| self.runs(id))
     }
 
     fn is_only_choice(&self, process: &ProcessName) -> bool {

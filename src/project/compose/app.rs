@@ -79,6 +79,10 @@ impl App {
                 tcp["public_port"]
             ));
         }
+        let udp = items(&self.manifest["process"][self.process_name]["public_udp"]);
+        for (public, port) in udp.iter().filter_map(|pair| pair.as_str()?.split_once(':')) {
+            ports.push(format!("{port}/udp (public as {public})"));
+        }
         ports
     }
 

@@ -1,7 +1,7 @@
 //! The names, networks and ports of a service.
 //!
-//! Within the project every TCP port is reachable, so `ports` decides only what the outside reaches:
-//! one HTTP port through the proxy, and others as public TCP ports. Databases stay inside.
+//! Within the project every port is reachable, so `ports` decides only what the outside reaches:
+//! one HTTP port through the proxy, and others as public TCP or UDP ports. Databases stay inside.
 
 use super::Outcome::{self, Changed, Kept, Refused, Unsupported};
 use super::service::Service;
@@ -43,6 +43,7 @@ struct Ports {
     /// The first port on the host. `None` lets Docker choose.
     published: Option<u16>,
     is_tcp: bool,
+    is_udp: bool,
     /// It is bound to one address of the host, usually loopback, and so not meant for everyone.
     is_local: bool,
 }
@@ -77,7 +78,7 @@ impl Service<'_> {
             self.report(&format!("ports[{index}]"), outcome);
         }
         for (index, entry) in exposed.iter().enumerate() {
-            self.report(&format!("expose[{index}]"), if entry.is_tcp { Kept } else { no_udp(entry) });
+            self.report(&format!("expose[{index}]"), if entry.is_tcp { Kept } else { unproxied(entry) });
         }
 
         Ok(match port {
@@ -96,7 +97,18 @@ impl Service<'_> {
         };
 
         match entry.published {
-            _ if !entry.is_tcp => no_udp(entry),
+            _ if entry.is_udp && self.context.target.lacks_udp() => {
+                Unsupported(format!("UDP port {port} is unreachable until all nodes run nodectl 0.5"))
+            }
+            Some(first)
+                if entry.is_udp
+                    && !entry.is_local
+                    && !self.app.is_one_shot
+                    && !is_private(self.source, port) =>
+            {
+                self.add_public_udp(entry, first)
+            }
+            _ if !entry.is_tcp => unproxied(entry),
             _ if main.is_none() => Changed("a service that runs to completion publishes no port".into()),
             Some(first) if self.context.source.has_chosen_ports => self.add_public_ports(entry, first, main),
             _ if is_web && main == Some(port) && entry.target.len() == 1 => {
@@ -110,6 +122,26 @@ impl Service<'_> {
             }
             Some(first) => self.add_public_ports(entry, first, main),
         }
+    }
+
+    fn add_public_udp(&mut self, entry: &Ports, first: u16) -> Outcome {
+        let mut ports = items(&self.process["public_udp"]).to_vec();
+        if ports.len() + entry.target.len() > PUBLIC_PORTS_MAX {
+            return Unsupported(format!("a service publishes at most {PUBLIC_PORTS_MAX} UDP ports"));
+        }
+
+        for (port, public) in entry.target.clone().zip(first..=u16::MAX) {
+            let pair = Value::from(format!("{public}:{port}"));
+            if !ports.contains(&pair) {
+                ports.push(pair);
+            }
+        }
+        self.process["public_udp"] = ports.into();
+
+        Changed(format!(
+            "port {} is public as UDP port {first} of the service's node, and bypasses ufw and firewalld",
+            entry.target.start()
+        ))
     }
 
     fn add_public_ports(&mut self, entry: &Ports, first: u16, main: Option<u16>) -> Outcome {
@@ -294,7 +326,13 @@ fn parse(entry: &Value) -> Option<Ports> {
     if let Some(short) = entry.as_str() {
         let (ports, protocol) = short.split_once('/').unwrap_or((short, "tcp"));
         let target = range(ports.rsplit(':').next()?)?;
-        return Some(Ports { target, published: None, is_tcp: protocol == "tcp", is_local: false });
+        return Some(Ports {
+            target,
+            published: None,
+            is_tcp: protocol == "tcp",
+            is_udp: protocol == "udp",
+            is_local: false,
+        });
     }
 
     let published = match entry["published"].as_str()? {
@@ -306,6 +344,7 @@ fn parse(entry: &Value) -> Option<Ports> {
         target: range(entry["target"].as_str()?)?,
         published,
         is_tcp: entry["protocol"] == "tcp",
+        is_udp: entry["protocol"] == "udp",
         is_local,
     })
 }
@@ -322,6 +361,11 @@ fn invalid(key: &str, entry: &Value) -> String {
     format!("{key}: {:?} is not a port, or a range, from 1 to 65535", parts.join(":").trim_start_matches(':'))
 }
 
-fn no_udp(entry: &Ports) -> Outcome {
-    Unsupported(format!("port {} is unreachable: nodectl carries only TCP", entry.target.start()))
+/// The outcome for an unpublished port of another protocol than TCP.
+fn unproxied(entry: &Ports) -> Outcome {
+    let port = entry.target.start();
+    match entry.is_udp {
+        true => Changed(format!("UDP port {port} is reachable only by services that run on the same node")),
+        false => Unsupported(format!("port {port} is unreachable: nodectl carries only TCP and UDP")),
+    }
 }

@@ -24,6 +24,7 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
                 .iter()
                 .map(|(name, address)| format!("{name}={address}"))
                 .collect(),
+            public_udp: options.public_udp.iter().map(|(port, to)| ((*port).into(), (*to).into())).collect(),
             restart_retries: options.restart.retries(),
             memory_reservation_bytes: options.memory_reservation_bytes,
             is_memory_defaulted: options.memory_origin.map(|origin| origin == Origin::Default),
@@ -31,7 +32,7 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
     }
 }
 
-/// Leaves out an entry of `extra_hosts` that is invalid, which only [`checked`] reports.
+/// Leaves out an entry of `extra_hosts` or `public_udp` that is invalid, which only [`checked`] reports.
 impl From<v1::ContainerOptions> for ContainerOptions {
     fn from(wire: v1::ContainerOptions) -> Self {
         Self {
@@ -44,6 +45,7 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             files: wire.files.into_iter().map(file_from_wire).collect(),
             hostname: wire.hostname,
             extra_hosts: wire.extra_hosts.iter().filter_map(|entry| host_from_wire(entry)).collect(),
+            public_udp: wire.public_udp.iter().filter_map(ports_from_wire).collect(),
             restart: wire.restart_retries.map_or(Restart::Always, |retries| Restart::OnFailure { retries }),
             memory_reservation_bytes: wire.memory_reservation_bytes,
             memory_origin: wire
@@ -57,7 +59,14 @@ pub(super) fn checked(wire: v1::ContainerOptions) -> Result<ContainerOptions, Er
     if wire.extra_hosts.iter().any(|entry| host_from_wire(entry).is_none()) {
         return Err(Error::new("extra_hosts", "has an entry that is not NAME=ADDRESS"));
     }
+    if wire.public_udp.iter().any(|entry| ports_from_wire(entry).is_none()) {
+        return Err(Error::new("public_udp", "has a port above 65535"));
+    }
     Ok(wire.into())
+}
+
+fn ports_from_wire((port, to): (&u32, &u32)) -> Option<(u16, u16)> {
+    u16::try_from(*port).ok().zip(u16::try_from(*to).ok())
 }
 
 fn host_from_wire(entry: &str) -> Option<(String, IpAddr)> {
@@ -107,7 +116,7 @@ mod tests {
     fn spec_with_files_a_project_and_a_shared_volume_round_trips() {
         let text = format!(
             "app = 'shop'\nstored_files = 'sha256:{:064x}'\nproject = {{ name = 'p', names = ['a', 'b_c'] }}\n\
-             [process.web]\nhostname = 'a'\nextra_hosts = ['db=::1']\n\
+             [process.web]\nhostname = 'a'\npublic_udp = ['53:5353']\nextra_hosts = ['db=::1']\n\
              restart = 'on-failure:2'\nmemory_reservation = '64MB'\nhealth = {{ start_interval = '5s' }}\n\
              files = ['./a:/a:ro', {{ content = '', path = '/b', mode = '0400' }}, {{ source = 'v', path = '/v', sync = true }}]\n\
              volumes = [{{ name = 'v', path = '/v', shared = true }}]\n[[tcp]]\ntarget_port = 22",

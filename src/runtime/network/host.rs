@@ -400,6 +400,8 @@ pub fn remove_all(tag: &str, records: &Records) -> Result<(), Error> {
         links::delete(&mut route()?, &link.name).map_err(kernel(format!("delete the link {}", link.name)))?;
     }
     remove(&bridge, &table)?;
+    nft::delete(&mut netfilter()?, Family::Ipv4, &super::public_udp::table_name(&table))
+        .map_err(kernel("close the public UDP ports"))?;
 
     forwarding::restore(records, &list()?)
 }

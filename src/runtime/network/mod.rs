@@ -1,5 +1,5 @@
 //! The container network of one node: a bridge, a veth pair for each instance, and the firewall rules. Egress
-//! uses NAT; ingress goes only through the node's proxy.
+//! uses NAT; ingress goes through the node's proxy, except for `public_udp`.
 //!
 //! Start reading at [`Network`], which tracks attachments and orders the steps. The submodules:
 //!
@@ -41,6 +41,7 @@ mod netlink;
 mod nft;
 #[doc(hidden)]
 pub mod private;
+mod public_udp;
 mod records;
 mod rule;
 mod rules;
@@ -236,6 +237,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Bypass {
     direct: direct::Direct,
+    public_udp: public_udp::PublicUdp,
 }
 
 /// Whether the node's firewall rules should be maintained.

@@ -13,6 +13,7 @@ const META_TRANSPORT_PROTOCOL: u32 = 16;
 const NAME_LEN: usize = 16;
 
 // NFT_CT_*
+const CONNECTION_DIRECTION: u32 = 1;
 const CONNECTION_STATUS: u32 = 2;
 const CONNECTION_DESTINATION_PORT: u32 = 12;
 const CONNECTION_DESTINATION: u32 = 20;
@@ -200,6 +201,23 @@ impl Rule {
             .load_bytes(Layer::Transport, 2, 2, REGISTER + 1)
             .look_up(map)
             .expression("nat", to_address_and_port())
+    }
+
+    /// DNAT by a map from the destination port to a [`place_key`].
+    pub fn lead_by_port(self, map: &str) -> Rule {
+        self.load_bytes(Layer::Transport, 2, 2, REGISTER)
+            .look_up(map)
+            .expression("nat", to_address_and_port())
+    }
+
+    pub fn in_reply_direction(self) -> Rule {
+        self.load_connection(CONNECTION_DIRECTION).compare(true, &[1])
+    }
+
+    /// nft's `fib daddr type local`.
+    pub fn destination_is_local(self) -> Rule {
+        let address_type = Attributes::new().be32(1, REGISTER).be32(2, 3).be32(3, 2);
+        self.expression("fib", address_type).compare(true, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
     }
 
     /// Sends the frame out of the link that the map has for (incoming link, source, destination).

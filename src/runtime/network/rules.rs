@@ -407,6 +407,13 @@ fn forward(facts: &Facts) -> Chain {
         name: "forward",
         base: Some(Base { kind: "filter", hook: Hook::Forward, priority: 0 }),
         rules: vec![
+            // Public UDP ports. Their replies are exempt from egress limits.
+            to_container()
+                .transport_is(Proto::Udp.number())
+                .led()
+                .interface_is_not(Side::In, facts.bridge)
+                .accept(),
+            from_container().transport_is(Proto::Udp.number()).led().in_reply_direction().accept(),
             from_container().jump("to_world"),
             to_container().connection_is(ESTABLISHED | RELATED).accept(),
             to_container().drop(),
@@ -468,7 +475,7 @@ fn postrouting(facts: &Facts) -> Chain {
     }
 }
 
-fn address_in(rule: Rule, (layer, offset): (Layer, u32), subnet: Subnet) -> Rule {
+pub(super) fn address_in(rule: Rule, (layer, offset): (Layer, u32), subnet: Subnet) -> Rule {
     rule.ipv4_only().masked_bytes_are(layer, offset, subnet.mask().octets(), subnet.base().octets())
 }
 

@@ -179,13 +179,17 @@ impl Shared {
     pub(super) fn set_paths(&self, paths: &Paths, namespaces: &Namespaces) -> Result<(), Error> {
         let mut bypass = self.bypass();
         let Some(bypass) = bypass.as_mut() else { return Ok(()) };
-        bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"))
+        let direct =
+            bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"));
+        let udp = bypass.public_udp.apply(&self.host, &paths.public_udp).map_err(kernel("publish UDP ports"));
+        direct.and(udp)
     }
 
-    fn repair_paths(&self) -> Result<(), Error> {
+    fn repair_paths(&self) -> Result<Vec<Warning>, Error> {
         let mut bypass = self.bypass();
-        let Some(bypass) = bypass.as_mut() else { return Ok(()) };
-        bypass.direct.repair().map_err(kernel("restore the direct paths"))
+        let Some(bypass) = bypass.as_mut() else { return Ok(Vec::new()) };
+        bypass.direct.repair().map_err(kernel("restore the direct paths"))?;
+        bypass.public_udp.repair(&self.host).map_err(kernel("restore the public UDP ports"))
     }
 
     fn bypass(&self) -> MutexGuard<'_, Option<Bypass>> {
@@ -207,7 +211,7 @@ impl Shared {
         drop(firewall);
         let repaired = self.repair_paths();
         let warnings = self.pass_firewalld(warnings?)?;
-        repaired.map(|()| warnings)
+        Ok([warnings, repaired?].concat())
     }
 
     /// Lets containers through firewalld. If that fails, adds it to `warnings`.

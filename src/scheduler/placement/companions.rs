@@ -48,6 +48,12 @@ impl Companions {
             }
         }
 
+        if !spec.container.public_udp.is_empty() {
+            // Its clients know the address of its present node.
+            let own = state.instances_of(key).filter(|instance| instance.process == *process);
+            counts.extend(own.map(|instance| (instance.node, u32::MAX)));
+        }
+
         let mut nodes: Vec<NodeId> = counts.keys().copied().collect();
         nodes.sort_by_key(|node| Reverse(counts[node]));
         Self { nodes, is_single: app.count(process, spec) <= 1 }

@@ -13,7 +13,7 @@ use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, Table, plain};
 use anyhow::Context;
-use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::cluster::features::{LEVEL_4, LEVEL_5};
 use nodectl_project::compose::template::Request;
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
@@ -138,6 +138,7 @@ async fn check(
     let deployed = Deployed {
         is_local: !client.is_far()?,
         has_old_nodes: feature_level < LEVEL_4,
+        lacks_udp: feature_level < LEVEL_5,
         has_memory_quota,
         ..deployed(&source.name, &apps, &volumes)
     };

@@ -29,7 +29,9 @@ pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: 
     top.put_filled("databases", super::databases::write(&network.databases));
 
     // An app with a public route or port can only hide the process that would get its own host.
-    let is_exposed = !spec.routes.is_empty() || spec.tcp.iter().any(|service| service.public_port.is_some());
+    let is_exposed = !spec.routes.is_empty()
+        || spec.tcp.iter().any(|service| service.public_port.is_some())
+        || spec.processes.values().any(|process| !process.container.public_udp.is_empty());
     let hidden = host_process(spec).filter(|_| network.is_private && is_exposed);
     top.put_unless("public", !network.is_private || is_exposed, true);
 

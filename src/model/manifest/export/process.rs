@@ -19,6 +19,9 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     let mut table = Table::default();
     table.put_some("command", process.command.as_ref().map(Value::texts));
     table.put_some("port", process.port);
+    let udp: Vec<String> =
+        process.container.public_udp.iter().map(|(port, to)| format!("{port}:{to}")).collect();
+    table.put_filled("public_udp", Value::texts(udp));
     table.put_unless("once", process.once, false);
     table.put_unless("restart", process.container.restart.to_string().as_str(), "always");
     table.put_some("memory_reservation", process.container.memory_reservation_bytes.map(Value::size));

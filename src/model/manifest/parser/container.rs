@@ -2,7 +2,7 @@
 
 use super::reader::{Field, Section};
 use super::volumes::size_of;
-use super::{files, project};
+use super::{files, project, udp};
 use crate::app::ContainerOptions;
 use crate::app::restart::Restart;
 use crate::resources::Bytes;
@@ -60,6 +60,7 @@ container_keys! {
         "hostname" => hostname, project::hostname, show_plain;
         "restart" => restart, restart, show_restart;
         "memory_reservation" => memory_reservation_bytes, super::process::memory, show_size;
+        "public_udp" => public_udp, udp::read, udp::show;
     }
 }
 

@@ -44,6 +44,7 @@ pub(super) mod signal;
 #[doc(hidden)]
 pub mod site;
 pub(super) mod tcp;
+mod udp;
 mod uptest;
 pub(super) mod volumes;
 
@@ -289,6 +290,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     spec.stored_files = files::read_stored(top, &spec);
     site::read_spa(top, &mut spec);
     public::read(top, &mut spec, &mut notes);
+    udp::check(top, &spec, &mut notes);
     let mentions = top.reader.mentions();
     Some(Manifest {
         app: app?,

@@ -55,6 +55,13 @@ fn check_unexposed(field: &Field<'_>, spec: &AppSpec, is_meant: impl Fn(&Process
             route.process
         ));
     }
+    if let Some((name, _)) =
+        spec.processes.iter().find(|(name, it)| !it.container.public_udp.is_empty() && is_meant(name))
+    {
+        field.fail(format_args!(
+            "is false, but public_udp makes process {name} public: remove one of the two"
+        ));
+    }
     if let Some(service) = spec.tcp.iter().find(|it| it.public_port.is_some() && is_meant(&it.process)) {
         field.fail(format_args!(
             "is false, but the public_port of a [[tcp]] makes process {} public: remove one of the two",

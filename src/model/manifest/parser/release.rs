@@ -113,6 +113,7 @@ pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         image_health: false,
         restart: Default::default(),
         memory_reservation_bytes: None,
+        public_udp: Default::default(),
         ..main.container.clone()
     };
     container.files.iter_mut().for_each(|file| file.sync = false);

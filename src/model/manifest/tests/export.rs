@@ -12,7 +12,7 @@ const EVERYTHING: &str = include_str!("everything.toml");
 /// Keys and combinations that exclude those in `everything.toml`.
 const OTHERS: [&str; 12] = [
     "",
-    "[process.task]\nrestart = 'on-failure:2'\nmemory_reservation = '64MB'\nvolumes = ['a:/a']\n\
+    "[process.task]\npublic_udp = [514, '53:5353']\nrestart = 'on-failure:2'\nmemory_reservation = '64MB'\nvolumes = ['a:/a']\n\
      files = [{ content = 'a', path = '/a', sync = true }]\nhealth = { command = 'x', start_interval = '5s' }",
     "[process.migrate]\nonce = true\nvolumes = ['data:/data']",
     "public = false",

@@ -136,3 +136,15 @@ fn an_open_path_outlives_its_app_but_not_a_revocation() {
     node.app.callers.declared_only = true;
     assert_eq!(node.plan(&open).callers[&WEB], Steering::default());
 }
+
+#[test]
+fn udp_goes_to_a_local_instance_among_several() {
+    let mut node = Node::new();
+    node.app.direct.as_mut().unwrap().public_udp.insert(53, (process(), 5353));
+    node.service.backends.push(backend(8, BackendLocation::On(NodeId(2))));
+    assert_eq!(node.steering().datagrams[&IN_PROJECT], DB);
+    assert_eq!(node.plan(&Paths::default()).public_udp[&53], SocketAddrV4::new(DB, 5353));
+
+    node.service.backends.remove(0);
+    assert!(node.plan(&Paths::default()).public_udp.is_empty());
+}

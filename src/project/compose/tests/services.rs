@@ -46,7 +46,8 @@ fn one_port_is_served_as_http_and_others_are_public_unless_they_are_private() {
         public,
         [(None, None), (Some(2222), Some(22)), (Some(7000), Some(9000)), (Some(7001), Some(9001))]
     );
-    assert_eq!(project.losses(), ["a.ports[4]", "a.ports[6]"]);
+    assert_eq!(project.losses(), ["a.ports[6]"]);
+    assert_eq!(Vec::from_iter(project.process("a").container.public_udp.clone()), [(53, 53)]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The caller's half of the direct path: translates virtual addresses inside its own network namespace.
 //!
 //! The table `steer` ends with the node process, so new connections then use the proxy. The table `keep` stays, so the
-//! kernel goes on translating the open connections.
+//! kernel goes on translating the open connections, and the UDP of projects, which the proxy does not carry.
 
 use crate::network::Proto;
 use crate::network::conntrack::{self, RECEIVING};
@@ -25,6 +25,7 @@ const PLACE: &[u32] = &[Map::ADDRESS, Map::PORT];
 const SERVICES: Map = Map { name: "services", key_types: PLACE, value_types: PLACE };
 const AWAITED: Map = Map { name: "awaited", key_types: PLACE, value_types: &[] };
 const MEMBERS: Map = Map { name: "members", key_types: &[Map::ADDRESS], value_types: &[Map::ADDRESS] };
+const DATAGRAMS: Map = Map { name: "datagrams", ..MEMBERS };
 
 /// One container's tables. Drop it after an error, which ends its steering.
 #[derive(Debug)]
@@ -60,8 +61,12 @@ impl Caller {
         batch.update(MEMBERS, &addresses(&old.members), &addresses(&new.members));
         batch.commit(&mut self.socket)?;
 
+        let mut batch = Batch::new(Family::Ipv4, KEEP);
+        batch.update(DATAGRAMS, &addresses(&old.datagrams), &addresses(&new.datagrams));
+        batch.commit(&mut self.socket)?;
+
         let has_lost_paths = !old.callees.is_subset(&new.callees) || !new.deposed.is_subset(&old.deposed);
-        if has_lost_paths {
+        if has_lost_paths || old.members != new.members || old.datagrams != new.datagrams {
             self.sweep(new)?;
         }
         Ok(())
@@ -85,7 +90,11 @@ impl Caller {
                 let is_allowed =
                     steering.callees.contains(&callee) && !steering.deposed.contains(&(dialled, callee));
 
-                if is_direct && !is_allowed {
+                // A steady sender would stay with its first destination for ever.
+                let target = steering.members.get(&dialled).or(steering.datagrams.get(&dialled));
+                let is_outdated = !is_tcp && target.is_some_and(|target| *target != callee);
+
+                if (is_direct && !is_allowed) || is_outdated {
                     tracing::debug!(caller = %self.address, %callee, "ending a direct connection");
                     if is_tcp {
                         conntrack::abort(&mut diagnostics, flow.original, &RECEIVING)?;
@@ -106,8 +115,10 @@ impl Caller {
 
         let mut keep = Batch::new(Family::Ipv4, KEEP);
         keep.recreate();
-        // The kernel tracks connections only while some rule needs that.
-        keep.add_chain(&nat(-99, vec![Rule::new().led().accept()]));
+        keep.add_map(DATAGRAMS);
+        // This rule also keeps connection tracking on.
+        let udp = Rule::new().transport_is(Proto::Udp.number());
+        keep.add_chain(&nat(-99, vec![udp.lead_by_address(IPV4_DESTINATION, DATAGRAMS.name)]));
         keep.commit(&mut self.socket)?;
         // A packet outside the tracked window would leave untranslated, and cause a reset.
         within(&self.namespace, || write_setting("netfilter/nf_conntrack_tcp_be_liberal", "1"))?;

@@ -9,7 +9,7 @@ use crate::network::rule::Rule;
 use std::collections::BTreeMap;
 use std::io;
 
-/// A map whose keys and values consist of four-byte parts. Without value types it is a set.
+/// A map whose keys and values consist of addresses, ports and links. Without value types it is a set.
 #[derive(Debug, Clone, Copy)]
 pub struct Map {
     pub name: &'static str,
@@ -51,7 +51,11 @@ impl Batch {
     pub fn add_map(&mut self, map: Map) {
         const IS_MAP: u32 = 8;
         let packed = |types: &[u32]| types.iter().fold(0_u32, |all, kind| all << 6 | kind).to_be_bytes();
-        let length = |types: &[u32]| (4 * types.len() as u32).to_be_bytes();
+        let length = |types: &[u32]| match types {
+            // Only the parts of a concatenation are padded.
+            [Map::PORT] => 2_u32.to_be_bytes(),
+            _ => (4 * types.len() as u32).to_be_bytes(),
+        };
 
         let id = self.messages.len() as u32;
         let mut set = self

@@ -10,6 +10,7 @@ mod life;
 mod neighbours;
 mod reach;
 mod space;
+mod udp;
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};

@@ -223,3 +223,16 @@ fn direct_paths_begin_when_no_node_can_return_to_an_older_version() {
     table.follow(&world.state, &Changed::between(&before, &world.state));
     assert!(is_direct(&table));
 }
+
+#[test]
+fn a_public_udp_port_keeps_its_app_and_its_node() {
+    let mut world = three_zones();
+    deploy(&mut world, "dns", "", "public_udp = 53").unwrap();
+    let before = ready_nodes(&world, "dns");
+    deploy(&mut world, "dns", "", "public_udp = '53:5353'").unwrap();
+    assert_eq!(ready_nodes(&world, "dns"), before);
+
+    let refusal = deploy(&mut world, "other", "", "public_udp = 53").unwrap_err();
+    assert_eq!(refusal, "public UDP port 53 belongs to app dns: choose another");
+    deploy(&mut world, "other", "", "[[tcp]]\npublic_port = 53").unwrap();
+}

@@ -1,0 +1,126 @@
+//! Public UDP ports: DNAT from every IPv4 address of the host to a container. The table outlives the node process.
+
+use super::conntrack::{self, Flow};
+use super::host::Host;
+use super::netlink::Socket;
+use super::nft::{self, Base, Batch, Chain, Elements, Family, Hook, Map};
+use super::rule::{Layer, Rule, Side, place_key};
+use super::{Proto, Warning, links};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::{fs, io};
+
+const PORTS: Map = Map { name: "ports", key_types: &[Map::PORT], value_types: &[Map::ADDRESS, Map::PORT] };
+
+type Ports = BTreeMap<u16, SocketAddrV4>;
+
+#[derive(Debug, Default)]
+pub struct PublicUdp {
+    /// `None` until the first routing table.
+    wanted: Option<Ports>,
+    /// `None` if the kernel's table is unknown.
+    written: Option<Ports>,
+}
+
+pub fn table_name(main_table: &str) -> String {
+    format!("{main_table}-udp")
+}
+
+impl PublicUdp {
+    pub fn apply(&mut self, host: &Host, wanted: &Ports) -> io::Result<()> {
+        self.wanted = Some(wanted.clone());
+        self.repair(host).map(drop)
+    }
+
+    /// Publishes the wanted ports, except those that a program of the host uses. Returns a warning for each of those.
+    pub fn repair(&mut self, host: &Host) -> io::Result<Vec<Warning>> {
+        let Some(mut ports) = self.wanted.clone() else { return Ok(Vec::new()) };
+        if ports.is_empty() && self.written.as_ref().is_some_and(Ports::is_empty) {
+            return Ok(Vec::new());
+        }
+
+        let mut warnings = Vec::new();
+        for port in ports_of_host()? {
+            if ports.remove(&port).is_some() {
+                let message =
+                    format!("public UDP port {port} is closed, because a program of the host uses it");
+                warnings.push(Warning { message });
+            }
+        }
+
+        let table = table_name(&host.table);
+        let mut socket = Socket::netfilter()?;
+        let exists = !nft::rules(&mut socket, Family::Ipv4 as u8, &table)?.is_empty();
+        let written = self.written.take();
+        if exists || !ports.is_empty() {
+            if !exists || written.as_ref() != Some(&ports) {
+                write(&mut socket, host, &ports)?;
+                tracing::info!(?ports, "changed the public UDP ports");
+            }
+
+            let addresses = links::host_addresses(&mut Socket::route()?)?;
+            for flow in conntrack::list(&mut socket)? {
+                if flow.protocol == Proto::Udp.number() && is_outdated(&flow, host, &addresses, &ports) {
+                    conntrack::delete(&mut socket, &flow)?;
+                }
+            }
+        }
+
+        self.written = Some(ports);
+        Ok(warnings)
+    }
+}
+
+fn write(socket: &mut Socket, host: &Host, ports: &Ports) -> io::Result<()> {
+    let mut batch = Batch::new(Family::Ipv4, &table_name(&host.table));
+    batch.recreate();
+    batch.add_map(PORTS);
+    let elements =
+        ports.iter().map(|(port, to)| (port.to_be_bytes().to_vec(), place_key(to.ip().octets(), to.port())));
+    batch.update(PORTS, &Elements::new(), &elements.collect());
+
+    let publish =
+        Rule::new().transport_is(Proto::Udp.number()).destination_is_local().lead_by_port(PORTS.name);
+    let from_container = Rule::new().interface_is(Side::In, &host.bridge);
+    let to_loopback = Rule::new().bytes_are(Layer::Network, 16, &[127]);
+    for (name, hook, exempt) in
+        [("prerouting", Hook::Prerouting, from_container), ("output", Hook::Output, to_loopback)]
+    {
+        let base = Some(Base { kind: "nat", hook, priority: -100 });
+        batch.add_chain(&Chain { name, base, rules: vec![exempt.accept(), publish.clone()] });
+    }
+    batch.commit(socket)
+}
+
+/// Whether the flow keeps a steady sender from the port's present destination. NAT sees only a flow's first packet.
+fn is_outdated(flow: &Flow, host: &Host, addresses: &BTreeSet<Ipv4Addr>, ports: &Ports) -> bool {
+    let is_container = |end: SocketAddrV4| host.subnet.slot_of(*end.ip()).is_some();
+    // A former instance that sends to its client holds the public port by masquerade.
+    let (public, inner) = match is_container(flow.original.source) {
+        true => (flow.reply.destination, flow.original.source),
+        false => (flow.original.destination, flow.reply.source),
+    };
+    match ports.get(&public.port()) {
+        Some(target) => inner != *target && addresses.contains(public.ip()),
+        None => !is_container(flow.original.source) && is_container(inner) && inner != public,
+    }
+}
+
+/// The UDP ports on which the host's programs listen, other than on loopback.
+fn ports_of_host() -> io::Result<Vec<u16>> {
+    let mut sockets = fs::read_to_string("/proc/thread-self/net/udp")?;
+    // The file is missing if IPv6 is off.
+    sockets += &fs::read_to_string("/proc/thread-self/net/udp6").unwrap_or_default();
+
+    let listening_port = |line: &str| {
+        let mut fields = line.split_whitespace().skip(1);
+        let (address, port) = fields.next()?.split_once(':')?;
+        let takes_ipv4 = match address.len() {
+            8 => !Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?.to_ne_bytes()).is_loopback(),
+            _ => address.bytes().all(|digit| digit == b'0'),
+        };
+        let is_unconnected = fields.next()?.ends_with(":0000");
+        u16::from_str_radix(port, 16).ok().filter(|_| takes_ipv4 && is_unconnected)
+    };
+    Ok(sockets.lines().filter_map(listening_port).collect())
+}
