@@ -96,10 +96,10 @@ fn code_of(message: &[u8]) -> Option<u32> {
 /// Returns once the member has closed the connection, which it does after acting on the request.
 async fn send(worker: &Rc<Worker>, backend: &Rc<Backend>, message: &[u8]) -> Option<()> {
     if let Way::There(peer) = &backend.way {
-        return hop::open(worker, backend, peer).await?.notify(message).await;
+        return hop::open(worker, backend, peer, None).await?.notify(message).await;
     }
 
-    let mut stream = connect(worker, backend).await.ok()?;
+    let mut stream = connect(worker, backend, None).await.ok()?;
     stream.write_all(message).await.ok()?;
     stream.read_u8().await.ok().map(drop)
 }

@@ -4,6 +4,7 @@
 //! stop. The table names the instance and its node. That node's list of containers has the address, from before
 //! the container's first packet. A failure resets the connection at once, because there is no other backend.
 
+use super::client_address::{self, Source};
 use super::http::guard::Watched;
 use super::worker::{ConnectionRegistration, Worker};
 use super::{hop, stream};
@@ -40,12 +41,14 @@ pub async fn serve(
     match target {
         None => {}
         Some((instance, None)) => {
-            if let Some(mut app) = connect(worker, instance, to.port).await {
+            if let Some(mut app) = connect(worker, instance, to.port, None).await {
                 stream::join(&mut client, &mut app, &counters).await;
             }
         }
         Some((instance, Some(node))) => {
-            if let Some(opened) = hop::open_direct(worker, &worker.hops.peer(node), instance, to.port).await {
+            if let Some(opened) =
+                hop::open_direct(worker, &worker.hops.peer(node), instance, to.port, None).await
+            {
                 hop::join(client, opened, counters).await;
             }
         }
@@ -53,14 +56,13 @@ pub async fn serve(
 }
 
 /// Connects to an instance on this node; `None` if it has no container or does not accept the connection.
-pub async fn connect(worker: &Worker, instance: InstanceId, port: u16) -> Option<TcpStream> {
+pub async fn connect(worker: &Worker, instance: InstanceId, port: u16, source: Source) -> Option<TcpStream> {
     let address = {
         let containers = worker.callers.borrow();
         *containers.iter().find(|(_, container)| container.instance == Some(instance))?.0
     };
 
-    let connecting = TcpStream::connect(SocketAddr::new(address, port));
-    let app = tokio::time::timeout(worker.limits().connect_timeout, connecting).await.ok()?.ok()?;
-    app.set_nodelay(true).ok()?;
+    let to = SocketAddr::new(address, port);
+    let app = client_address::connect(to, source, worker.limits().connect_timeout).await.ok()?;
     stream::configure(app).ok()
 }

@@ -99,7 +99,7 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
             let carry = async move {
                 match instance_index {
                     None => {
-                        let to = stream::Destination { app_number: number, index, port };
+                        let to = stream::Destination { app_number: number, index, port, source: None };
                         stream::serve_at(registration, stream, to, watched).await;
                     }
                     Some(index) => {

@@ -19,6 +19,7 @@
 mod access;
 mod by_release;
 mod cancel;
+mod client_address;
 mod confine;
 mod control;
 mod dashboard;

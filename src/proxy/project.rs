@@ -4,6 +4,7 @@
 //! Ready instances are preferred, in the balancer's order. Without one, a member of a project gets an instance that
 //! is not ready, as under Compose, where services may need each other to become ready.
 
+use super::client_address::Source;
 use super::stats::count;
 use super::stream::{self, UpstreamConnection};
 use super::table::{Inside, Service};
@@ -52,10 +53,11 @@ impl Target {
         &self,
         worker: &Rc<Worker>,
         pinned: Option<InstanceId>,
+        source: Source,
     ) -> Option<UpstreamConnection> {
         match (self.ready_service(), self.other_port) {
-            (Some(service), None) => stream::connect_backend(worker, service, pinned).await,
-            (Some(service), Some(port)) => connect_other_port(worker, service, port).await,
+            (Some(service), None) => stream::connect_backend(worker, service, pinned, source).await,
+            (Some(service), Some(port)) => connect_other_port(worker, service, port, source).await,
             (None, _) => self.connect_unready(worker).await,
         }
     }
@@ -93,9 +95,11 @@ impl Target {
         let own_node = worker.table()?.node;
         for (instance, node) in instances.into_iter().take(stream::MAX_TRIED) {
             let connection = if own_node == Some(node) {
-                direct::connect(worker, instance, *port).await.map(|app| UpstreamConnection::Here(app, None))
+                direct::connect(worker, instance, *port, None)
+                    .await
+                    .map(|app| UpstreamConnection::Here(app, None))
             } else {
-                let opened = hop::open_direct(worker, &worker.hops.peer(node), instance, *port).await;
+                let opened = hop::open_direct(worker, &worker.hops.peer(node), instance, *port, None).await;
                 opened.map(|opened| UpstreamConnection::There(opened, None))
             };
             if connection.is_some() {
@@ -108,7 +112,12 @@ impl Target {
 }
 
 /// A refusal says nothing about the backend's own port, so it does not count against its health.
-async fn connect_other_port(worker: &Rc<Worker>, service: &Service, port: u16) -> Option<UpstreamConnection> {
+async fn connect_other_port(
+    worker: &Rc<Worker>,
+    service: &Service,
+    port: u16,
+    source: Source,
+) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
     for _ in 0..stream::MAX_TRIED {
@@ -117,11 +126,11 @@ async fn connect_other_port(worker: &Rc<Worker>, service: &Service, port: u16) -
         count(&backend.requests, 1);
 
         let connection = match &backend.way {
-            Way::Here(_) => {
-                direct::connect(worker, instance, port).await.map(|app| UpstreamConnection::Here(app, lease))
-            }
+            Way::Here(_) => direct::connect(worker, instance, port, source)
+                .await
+                .map(|app| UpstreamConnection::Here(app, lease)),
             Way::There(peer) => {
-                let opened = hop::open_direct(worker, peer, instance, port).await;
+                let opened = hop::open_direct(worker, peer, instance, port, source).await;
                 opened.map(|opened| UpstreamConnection::There(opened, lease))
             }
         };

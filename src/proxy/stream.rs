@@ -11,6 +11,7 @@
 //! both directions end cleanly, so the kernel resets them if this process dies.
 
 use super::cancel::{self, Opening};
+use super::client_address::{self, Source};
 use super::hop;
 use super::http::guard::Watched;
 use super::project::Target;
@@ -57,6 +58,7 @@ pub struct Destination {
     pub app_number: u16,
     pub index: Option<u16>,
     pub port: u16,
+    pub source: Source,
 }
 
 impl Destination {
@@ -68,17 +70,6 @@ impl Destination {
     fn standbys(self, worker: &Worker) -> Option<Rc<Service>> {
         self.index.and_then(|_| self.target(worker)?.service).filter(|service| service.chosen.is_some())
     }
-}
-
-/// Serves one client's connection to an app's address until it ends.
-pub async fn serve(
-    registration: ConnectionRegistration,
-    client: TcpStream,
-    app_number: u16,
-    port: u16,
-    watched: Arc<Watched>,
-) {
-    serve_at(registration, client, Destination { app_number, index: None, port }, watched).await;
 }
 
 /// Serves one client's connection until it ends.
@@ -165,9 +156,10 @@ pub fn ends_well(stream: &TcpStream) {
 /// Opens a connection to an instance, ready to be joined with a client's.
 ///
 /// # Errors
-/// As [`Backend::connect_stream`].
-pub async fn connect(worker: &Worker, backend: &Backend) -> std::io::Result<TcpStream> {
-    configure(backend.connect_stream(worker.limits().connect_timeout).await?)
+/// As [`Backend::connect_port`].
+pub async fn connect(worker: &Worker, backend: &Backend, source: Source) -> std::io::Result<TcpStream> {
+    let Way::Here(address) = backend.way else { return Err(std::io::ErrorKind::AddrNotAvailable.into()) };
+    configure(client_address::connect(address, source, worker.limits().connect_timeout).await?)
 }
 
 /// Prepares a new connection to an instance for being joined with a client's.
@@ -199,7 +191,7 @@ async fn reach(
         changed.as_mut().enable();
         let target = to.target(worker)?;
         let service = target.service.as_ref();
-        if let Some(reached) = target.connect(worker, pinned).await {
+        if let Some(reached) = target.connect(worker, pinned, to.source).await {
             // The roles may have changed during the attempt.
             if to.target(worker)?.allows(reached.leased_instance()) {
                 return Some((reached, service.cloned()));
@@ -232,6 +224,7 @@ pub(super) async fn connect_backend(
     worker: &Rc<Worker>,
     service: &Service,
     pinned: Option<InstanceId>,
+    source: Source,
 ) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
@@ -242,7 +235,7 @@ pub(super) async fn connect_backend(
         count(&backend.requests, 1);
 
         match &backend.way {
-            Way::Here(_) => match connect(worker, &backend).await {
+            Way::Here(_) => match connect(worker, &backend, source).await {
                 // The gate may have closed while the connection was made.
                 Ok(stream) if backend.is_open() => {
                     backend.answered();
@@ -252,7 +245,7 @@ pub(super) async fn connect_backend(
                 Err(error) => worker.refused(&backend, || format!("could not connect: {error}")),
             },
             Way::There(peer) => {
-                if let Some(opened) = hop::open(worker, &backend, peer).await {
+                if let Some(opened) = hop::open(worker, &backend, peer, source).await {
                     return Some(UpstreamConnection::There(opened, Some(lease)));
                 }
             }

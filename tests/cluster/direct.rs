@@ -126,3 +126,21 @@ fn a_steady_udp_sender_is_heard_after_each_deploy() {
         }
     });
 }
+
+#[test]
+fn a_public_client_on_loopback_does_not_appear_as_a_private_address() {
+    on_own_network(|| {
+        let node = Node::start();
+        load_image(&node);
+        let keys = "port = 8080\ncommand = ['sh', '-c', 'httpd -p 8080; exec sleep 900']\n\
+                    [[tcp]]\ntarget_port = 25\npublic_port = 2525";
+        let server = deploy(&node, "mail", keys).run(|| TcpListener::bind("0.0.0.0:25")).unwrap();
+        socket2::SockRef::from(&server).set_read_timeout(TIMEOUT).unwrap();
+
+        let near =
+            wait_for("the port", SOON, || TcpStream::connect("127.0.0.1:2525").map_err(|it| it.to_string()));
+        let (far, from) = server.accept().unwrap();
+        assert!(from.to_string().starts_with("241."), "{from}");
+        Call([near, far]).assert_open();
+    });
+}

@@ -7,22 +7,34 @@ use crate::ids::NodeId;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 /// Every node's table and firewall hold every other node's addresses.
 pub const ADDRESSES_MAX: usize = 256;
 /// Far more than the descriptors of a proxy allow in practice.
 pub const LISTENERS_MAX: usize = 4096;
 
-/// Reported by the node itself. IPv4 only, as containers have no IPv6.
+/// Reported by the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     pub addresses: BTreeSet<Ipv4Addr>,
     /// The proxy's HTTP, HTTPS and TCP listeners. 0.0.0.0 stands for every address.
     pub listeners: BTreeSet<SocketAddrV4>,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub ipv6_addresses: BTreeSet<Ipv6Addr>,
 }
 
 impl Endpoints {
+    /// The part that a cluster at this feature level stores.
+    #[doc(hidden)]
+    pub fn stored_at(mut self, level: u32) -> Self {
+        if level < super::features::LEVEL_5 {
+            self.ipv6_addresses.clear();
+        }
+        self
+    }
+
     /// The public listeners, with the wildcard replaced by each address.
     pub fn public(&self) -> impl Iterator<Item = SocketAddrV4> {
         self.listeners.iter().flat_map(|listener| {
@@ -43,7 +55,9 @@ impl ClusterState {
         id: NodeId,
         endpoints: &Endpoints,
     ) -> Result<Reply, Rejection> {
-        if endpoints.addresses.len() > ADDRESSES_MAX || endpoints.listeners.len() > LISTENERS_MAX {
+        if endpoints.addresses.len().max(endpoints.ipv6_addresses.len()) > ADDRESSES_MAX
+            || endpoints.listeners.len() > LISTENERS_MAX
+        {
             return Err(Rejection::Invalid(format!(
                 "a node can report at most {ADDRESSES_MAX} addresses and {LISTENERS_MAX} listeners"
             )));
@@ -67,6 +81,7 @@ mod tests {
     #[test]
     fn only_a_wildcard_listener_is_public_at_every_address() {
         let endpoints = Endpoints {
+            ipv6_addresses: BTreeSet::new(),
             addresses: ["10.0.0.1", "203.0.113.1"].map(|text| text.parse().unwrap()).into(),
             listeners: ["0.0.0.0:80", "203.0.113.1:5432", "127.0.0.1:25"]
                 .map(|text| text.parse().unwrap())

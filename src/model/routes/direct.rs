@@ -15,7 +15,7 @@ use super::{BackendLocation, RoutingTable, Service};
 use crate::ids::{AppKey, InstanceId, ProcessKey, ProcessName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
 /// Enough for 200 containers that may all call each other, which the kernel loads in half a second.
 const CALLS_MAX: usize = 40_000;
@@ -49,6 +49,8 @@ pub struct Paths {
     pub callers: BTreeMap<Ipv4Addr, Steering>,
     /// The node's public UDP ports, each with its destination.
     pub public_udp: BTreeMap<u16, SocketAddrV4>,
+    /// The other nodes' IPv6 addresses, which containers must not reach. With `None`, containers get no IPv6.
+    pub ipv6_nodes: Option<BTreeSet<Ipv6Addr>>,
 }
 
 /// The direct paths from one container.
@@ -94,7 +96,7 @@ impl Container {
 /// Returns the paths for a node's table and containers. A stopping container, which the table no longer lists, keeps
 /// those of its `previous` callers that the policy does not deny.
 pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> Paths {
-    let mut paths = Paths::default();
+    let mut paths = Paths { ipv6_nodes: is_enabled(table).then(|| ipv6_nodes(table)), ..Paths::default() };
     paths.callers.extend(containers.keys().map(|address| (*address, Steering::default())));
     let mut calls: usize = previous.callers.values().map(|steering| steering.callees.len()).sum();
 
@@ -121,6 +123,20 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
     }
 
     paths
+}
+
+/// Whether the table shows feature level 5. A table without apps does not.
+pub fn is_enabled(table: &RoutingTable) -> bool {
+    table.internal.values().any(|app| app.direct.is_some())
+}
+
+fn ipv6_nodes(table: &RoutingTable) -> BTreeSet<Ipv6Addr> {
+    let mut addresses = BTreeSet::new();
+    for peer in table.peers.values() {
+        addresses.extend(peer.endpoints.ipv6_addresses.iter().copied());
+        addresses.extend(peer.hops.iter().filter_map(|hop| Some(*hop.parse::<SocketAddrV6>().ok()?.ip())));
+    }
+    addresses
 }
 
 impl Steering {

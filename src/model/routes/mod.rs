@@ -4,6 +4,8 @@
 
 #[doc(hidden)]
 pub mod assets;
+#[doc(hidden)]
+pub mod clients;
 pub mod counted;
 #[doc(hidden)]
 pub mod direct;

@@ -78,7 +78,7 @@ impl Monitor {
                 tracing::debug!(%error, "could not reserve disk space");
             }
 
-            if self.check_network().await {
+            if self.check_network().await || self.network.has_reached_level_5() {
                 reported = None;
             }
             // Until the cluster knows that this node wraps, it admits servers that do not.
@@ -185,8 +185,9 @@ impl Monitor {
         if stored.map(|node| node.findings_by(Observer::Node)).unwrap_or_default() != findings {
             actions.push(Maintenance::SetFindings { node, observer: Observer::Node, findings });
         }
-        if stores_network && stored.is_none_or(|node| node.health.endpoints != self.endpoints) {
-            actions.push(Maintenance::SetEndpoints { node, endpoints: self.endpoints.clone() });
+        let endpoints = self.endpoints.clone().stored_at(state.feature_level);
+        if stores_network && stored.is_none_or(|node| node.health.endpoints != endpoints) {
+            actions.push(Maintenance::SetEndpoints { node, endpoints });
         }
         if stores_network && stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {
             actions.push(Maintenance::SetKeysWrapped { node, is_wrapped: self.wraps_keys });

@@ -5,6 +5,7 @@ use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
+use nodectl_model::routes::{RoutingTable, direct};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{self, Network};
 use std::collections::BTreeSet;
@@ -21,6 +22,8 @@ const PROBLEMS_BYTES_MAX: usize = 900;
 pub(crate) struct HostNetwork {
     network: Arc<Network>,
     listeners: watch::Receiver<BTreeSet<SocketAddrV4>>,
+    /// `None` once a table has shown feature level 5.
+    tables: Option<watch::Receiver<Option<Arc<RoutingTable>>>>,
 }
 
 impl HostNetwork {
@@ -43,13 +46,20 @@ impl HostNetwork {
             }
         });
 
-        Self { network, listeners }
+        Self { network, listeners, tables: Some(proxy.tables()) }
     }
 
     pub async fn endpoints(&self) -> Result<Endpoints, network::Error> {
         let addresses = self.network.host_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
         let listeners = self.listeners.borrow().iter().copied().take(LISTENERS_MAX).collect();
-        Ok(Endpoints { addresses, listeners })
+        let ipv6_addresses =
+            self.network.host_ipv6_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
+        Ok(Endpoints { addresses, listeners, ipv6_addresses })
+    }
+
+    /// True once. The cluster has dropped the IPv6 addresses of earlier reports.
+    pub fn has_reached_level_5(&mut self) -> bool {
+        self.tables.take_if(|tables| tables.borrow().as_deref().is_some_and(direct::is_enabled)).is_some()
     }
 
     /// The text of the `container-network` finding, if there is a problem.

@@ -156,16 +156,22 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
 pub fn endpoints_to_wire(endpoints: &Endpoints) -> Option<v1::NodeEndpoints> {
     (*endpoints != Endpoints::default()).then(|| v1::NodeEndpoints {
         addresses: endpoints.addresses.iter().map(ToString::to_string).collect(),
+        ipv6_addresses: endpoints.ipv6_addresses.iter().map(ToString::to_string).collect(),
         listeners: endpoints.listeners.iter().map(ToString::to_string).collect(),
     })
 }
 
 #[doc(hidden)]
 pub fn endpoints_from_wire(wire: Option<v1::NodeEndpoints>) -> Result<Endpoints, Error> {
-    let v1::NodeEndpoints { addresses, listeners } = wire.unwrap_or_default();
-    let invalid = |_| Error::new("endpoints", "has an invalid IPv4 address");
+    let v1::NodeEndpoints { addresses, listeners, ipv6_addresses } = wire.unwrap_or_default();
+    let invalid = |_| Error::new("endpoints", "has an invalid address");
     Ok(Endpoints {
         addresses: addresses.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
+        ipv6_addresses: ipv6_addresses
+            .iter()
+            .map(|text| text.parse())
+            .collect::<Result<_, _>>()
+            .map_err(invalid)?,
         listeners: listeners.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
     })
 }

@@ -10,6 +10,7 @@ use crate::http::signals::Signals;
 use crate::stream;
 use crate::tls::ACME_ALPN;
 use crate::worker::{self, ConnectionRegistration, Worker};
+use nodectl_model::routes::clients;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -66,7 +67,7 @@ pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from
     let edge = worker.edge();
     let is_trusted = is_trusted_peer(worker, from);
     match protocol {
-        Protocol::Tcp => serve_tcp(worker, &edge, stream),
+        Protocol::Tcp => serve_tcp(worker, &edge, stream, from),
         Protocol::Http if !(is_trusted && edge.proxy_protocol) => {
             worker.spawn_connection(|registration, watched, signals| {
                 connection::serve(
@@ -87,14 +88,18 @@ pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from
 
 /// Raw streams have no idle timeout, so together they get at most a quarter of a worker's
 /// connections and cannot lock HTTP clients out.
-fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream) {
+fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream, from: IpAddr) {
     let has_capacity =
         Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
     let target = stream.local_addr().ok().and_then(|local| edge.tcp.get(&local.port()).copied());
     let Some(target) = target.filter(|_| has_capacity) else { return stream::cut(&stream) };
+    let is_container = worker.callers.borrow().contains_key(&from.to_canonical());
+    let source = Some(if is_container { clients::substitute(from) } else { clients::source_of(from) });
+    let to = stream::Destination { app_number: target.app_number, index: None, port: target.port, source };
+
     let slot = Rc::clone(&worker.public_streams);
     worker.spawn_connection(|registration, watched, _| async move {
-        stream::serve(registration, stream, target.app_number, target.port, watched).await;
+        stream::serve_at(registration, stream, to, watched).await;
         drop(slot);
     });
 }

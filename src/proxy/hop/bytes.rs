@@ -15,6 +15,7 @@ use super::head::{self, Word};
 use super::peer::{Peer, Stream};
 use super::raw::{Feed, Raw};
 use super::send::{broken, refusal, unreachable};
+use crate::client_address::Source;
 use crate::direct;
 use crate::http::body::{Active, Outgoing, Reply};
 use crate::upstream::backend::{Backend, Key, StreamLease};
@@ -45,6 +46,7 @@ pub(super) struct Request {
     pub backend: Key,
     /// Any port of the instance, ready or not, instead of its service.
     pub port: Option<u16>,
+    pub source: Source,
 }
 
 /// The owner's reason for a refusal, and the version of its table.
@@ -65,8 +67,14 @@ impl Opened {
 
 /// Asks a peer for a connection to one of its instances. On `None` the app has seen no client data, so
 /// another backend may be tried.
-pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -> Option<Opened> {
-    match Box::pin(request_stream(worker, peer, Request { backend: backend.key, port: None })).await? {
+pub async fn open(
+    worker: &Rc<Worker>,
+    backend: &Rc<Backend>,
+    peer: &Rc<Peer>,
+    source: Source,
+) -> Option<Opened> {
+    match Box::pin(request_stream(worker, peer, Request { backend: backend.key, port: None, source })).await?
+    {
         Ok(opened) => {
             backend.answered();
             Some(opened)
@@ -84,8 +92,11 @@ pub async fn open_direct(
     peer: &Rc<Peer>,
     instance: InstanceId,
     port: u16,
+    source: Source,
 ) -> Option<Opened> {
-    Box::pin(request_stream(worker, peer, Request { backend: (instance, 0), port: Some(port) })).await?.ok()
+    Box::pin(request_stream(worker, peer, Request { backend: (instance, 0), port: Some(port), source }))
+        .await?
+        .ok()
 }
 
 /// `None` if the owner did not answer.
@@ -112,7 +123,9 @@ async fn request_stream(
         Some(port) => head::direct_request(request.backend.0, port),
         None => head::stream_request(request.backend),
     };
-    request_multiplexed(worker, peer, head.ok()?).await
+    let mut head = head.ok()?;
+    head::set_source(head.headers_mut(), request.source);
+    request_multiplexed(worker, peer, head).await
 }
 
 async fn request_multiplexed(
@@ -179,7 +192,8 @@ pub(super) async fn take(
     active: Active,
 ) -> Result<Response<Reply>, (Word, Active)> {
     let Ok(backend) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
-    match admit(worker, Request { backend, port: head::direct_port(&parts.headers) }).await {
+    let source = head::source(&parts.headers);
+    match admit(worker, Request { backend, port: head::direct_port(&parts.headers), source }).await {
         Ok((app, lease)) => Ok(spawn_carry(worker, app, body, (held, lease, active))),
         Err(word) => Err((word, active)),
     }
@@ -191,13 +205,13 @@ pub(super) async fn admit(
     request: Request,
 ) -> Result<(TcpStream, Option<StreamLease>), Word> {
     if let Some(port) = request.port {
-        let app = direct::connect(worker, request.backend.0, port).await;
+        let app = direct::connect(worker, request.backend.0, port, request.source).await;
         return Ok((app.ok_or(Word::Unreachable)?, None));
     }
 
     let backend = worker.here(request.backend).ok_or(Word::Gone)?;
     let lease = backend.lease_stream();
-    let app = connect(worker, &backend).await.map_err(|error| {
+    let app = connect(worker, &backend, request.source).await.map_err(|error| {
         worker.refused(&backend, || format!("could not connect: {error}"));
         Word::Unreachable
     })?;

@@ -1,8 +1,8 @@
 //! Gives a TCP connection to a remote instance a mutual TLS connection of its own, without HTTP/2.
 //!
 //! ```text
-//! sender ── ALPN nodectl-tcp/1 ──► owner        an older owner chooses h2, and `bytes.rs` takes over
-//!        ── instance, attempt, port ──►
+//! sender ── ALPN nodectl-tcp/2 ──► owner        an older owner chooses h2, and `bytes.rs` takes over
+//!        ── instance, attempt, port, source ──►  version 1 has no source
 //!        ◄── admitted, or why not ──
 //!        ◄══ frames.rs ══►                      then the next request, or a close
 //! ```
@@ -13,7 +13,7 @@ use super::bytes::{self, Request};
 use super::frames::{self, Counters};
 use super::head::Word;
 use super::hops::PeerRegistration;
-use super::identity::{DEDICATED_ALPN, Tls};
+use super::identity::{ALPN_WITH_SOURCE, Tls, is_dedicated};
 use super::peer::Peer;
 use crate::http::signals::Signals;
 use crate::stream::resets_when_dropped;
@@ -130,7 +130,7 @@ pub(super) async fn open(worker: &Worker, peer: &Rc<Peer>, request: Request) -> 
     }
 
     let answer = match connect(peer, &tls, worker.limits().connect_timeout).await {
-        Ok(connection) if connection.get_ref().1.alpn_protocol() == Some(DEDICATED_ALPN) => {
+        Ok(connection) if is_dedicated(connection.get_ref().1.alpn_protocol()) => {
             ask(peer, connection, request).await
         }
         Ok(_) => Ok(pool.note_declined(peer)),
@@ -150,11 +150,12 @@ pub(super) async fn serve(
 ) {
     let worker = &registration.worker;
     let counters = (&worker.hop_counters.bytes_out, &worker.hop_counters.bytes_in);
+    let has_source = connection.get_ref().1.alpn_protocol() == Some(ALPN_WITH_SOURCE);
     loop {
         let request = tokio::select! {
             biased;
             () = signals.finishing() => return,
-            request = timeout(OWNER_IDLE, read_request(&mut connection)) => request,
+            request = timeout(OWNER_IDLE, read_request(&mut connection, has_source)) => request,
         };
         let Ok(Ok(request)) = request else { return };
 
@@ -188,7 +189,8 @@ async fn connect(peer: &Peer, tls: &Tls, connect_timeout: Duration) -> io::Resul
 }
 
 async fn ask(peer: &Rc<Peer>, mut connection: Connection, request: Request) -> io::Result<Answer> {
-    frames::send(&mut connection, &encode_request(request)).await?;
+    let has_source = connection.get_ref().1.alpn_protocol() == Some(ALPN_WITH_SOURCE);
+    frames::send(&mut connection, &encode_request(request, has_source)).await?;
     let code = connection.read_u8().await?;
     let (incarnation, index) = (connection.read_u64().await?, connection.read_u64().await?);
 
@@ -202,15 +204,23 @@ async fn ask(peer: &Rc<Peer>, mut connection: Connection, request: Request) -> i
     Ok(Answer::Refused(word, Some(ViewVersion { incarnation, index, own: 0 })))
 }
 
-fn encode_request(Request { backend: (instance, attempt), port }: Request) -> Vec<u8> {
+fn encode_request(
+    Request { backend: (instance, attempt), port, source }: Request,
+    has_source: bool,
+) -> Vec<u8> {
     let (has_port, port) = ([u8::from(port.is_some())], port.unwrap_or(0).to_be_bytes());
-    [&instance.0.to_be_bytes()[..], &attempt.to_be_bytes(), &has_port, &port].concat()
+    let mut bytes = [&instance.0.to_be_bytes()[..], &attempt.to_be_bytes(), &has_port, &port].concat();
+    if has_source {
+        bytes.extend(source.map_or(0, u32::from).to_be_bytes());
+    }
+    bytes
 }
 
-async fn read_request(connection: &mut (impl AsyncRead + Unpin)) -> io::Result<Request> {
+async fn read_request(connection: &mut (impl AsyncRead + Unpin), has_source: bool) -> io::Result<Request> {
     let backend = (InstanceId(connection.read_u64().await?), connection.read_u32().await?);
     let (has_port, port) = (connection.read_u8().await? != 0, connection.read_u16().await?);
-    Ok(Request { backend, port: has_port.then_some(port) })
+    let source = if has_source { connection.read_u32().await? } else { 0 };
+    Ok(Request { backend, port: has_port.then_some(port), source: (source != 0).then(|| source.into()) })
 }
 
 fn encode_answer(worker: &Worker, code: u8) -> Vec<u8> {
@@ -220,4 +230,20 @@ fn encode_answer(worker: &Worker, code: u8) -> Vec<u8> {
 
 fn code_of(word: Word) -> u8 {
     if word == Word::Gone { GONE } else { UNREACHABLE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_version_2_carries_the_source() {
+        let request =
+            Request { backend: (InstanceId(7), 1), port: Some(25), source: Some([192, 0, 2, 2].into()) };
+        let bytes: [u8; 19] = [0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 1, 1, 0, 25, 192, 0, 2, 2];
+        assert_eq!(encode_request(request, true), bytes);
+        assert_eq!(encode_request(request, false), bytes[..15]);
+        assert_eq!(read_request(&mut &bytes[..], true).await.unwrap().source, request.source);
+        assert_eq!(read_request(&mut &bytes[..15], false).await.unwrap().source, None);
+    }
 }

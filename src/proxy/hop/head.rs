@@ -14,6 +14,7 @@
 //! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
 
+use crate::client_address::Source;
 use crate::http::spelling;
 use crate::http::{headers, host};
 use crate::upstream::Settings;
@@ -30,6 +31,7 @@ const HOP: HeaderName = HeaderName::from_static("nodectl-hop");
 const HOP_UPGRADE: HeaderName = HeaderName::from_static("nodectl-upgrade");
 const STREAM: HeaderName = HeaderName::from_static("nodectl-stream");
 const PORT: HeaderName = HeaderName::from_static("nodectl-port");
+const SOURCE: HeaderName = HeaderName::from_static("nodectl-source");
 const PROBLEM: HeaderName = HeaderName::from_static("nodectl-problem");
 const TABLE: HeaderName = HeaderName::from_static("nodectl-table");
 const CAUSE: HeaderName = HeaderName::from_static("nodectl-cause");
@@ -261,6 +263,17 @@ pub fn direct_request(instance: InstanceId, port: u16) -> Result<Request<()>, ht
 /// Returns the port of a [`direct_request`].
 pub fn direct_port(headers: &HeaderMap) -> Option<u16> {
     headers.get(PORT)?.to_str().ok()?.parse().ok()
+}
+
+/// Names the public client of a TCP connection.
+pub fn set_source(headers: &mut HeaderMap, source: Source) {
+    if let Some(address) = source {
+        headers.insert(SOURCE, u32::from(address).into());
+    }
+}
+
+pub fn source(headers: &HeaderMap) -> Source {
+    headers.get(SOURCE)?.to_str().ok()?.parse::<u32>().ok().map(Into::into)
 }
 
 /// Whether a request asks for a TCP connection, or a response confirms one.

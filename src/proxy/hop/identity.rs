@@ -14,8 +14,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// A placeholder: peers are not identified by address, but TLS needs a server name.
 const NAME: &str = "hop.nodectl.invalid";
-/// The protocol of `dedicated.rs`.
-pub(super) const DEDICATED_ALPN: &[u8] = b"nodectl-tcp/1";
+/// The version of `dedicated.rs` whose requests name the public client.
+pub(super) const ALPN_WITH_SOURCE: &[u8] = b"nodectl-tcp/2";
+/// All its versions, oldest first.
+const DEDICATED_ALPNS: [&[u8]; 2] = [b"nodectl-tcp/1", ALPN_WITH_SOURCE];
+
+pub(super) fn is_dedicated(alpn: Option<&[u8]>) -> bool {
+    alpn.is_some_and(|alpn| DEDICATED_ALPNS.contains(&alpn))
+}
 
 /// The current credentials, ready for handshakes. Renewal creates a new value.
 #[derive(Debug)]
@@ -42,7 +48,9 @@ impl Tls {
             )));
         }
         let mut acceptor = nodectl_pki::server_config(&credentials, true, false)?;
-        acceptor.alpn_protocols.insert(0, DEDICATED_ALPN.to_vec());
+        for protocol in DEDICATED_ALPNS {
+            acceptor.alpn_protocols.insert(0, protocol.to_vec());
+        }
         Ok(Self { credentials, acceptor: Arc::new(acceptor) })
     }
 
@@ -64,27 +72,27 @@ impl Tls {
         node: NodeId,
         stream: TcpStream,
     ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
-        self.connect_offering(None, node, stream).await
+        self.connect_offering(&[], node, stream).await
     }
 
-    /// As [`Self::connect`], but the peer may choose [`DEDICATED_ALPN`].
+    /// As [`Self::connect`], but the peer may choose one of [`DEDICATED_ALPNS`].
     pub(super) async fn connect_dedicated(
         &self,
         node: NodeId,
         stream: TcpStream,
     ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
-        self.connect_offering(Some(DEDICATED_ALPN), node, stream).await
+        self.connect_offering(&DEDICATED_ALPNS, node, stream).await
     }
 
     async fn connect_offering(
         &self,
-        protocol: Option<&[u8]>,
+        protocols: &[&[u8]],
         node: NodeId,
         stream: TcpStream,
     ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
         let expect = Expect { roles: vec![Role::Proxy], id: Some(node.0) };
         let mut config = nodectl_pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
-        config.alpn_protocols.extend(protocol.map(<[u8]>::to_vec));
+        config.alpn_protocols.extend(protocols.iter().copied().map(<[u8]>::to_vec));
         let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let (_, session) = stream.get_ref();
@@ -118,7 +126,7 @@ impl Tls {
 
     fn met(&self, alpn: Option<&[u8]>, chain: Option<&[CertificateDer<'_>]>) -> io::Result<Met> {
         let refused = |reason: &str| io::Error::new(io::ErrorKind::PermissionDenied, reason.to_owned());
-        if alpn != Some(b"h2") && alpn != Some(DEDICATED_ALPN) {
+        if alpn != Some(b"h2") && !is_dedicated(alpn) {
             return Err(refused("it does not speak HTTP/2"));
         }
 

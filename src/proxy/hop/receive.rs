@@ -4,7 +4,7 @@
 use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::hops::{self, Handshake, PeerRegistration};
-use super::identity::{DEDICATED_ALPN, Met, Tls};
+use super::identity::{Met, Tls, is_dedicated};
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, server_builder};
 use crate::http::body::{Active, Download, Reply, Source, Upload};
@@ -109,7 +109,7 @@ async fn serve(
     if registration.worker.hops.is_outdated(&accepted_by) {
         signals.finish();
     }
-    if stream.get_ref().1.alpn_protocol() == Some(DEDICATED_ALPN) {
+    if is_dedicated(stream.get_ref().1.alpn_protocol()) {
         return dedicated::serve(registration, stream, signals).await;
     }
 

@@ -234,15 +234,10 @@ impl Backend {
         }
     }
 
-    /// Opens a new connection.
+    /// Opens a new connection, to `port` if that is given.
     ///
     /// # Errors
     /// The connection was refused, reset, or not established within `timeout`.
-    pub async fn connect_stream(&self, timeout: Duration) -> io::Result<TcpStream> {
-        self.connect_port(None, timeout).await
-    }
-
-    /// As [`Self::connect_stream`], to `port` if that is given.
     pub async fn connect_port(&self, port: Option<u16>, timeout: Duration) -> io::Result<TcpStream> {
         let Way::Here(address) = self.way else { return Err(io::ErrorKind::AddrNotAvailable.into()) };
         let connecting = TcpStream::connect((address.ip(), port.unwrap_or(address.port())));

@@ -4,10 +4,10 @@
 //! node process. A packet of a limited container costs one hash lookup for each prefix length,
 //! however many containers and networks there are. Other containers pay for one lookup.
 
-use super::Proto;
 use super::nft::{Chain, Set};
 use super::rule::{ESTABLISHED, Rule};
 use super::rules::{IPV4_DESTINATION, IPV4_SOURCE};
+use super::{Proto, ipv6};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -26,6 +26,11 @@ const ADDRESS: u32 = 7;
 /// Sends the packets of limited containers through [`chain`].
 pub(super) fn jump() -> Rule {
     Rule::new().ipv4_only().address_in_set(IPV4_SOURCE, LIMITED).jump(CHAIN)
+}
+
+/// As [`jump`]. A limit lists only IPv4 networks, so the chain rejects these packets.
+pub(super) fn jump_ipv6() -> Rule {
+    Rule::new().ipv6_only().address_in_set(ipv6::embedded(ipv6::SOURCE), LIMITED).jump(CHAIN)
 }
 
 /// An allowed packet returns to the calling chain, so a limit never opens what that chain blocks.

@@ -22,7 +22,7 @@ pub struct Warning {
 
 /// Inserts missing accept rules into each iptables backend in use.
 pub fn insert_accepts(bridge: &str, comment: &str) -> io::Result<()> {
-    for (program, rules) in readable_rules()? {
+    for (program, rules) in rules_of_both_families()? {
         for command in plan_inserts(&rules, bridge, comment) {
             run(&program, &command)?;
         }
@@ -32,7 +32,7 @@ pub fn insert_accepts(bridge: &str, comment: &str) -> io::Result<()> {
 
 /// Deletes all rules that carry our comment.
 pub fn remove_accepts(comment: &str) -> io::Result<()> {
-    for (program, rules) in readable_rules()? {
+    for (program, rules) in rules_of_both_families()? {
         for command in plan_deletes(&rules, comment) {
             run(&program, &command)?;
         }
@@ -103,6 +103,7 @@ pub(super) const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
 const FAMILY_INET: u8 = 1;
 const FAMILY_IPV4: u8 = 2;
+const FAMILY_IPV6: u8 = 10;
 
 /// `iptables_is_read`: whether accept rules can be inserted into iptables' chains (see [`plan_inserts`]).
 fn warnings(chains: &[HookedChain], bridge: &str, iptables_is_read: bool) -> Vec<Warning> {
@@ -132,30 +133,32 @@ fn warnings(chains: &[HookedChain], bridge: &str, iptables_is_read: bool) -> Vec
     found
 }
 
-fn legacy_is_loaded() -> bool {
-    fs::read_to_string("/proc/thread-self/net/ip_tables_names")
+fn legacy_is_loaded(prefix: &str) -> bool {
+    fs::read_to_string(format!("/proc/thread-self/net/{prefix}_tables_names"))
         .is_ok_and(|names| names.lines().any(|name| name == "filter"))
 }
 
 /// The iptables programs whose backend has a filter table in this namespace. The others are never run: merely
 /// listing an unused legacy table would create it.
-fn programs_in_use() -> io::Result<Vec<String>> {
+fn programs_in_use(family: u8) -> io::Result<Vec<String>> {
+    let prefix = if family == FAMILY_IPV6 { "ip6" } else { "ip" };
+    let names = |backend: &str| [format!("{prefix}tables-{backend}"), format!("{prefix}tables")];
     let chains = hooked_chains(&mut Socket::netfilter()?)?;
-    let nft = chains.iter().any(|chain| chain.family == FAMILY_IPV4 && chain.table == "filter");
-    let legacy = legacy_is_loaded();
+    let nft = chains.iter().any(|chain| chain.family == family && chain.table == "filter");
+    let legacy = legacy_is_loaded(prefix);
 
     let mut found = Vec::new();
     if nft {
-        found.extend(first_of(&["iptables-nft", "iptables"], |version| version.contains("nf_tables")));
+        found.extend(first_of(&names("nft"), |version| version.contains("nf_tables")));
     }
     if legacy {
-        found.extend(first_of(&["iptables-legacy", "iptables"], |version| !version.contains("nf_tables")));
+        found.extend(first_of(&names("legacy"), |version| !version.contains("nf_tables")));
     }
 
     Ok(found)
 }
 
-fn first_of(names: &[&str], is_right: impl Fn(&str) -> bool) -> Option<String> {
+fn first_of(names: &[String], is_right: impl Fn(&str) -> bool) -> Option<String> {
     // A service's PATH may lack the sbin directories.
     let paths = ["", "/usr/sbin/", "/sbin/"].into_iter();
     let mut candidates = paths.flat_map(|dir| names.iter().map(move |name| format!("{dir}{name}")));
@@ -168,8 +171,16 @@ fn first_of(names: &[&str], is_right: impl Fn(&str) -> bool) -> Option<String> {
 /// Each iptables program in use, with its rules. A table that iptables cannot parse is a native nftables
 /// ruleset with iptables' names, and is skipped.
 pub(super) fn readable_rules() -> io::Result<Vec<(String, String)>> {
+    rules_of(FAMILY_IPV4)
+}
+
+fn rules_of_both_families() -> io::Result<Vec<(String, String)>> {
+    Ok([rules_of(FAMILY_IPV4)?, rules_of(FAMILY_IPV6)?].concat())
+}
+
+fn rules_of(family: u8) -> io::Result<Vec<(String, String)>> {
     let mut found = Vec::new();
-    for program in programs_in_use()? {
+    for program in programs_in_use(family)? {
         match run(&program, &["-S".to_owned()]) {
             // "# Table `filter' contains incompatible base-chains, use 'nft' tool to list them."
             Ok(rules) if rules.contains("incompatible") => {}

@@ -18,6 +18,8 @@ use std::{fs, io};
 const SETTING: &str = "ipv4/ip_forward";
 const TABLE: &str = "nodectl-forwarding";
 const INTERFACES: &str = "host_interfaces";
+const IPV6_SETTING: &str = "ipv6/conf/all/forwarding";
+const IPV6_TABLE: &str = "nodectl-ipv6-forwarding";
 
 /// A host interface as it was before forwarding was enabled.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,7 +45,7 @@ pub fn enable(records: &Records) -> Result<Option<Table>, Error> {
     };
     records.put_switched_forwarding_on(&interfaces)?;
 
-    let table = table(&interfaces);
+    let table = table(TABLE, INTERFACES, &Rule::new().ipv4_only(), &interfaces);
     let mut socket = Socket::netfilter().map_err(failed())?;
     nft::put(&mut socket, std::slice::from_ref(&table))
         .map_err(kernel(format!("write the nftables table {TABLE}")))?;
@@ -67,6 +69,43 @@ pub fn repair(records: &Records, bridge: &str) -> Result<Option<Table>, Error> {
     Ok(None)
 }
 
+/// Enables IPv6 forwarding if it is off, and then returns the table to keep in place.
+pub fn enable_ipv6(records: &Records) -> io::Result<Option<Table>> {
+    if is_on(IPV6_SETTING)? {
+        return Ok(None);
+    }
+    records.put_ipv6_interfaces(&host_interfaces(true)?).map_err(io::Error::other)?;
+    let table = ipv6_table(records);
+    nft::put(&mut Socket::netfilter()?, table.as_slice())?;
+
+    // Forwarding deletes the default routes from router advertisements, except on links with accept_ra = 2.
+    let links = links::list(&mut Socket::route()?)?;
+    let mut host_settings = vec!["ipv6/conf/default/forwarding".to_owned()];
+    for Link { name, .. } in links {
+        let forwarding = format!("ipv6/conf/{name}/forwarding");
+        let accept = format!("ipv6/conf/{name}/accept_ra");
+        if is_off(&forwarding) {
+            if !is_off(&accept) {
+                write_setting(&accept, "2")?;
+            }
+            host_settings.push(forwarding);
+        }
+    }
+    write_setting(IPV6_SETTING, "1")?;
+
+    // A link's own setting only says whether it behaves as a router.
+    for setting in host_settings {
+        write_setting(&setting, "0")?;
+    }
+    tracing::info!("turned IPv6 forwarding on for the containers");
+    Ok(table)
+}
+
+/// The table to keep in place, if this node has enabled IPv6 forwarding.
+pub fn ipv6_table(records: &Records) -> Option<Table> {
+    Some(table(IPV6_TABLE, "ipv6_interfaces", &Rule::new().ipv6_only(), &records.ipv6_interfaces()?))
+}
+
 /// Reports the forwarding settings that cut off the containers of `bridge`. An uplink's own setting is the
 /// administrator's, so [`repair`] leaves it alone.
 pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
@@ -87,10 +126,18 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
 
 /// Disables forwarding if this node enabled it and no other container bridge relies on it.
 pub fn restore(records: &Records, links: &[Link]) -> Result<(), Error> {
-    if !records.has_switched_forwarding_on() || links.iter().any(|link| is_container_bridge(&link.name)) {
+    if links.iter().any(|link| is_container_bridge(&link.name)) {
         return Ok(());
     }
     let failed = || kernel("switch IP forwarding off again");
+    if records.ipv6_interfaces().is_some() {
+        write_setting(IPV6_SETTING, "0").map_err(failed())?;
+        nft::delete(&mut Socket::netfilter().map_err(failed())?, Family::Inet, IPV6_TABLE)
+            .map_err(failed())?;
+    }
+    if !records.has_switched_forwarding_on() {
+        return Ok(());
+    }
     write_setting(SETTING, "0").map_err(failed())?;
     nft::delete(&mut Socket::netfilter().map_err(failed())?, Family::Inet, TABLE).map_err(failed())
 }
@@ -119,21 +166,21 @@ fn host_interfaces(is_globally_on: bool) -> io::Result<Vec<Interface>> {
     Ok(of_host.map(interface).collect())
 }
 
-fn table(interfaces: &[Interface]) -> Table {
+fn table(name: &str, set: &'static str, family: &Rule, interfaces: &[Interface]) -> Table {
     let block = |interface: &Interface| {
-        let mut rule = Rule::new().ipv4_only().interface_is(Side::In, &interface.name);
+        let mut rule = family.clone().interface_is(Side::In, &interface.name);
         if interface.is_bridge {
             // With br_netfilter, frames between two ports of a bridge pass this hook too.
             rule = rule.interface_is_not(Side::Out, &interface.name);
         }
-        rule.interface_in_set(Side::Out, INTERFACES).drop()
+        rule.interface_in_set(Side::Out, set).drop()
     };
 
     let names = interfaces.iter().map(|interface| interface_key(&interface.name)).collect();
     Table {
         family: Family::Inet,
-        name: TABLE.to_owned(),
-        sets: vec![Set { name: INTERFACES, key_types: &[41], key_len: 16, elements: Some(names) }],
+        name: name.to_owned(),
+        sets: vec![Set { name: set, key_types: &[41], key_len: 16, elements: Some(names) }],
         chains: vec![Chain {
             name: "forward",
             base: Some(Base { kind: "filter", hook: Hook::Forward, priority: 0 }),

@@ -5,7 +5,7 @@ use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use super::inside::{self, Namespace, Plan, write_setting};
 use super::isolation::Isolation;
 use super::links;
 use super::netlink::Socket;
-use super::nft::{self, Family, Table};
+use super::nft::{self, Chain, Family, Table};
 use super::records::Records;
 use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
 use super::source_filter::{SourceFilter, is_unsupported};
@@ -41,6 +41,8 @@ pub struct Host {
     inside: Mutex<Redirects>,
     /// Present if this node enabled forwarding.
     forwarding_guard: Mutex<Option<Table>>,
+    /// The same for IPv6.
+    ipv6_guard: Mutex<Option<Table>>,
     /// Present once [`Host::protect_from_flush`] has succeeded.
     isolation: Mutex<Option<Isolation>>,
     /// The other container bridges, as of the last table write.
@@ -61,6 +63,8 @@ struct Redirects {
     listeners: Option<BTreeSet<SocketAddrV4>>,
     /// `None` as for `served`.
     egress: Option<EgressLimits>,
+    /// `None` as for `served`.
+    ipv6_members: Option<BTreeSet<Ipv6Addr>>,
 }
 
 /// The desired tables.
@@ -90,6 +94,7 @@ impl Host {
             host.put_tables(slots.into_iter().collect())?;
             host.repair_surroundings();
             links::set_up(&mut socket, host.bridge_index).map_err(kernel(format!("bring {bridge} up")))?;
+            host.route_markers()?;
             Ok(host)
         });
         if opened.is_err() && !existed {
@@ -123,6 +128,7 @@ impl Host {
 
         Ok(Host {
             forwarding_guard: Mutex::new(forwarding::enable(records)?),
+            ipv6_guard: Mutex::new(forwarding::ipv6_table(records)),
             isolation: Mutex::default(),
             subnet,
             tag: config.tag.clone(),
@@ -217,6 +223,34 @@ impl Host {
             .map_err(kernel("write this node's public ports"))
     }
 
+    pub fn has_ipv6_members(&self, members: &BTreeSet<Ipv6Addr>) -> bool {
+        self.inside().ipv6_members.as_ref() == Some(members)
+    }
+
+    pub fn set_ipv6_members(&self, members: &BTreeSet<Ipv6Addr>) -> Result<(), Error> {
+        self.inside().ipv6_members = Some(members.clone());
+        nft::refill_sets(
+            &mut netfilter()?,
+            Family::Inet,
+            &self.table,
+            &[super::ipv6::member_set(Some(members))],
+        )
+        .map_err(kernel("write the other nodes' IPv6 addresses"))
+    }
+
+    pub fn forward_ipv6(&self, records: &Records) -> Result<(), Error> {
+        let enabled = forwarding::enable_ipv6(records).map_err(kernel("switch IPv6 forwarding on"))?;
+        let Some(table) = enabled else { return Ok(()) };
+        *lock(&self.ipv6_guard) = Some(table);
+        self.update_isolation()
+    }
+
+    /// Lets the proxy bind the addresses from which it connects for public clients.
+    pub fn route_markers(&self) -> Result<(), Error> {
+        links::add_local_route(&mut route()?, self.bridge_index, rules::markers())
+            .map_err(kernel("add the route for public clients"))
+    }
+
     pub fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
         let sets = egress::sets(Some(&limits));
         self.inside().egress = Some(limits);
@@ -235,6 +269,7 @@ impl Host {
             self.source_filter == SourceFilter::On || !matches!(table.family, Family::Bridge)
         });
         tables.extend(lock(&self.forwarding_guard).clone());
+        tables.extend(lock(&self.ipv6_guard).clone());
         Ok(Wanted { tables, other_bridges })
     }
 
@@ -255,6 +290,7 @@ impl Host {
             members: inside.members.as_ref(),
             member_listeners: inside.member_listeners.as_ref(),
             listeners: inside.listeners.as_ref(),
+            ipv6_members: inside.ipv6_members.as_ref(),
             egress: inside.egress.as_ref(),
             client_ports: &self.client_ports,
             other_bridges,
@@ -284,7 +320,17 @@ impl Host {
     fn isolation_table(&self) -> Table {
         let other_bridges = self.known_bridges().clone().unwrap_or_default();
         let forwarding = lock(&self.forwarding_guard).clone();
-        rules::isolation_table(&self.facts(&self.inside(), other_bridges, Vec::new()), forwarding.as_ref())
+        let mut table = rules::isolation_table(
+            &self.facts(&self.inside(), other_bridges, Vec::new()),
+            forwarding.as_ref(),
+        );
+        if let Some(Table { sets, chains, .. }) = lock(&self.ipv6_guard).clone() {
+            table.sets.extend(sets);
+            table
+                .chains
+                .extend(chains.into_iter().map(|chain| Chain { name: "between_ipv6_links", ..chain }));
+        }
+        table
     }
 
     /// Turns forwarding on again if another program turned it off.
@@ -426,7 +472,9 @@ fn remove(bridge: &str, table: &str) -> Result<(), Error> {
             result => result.map_err(kernel(format!("delete the nftables table {table}")))?,
         }
     }
-    Ok(())
+    let clients = rules::clients_table_name(table);
+    nft::delete(&mut netfilter()?, Family::Inet, &clients)
+        .map_err(kernel(format!("delete the nftables table {clients}")))
 }
 
 /// The bridge's own subnet if it has one, else the configured or remembered one, else the first free one.

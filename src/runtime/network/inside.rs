@@ -53,7 +53,7 @@ impl Namespace {
 pub(super) const SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ping_group_range", "0 2147483647"),
     ("ipv4/ip_unprivileged_port_start", "0"),
-    // Containers get no IPv6 address and must not autoconfigure one. `lo` keeps ::1.
+    // Containers must not autoconfigure an IPv6 address; `ipv6` may give them one. `lo` keeps ::1.
     ("ipv6/conf/eth0/disable_ipv6", "1"),
     ("ipv6/conf/eth0/accept_ra", "0"),
     ("ipv6/conf/eth0/autoconf", "0"),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,7 @@ pub const ETHERNET_MTU: u32 = 1500;
 
 const FAMILY_BRIDGE: u8 = 7;
 const FAMILY_INET: u8 = 2;
+const FAMILY_INET6: u8 = 10;
 const IF_UP: u32 = 1;
 const IF_NO_ARP: u32 = 0x80;
 const IF_LOWER_UP: u32 = 0x1_0000;
@@ -271,6 +272,76 @@ pub fn add_default_route(socket: &mut Socket, link: u32, gateway: Ipv4Addr) -> i
         .attribute(5, &gateway.octets())
         .attribute(4, &link.to_ne_bytes());
     socket.request(message)
+}
+
+/// Makes all addresses of `subnet` the host's own, for as long as the link exists.
+pub fn add_local_route(socket: &mut Socket, link: u32, subnet: Subnet) -> io::Result<()> {
+    use libc::{RT_SCOPE_HOST, RT_TABLE_LOCAL, RTN_LOCAL, RTPROT_BOOT};
+
+    let header = [
+        FAMILY_INET,
+        subnet.prefix_len(),
+        0,
+        0,
+        RT_TABLE_LOCAL,
+        RTPROT_BOOT,
+        RT_SCOPE_HOST,
+        RTN_LOCAL,
+        0,
+        0,
+        0,
+        0,
+    ];
+    let message = Message::new(NEW_ROUTE, CREATE, &header).attribute(1, &subnet.base().octets());
+    match socket.request(message.attribute(4, &link.to_ne_bytes())) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other,
+    }
+}
+
+/// Adds an address that is usable at once, without duplicate address detection.
+pub fn add_ipv6_address(socket: &mut Socket, link: u32, address: Ipv6Addr, prefix_len: u8) -> io::Result<()> {
+    const NO_DETECTION: u8 = 2;
+    let header = [[FAMILY_INET6, prefix_len, NO_DETECTION, 0], link.to_ne_bytes()].concat();
+    socket.request(Message::new(NEW_ADDRESS, CREATE | REPLACE, &header).attribute(1, &address.octets()))
+}
+
+pub fn add_ipv6_default_route(socket: &mut Socket, link: u32, gateway: Ipv6Addr) -> io::Result<()> {
+    let header =
+        [FAMILY_INET6, 0, 0, 0, libc::RT_TABLE_MAIN, libc::RTPROT_BOOT, 0, libc::RTN_UNICAST, 0, 0, 0, 0];
+    let message = Message::new(NEW_ROUTE, CREATE | REPLACE, &header).attribute(5, &gateway.octets());
+    socket.request(message.attribute(4, &link.to_ne_bytes()))
+}
+
+/// As [`pin_neighbour`].
+pub fn pin_ipv6_neighbour(socket: &mut Socket, link: u32, address: Ipv6Addr, mac: Mac) -> io::Result<()> {
+    let header = neighbour_header(FAMILY_INET6, link, STATE_PERMANENT, 0);
+    let message = Message::new(NEW_NEIGHBOUR, CREATE | REPLACE, &header);
+    socket.request(message.attribute(NEIGHBOUR_DESTINATION, &address.octets()).attribute(NEIGHBOUR_MAC, &mac))
+}
+
+/// As [`host_addresses`].
+pub fn host_ipv6_addresses(socket: &mut Socket) -> io::Result<BTreeSet<Ipv6Addr>> {
+    let mut addresses = BTreeSet::new();
+    for payload in socket.dump(Message::new(GET_ADDRESS, 0, &[FAMILY_INET6, 0, 0, 0, 0, 0, 0, 0]))? {
+        let Some(([FAMILY_INET6, _, _, libc::RT_SCOPE_UNIVERSE, index @ ..], attributes)) =
+            payload.split_first_chunk::<8>()
+        else {
+            continue;
+        };
+        let link =
+            socket.get(Message::new(GET_LINK, 0, &link_header(0, u32::from_ne_bytes(*index), 0, 0)))?;
+        if link
+            .and_then(|link| parse_link(&link))
+            .is_some_and(|it| !super::rules::is_container_bridge(&it.name))
+        {
+            let local = find(attributes, 2).or_else(|| find(attributes, 1));
+            addresses.extend(
+                local.and_then(|bytes| bytes.first_chunk::<16>()).map(|bytes| Ipv6Addr::from(*bytes)),
+            );
+        }
+    }
+    Ok(addresses)
 }
 
 /// Adds or removes an unreachable route for `address`.

@@ -34,6 +34,7 @@ mod host;
 mod inbound;
 mod inside;
 mod inspect;
+mod ipv6;
 mod isolation;
 mod links;
 pub(crate) mod loopback;
@@ -61,7 +62,7 @@ use nodectl_base::errors::chain;
 use nodectl_model::routes::direct::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -237,6 +238,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Bypass {
     direct: direct::Direct,
+    ipv6: ipv6::Ipv6,
     public_udp: public_udp::PublicUdp,
 }
 
@@ -386,6 +388,13 @@ impl Network {
     pub async fn host_addresses(&self) -> Result<BTreeSet<Ipv4Addr>, Error> {
         let list = || links::host_addresses(&mut netlink::Socket::route()?);
         blocking(move || list().map_err(kernel("list the host's addresses"))).await
+    }
+
+    /// As [`Network::host_addresses`].
+    #[doc(hidden)]
+    pub async fn host_ipv6_addresses(&self) -> Result<BTreeSet<Ipv6Addr>, Error> {
+        let list = || links::host_ipv6_addresses(&mut netlink::Socket::route()?);
+        blocking(move || list().map_err(kernel("list the host's IPv6 addresses"))).await
     }
 
     /// Sets this node's public TCP listeners, which containers may reach. 0.0.0.0 stands for every address.

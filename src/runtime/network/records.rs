@@ -113,9 +113,18 @@ impl Records {
         write(&self.run_dir.join("ip_forward"), &serde_json::json!(interfaces).to_string())
     }
 
+    /// The host's interfaces at the time this node enabled IPv6 forwarding, if it did.
+    pub fn ipv6_interfaces(&self) -> Option<Vec<Interface>> {
+        serde_json::from_slice(&fs::read(self.run_dir.join("ipv6_forward")).ok()?).ok()
+    }
+
+    pub fn put_ipv6_interfaces(&self, interfaces: &[Interface]) -> Result<(), Error> {
+        write(&self.run_dir.join("ipv6_forward"), &serde_json::json!(interfaces).to_string())
+    }
+
     /// Removes all records except the subnet; called on close.
     pub fn clear(&self) -> Result<(), Error> {
-        for name in ["next", "egress", "isolation", "ip_forward"] {
+        for name in ["next", "egress", "isolation", "ip_forward", "ipv6_forward"] {
             remove(&self.run_dir.join(name))?;
         }
         for key in self.attachments()?.into_keys() {

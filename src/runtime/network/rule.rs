@@ -210,6 +210,24 @@ impl Rule {
             .expression("nat", to_address_and_port())
     }
 
+    /// DNAT to the address in the /16 of `network` that ends like `address`.
+    pub fn lead_into(self, network: [u8; 4], address: (Layer, u32)) -> Rule {
+        self.load_bytes(address.0, address.1, 4, REGISTER)
+            .mask_and_flip(&[0, 0, 255, 255], &[network[0], network[1], 0, 0], REGISTER)
+            .expression("nat", to_address())
+    }
+
+    /// SNAT to the destination that the connection had before DNAT.
+    pub fn come_from_original_destination(self) -> Rule {
+        const SOURCE: u32 = 0;
+        let nat = Attributes::new().be32(1, SOURCE).be32(2, libc::NFPROTO_IPV4 as u32).be32(3, REGISTER);
+        self.load_original(CONNECTION_DESTINATION, REGISTER).expression("nat", nat)
+    }
+
+    pub fn ipv6_address_in_set(self, address: (Layer, u32), set: &str) -> Rule {
+        self.load_bytes(address.0, address.1, 16, REGISTER).in_set(set)
+    }
+
     pub fn in_reply_direction(self) -> Rule {
         self.load_connection(CONNECTION_DIRECTION).compare(true, &[1])
     }
@@ -306,13 +324,17 @@ impl Rule {
     }
 
     fn mask_register(self, mask: &[u8], register: u32) -> Rule {
+        self.mask_and_flip(mask, &vec![0; mask.len()], register)
+    }
+
+    fn mask_and_flip(self, mask: &[u8], flip: &[u8], register: u32) -> Rule {
         let value = |bytes: &[u8]| Attributes::new().attribute(1, bytes);
         let operation = Attributes::new()
             .be32(1, register)
             .be32(2, register)
             .be32(3, mask.len() as u32)
             .nested(4, value(mask))
-            .nested(5, value(&vec![0; mask.len()]));
+            .nested(5, value(flip));
         self.expression("bitwise", operation)
     }
 

@@ -16,8 +16,9 @@
 //! other (see `links::restrict_port`).
 
 use super::egress::{self, EgressLimits};
+use super::ipv6;
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::nft::{Base, Chain, Family, Hook, Set, Table};
 use super::rule::{
@@ -25,8 +26,8 @@ use super::rule::{
 };
 use super::subnet::{Subnet, mac_of};
 use super::{Inside, Proto};
-use nodectl_model::routes::instances;
 use nodectl_model::routes::internal::range;
+use nodectl_model::routes::{clients, instances};
 
 /// The set, in the bridge table, of each port's allowed MAC and IP address.
 pub const PORTS: &str = "ports";
@@ -45,6 +46,7 @@ const WILDCARD_LISTENERS: &str = "wildcard_listeners";
 
 pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
 pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERNET_SOURCE: (Layer, u32) = (Layer::Link, 6);
 const ARP_SENDER_MAC: (Layer, u32) = (Layer::Network, 8);
 pub(super) const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
@@ -73,6 +75,8 @@ pub struct Facts<'a> {
     pub members: Option<&'a BTreeSet<Ipv4Addr>>,
     /// `None` keeps the current set.
     pub member_listeners: Option<&'a BTreeSet<SocketAddrV4>>,
+    /// `None` keeps the current set.
+    pub ipv6_members: Option<&'a BTreeSet<Ipv6Addr>>,
     /// This node's public listeners. `None` keeps the current sets.
     pub listeners: Option<&'a BTreeSet<SocketAddrV4>>,
     /// `None` keeps the current limits.
@@ -84,7 +88,18 @@ pub struct Facts<'a> {
 }
 
 pub fn tables(facts: &Facts) -> Vec<Table> {
-    vec![bridge_table(facts), inet_table(facts)]
+    // An older version leaves this table alone, so the proxy keeps working after a rollback until it is replaced.
+    let clients = Table {
+        family: Family::Inet,
+        name: clients_table_name(facts.table),
+        sets: Vec::new(),
+        chains: client_chains(facts).into(),
+    };
+    vec![bridge_table(facts), inet_table(facts), clients]
+}
+
+pub fn clients_table_name(main_table: &str) -> String {
+    format!("{main_table}-clients")
 }
 
 /// The table that remains after a flush (see `isolation`). It lets the proxy reach containers, and containers
@@ -101,7 +116,10 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
     let untranslated = Chain {
         name: "untranslated",
         base: Some(Base { kind: "filter", hook: Hook::Postrouting, priority: 200 }),
-        rules: vec![address_in(leaving, IPV4_SOURCE, facts.subnet).drop()],
+        rules: vec![
+            address_in(leaving.clone(), IPV4_SOURCE, facts.subnet).drop(),
+            ipv6::address_in(leaving, ipv6::SOURCE, facts.subnet).drop(),
+        ],
     };
 
     let mut table = Table {
@@ -117,6 +135,7 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
             untranslated,
         ],
     };
+    table.chains.extend(client_chains(facts));
     if let Some(Table { sets, chains, .. }) = forwarding.cloned() {
         table.sets.extend(sets);
         table.chains.extend(chains.into_iter().map(|chain| Chain { name: "between_host_links", ..chain }));
@@ -161,7 +180,12 @@ fn bridge_table(facts: &Facts) -> Table {
                 .port_owns(ETHERNET_SOURCE, ARP_SENDER_ADDRESS, PORTS)
                 .port_owns(ARP_SENDER_MAC, ARP_SENDER_ADDRESS, PORTS)
                 .accept(),
-            // IPv6, VLAN tags and spoofed frames.
+            Rule::new()
+                .ethertype_is(ETHERTYPE_IPV6)
+                .bytes_are(ipv6::SOURCE.0, ipv6::SOURCE.1, &ipv6::PREFIX)
+                .port_owns(ETHERNET_SOURCE, ipv6::embedded(ipv6::SOURCE), PORTS)
+                .accept(),
+            // VLAN tags and spoofed frames.
             Rule::new().drop(),
         ],
     };
@@ -217,7 +241,7 @@ fn isolation_sets(facts: &Facts) -> Vec<Set> {
         elements: facts.member_listeners.map(served_keys),
     };
 
-    [services, other_bridges, members, member_listeners]
+    [services, other_bridges, members, member_listeners, ipv6::member_set(facts.ipv6_members)]
         .into_iter()
         .chain(listener_sets(facts.listeners))
         .collect()
@@ -269,6 +293,8 @@ fn prerouting(facts: &Facts) -> Chain {
         rules: vec![
             address_in(from_elsewhere(), IPV4_SOURCE, facts.subnet).drop(),
             address_in(from_elsewhere(), IPV4_DESTINATION, facts.subnet).drop(),
+            ipv6::address_in(from_elsewhere(), ipv6::SOURCE, facts.subnet).drop(),
+            ipv6::address_in(from_elsewhere(), ipv6::DESTINATION, facts.subnet).drop(),
         ],
     }
 }
@@ -427,7 +453,7 @@ pub const METADATA: [Ipv4Addr; 3] =
 
 fn to_world(facts: &Facts) -> Vec<Rule> {
     // An invalid packet would bypass NAT and leak the container's address.
-    let mut rules = vec![Rule::new().connection_is(INVALID).drop(), egress::jump()];
+    let mut rules = vec![Rule::new().connection_is(INVALID).drop(), egress::jump(), egress::jump_ipv6()];
     rules.extend(blocked_destinations(facts));
     rules
 }
@@ -449,6 +475,7 @@ fn blocked_destinations(facts: &Facts) -> Vec<Rule> {
         Rule::new().ipv4_only().bytes_are(IPV4_DESTINATION.0, IPV4_DESTINATION.1, &address.octets())
     };
     rules.extend(METADATA.map(|address| at(address).reject()));
+    rules.extend(ipv6::blocked_destinations());
     rules.extend(by_prefix);
     rules.push(Rule::new().interface_in_set(Side::Out, OTHER_BRIDGES).reject());
 
@@ -466,12 +493,39 @@ fn blocked_destinations(facts: &Facts) -> Vec<Rule> {
     rules
 }
 
+/// Swaps the addresses of the proxy's connections for public clients: see [`clients`]. The chains precede those of
+/// other programs, because only the first translation of a connection counts.
+fn client_chains(facts: &Facts) -> [Chain; 2] {
+    let marked = || address_in(Rule::new().interface_is(Side::Out, facts.bridge), IPV4_SOURCE, markers());
+    let chain = |name, hook, priority, rule| Chain {
+        name,
+        base: Some(Base { kind: "nat", hook, priority }),
+        rules: vec![rule],
+    };
+    [
+        chain(
+            "to_container",
+            Hook::Output,
+            -110,
+            marked().lead_into(facts.subnet.base().octets(), IPV4_SOURCE),
+        ),
+        chain("from_client", Hook::Postrouting, 90, marked().come_from_original_destination()),
+    ]
+}
+
+pub fn markers() -> Subnet {
+    Subnet::containing(clients::MARKERS, clients::MARKERS_PREFIX_LEN)
+}
+
 fn postrouting(facts: &Facts) -> Chain {
     let leaving = Rule::new().interface_is_not(Side::Out, facts.bridge);
     Chain {
         name: "postrouting",
         base: Some(Base { kind: "nat", hook: Hook::Postrouting, priority: 100 }),
-        rules: vec![address_in(leaving, IPV4_SOURCE, facts.subnet).masquerade()],
+        rules: vec![
+            address_in(leaving.clone(), IPV4_SOURCE, facts.subnet).masquerade(),
+            ipv6::address_in(leaving, ipv6::SOURCE, facts.subnet).masquerade(),
+        ],
     }
 }
 

@@ -182,14 +182,29 @@ impl Shared {
         let direct =
             bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"));
         let udp = bypass.public_udp.apply(&self.host, &paths.public_udp).map_err(kernel("publish UDP ports"));
-        direct.and(udp)
+        let guarded = match paths.ipv6_nodes.as_ref().filter(|nodes| !self.host.has_ipv6_members(nodes)) {
+            Some(nodes) => self.write_set(|host| host.set_ipv6_members(nodes)),
+            None => Ok(()),
+        };
+        let wanted = if guarded.is_ok() && paths.ipv6_nodes.is_some() {
+            namespaces.clone()
+        } else {
+            Namespaces::new()
+        };
+        let ipv6 =
+            bypass.ipv6.apply(&self.host, &self.records, wanted).map_err(kernel("give containers IPv6"));
+        direct.and(udp).and(guarded).and(ipv6)
     }
 
     fn repair_paths(&self) -> Result<Vec<Warning>, Error> {
         let mut bypass = self.bypass();
         let Some(bypass) = bypass.as_mut() else { return Ok(Vec::new()) };
         bypass.direct.repair().map_err(kernel("restore the direct paths"))?;
-        bypass.public_udp.repair(&self.host).map_err(kernel("restore the public UDP ports"))
+        let warnings =
+            bypass.public_udp.repair(&self.host).map_err(kernel("restore the public UDP ports"))?;
+        self.host.route_markers()?;
+        bypass.ipv6.repair(&self.host, &self.records).map_err(kernel("give containers IPv6"))?;
+        Ok(warnings)
     }
 
     fn bypass(&self) -> MutexGuard<'_, Option<Bypass>> {

@@ -53,7 +53,9 @@ impl Api {
     }
 
     pub(crate) async fn record_endpoints(&self, node: NodeId, endpoints: Endpoints) -> Result<(), Fault> {
-        if member(&self.view(false).await?.state, node)?.health.endpoints != endpoints {
+        let state = self.view(false).await?.state;
+        let endpoints = endpoints.stored_at(state.feature_level);
+        if member(&state, node)?.health.endpoints != endpoints {
             self.store
                 .propose("node", Action::Maintain(Maintenance::SetEndpoints { node, endpoints }))
                 .await?;

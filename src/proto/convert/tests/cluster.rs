@@ -198,6 +198,7 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                 outages: down_since.into_iter().collect(),
                 endpoints: nodectl_model::cluster::endpoints::Endpoints {
                     addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),
+                    ipv6_addresses: draining.then_some(std::net::Ipv6Addr::LOCALHOST).into_iter().collect(),
                     listeners: cordoned.then(|| "0.0.0.0:80".parse().unwrap()).into_iter().collect(),
                 },
             },

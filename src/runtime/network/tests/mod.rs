@@ -8,6 +8,7 @@ mod inside;
 mod isolation;
 mod life;
 mod neighbours;
+mod outside;
 mod reach;
 mod space;
 mod udp;

@@ -1,0 +1,126 @@
+//! Outgoing IPv6 for containers, by masquerade, on hosts that have an IPv6 address.
+//!
+//! A container's IPv6 address is a fixed prefix and its IPv4 address, so the firewall's sets of sources serve both
+//! families. Neighbours are permanent, so no neighbour discovery has to pass.
+
+use super::host::Host;
+use super::inside::{Namespace, write_setting};
+use super::loopback::within;
+use super::netlink::Socket;
+use super::nft::Set;
+use super::records::Records;
+use super::rule::{Layer, Rule};
+use super::subnet::{Subnet, mac_of};
+use super::{Namespaces, links};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+/// fd6e:6f64:6563::/96. With such a unique local source, resolvers prefer IPv4 where a host has both.
+pub const PREFIX: [u8; 12] = [0xfd, 0x6e, 0x6f, 0x64, 0x65, 0x63, 0, 0, 0, 0, 0, 0];
+pub const SOURCE: (Layer, u32) = (Layer::Network, 8);
+pub const DESTINATION: (Layer, u32) = (Layer::Network, 24);
+/// The set of the other nodes' addresses.
+const MEMBERS: &str = "ipv6_members";
+const MTU_MIN: u32 = 1280;
+
+/// The metadata services of AWS (two), Google, Linode, Oracle and Scaleway.
+const METADATA: [Ipv6Addr; 6] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
+];
+
+#[derive(Debug, Default)]
+pub struct Ipv6 {
+    wanted: Namespaces,
+    connected: BTreeSet<Ipv4Addr>,
+}
+
+impl Ipv6 {
+    pub fn apply(&mut self, host: &Host, records: &Records, wanted: Namespaces) -> io::Result<()> {
+        self.connected.retain(|address| wanted.contains_key(address));
+        self.wanted = wanted;
+        self.repair(host, records)
+    }
+
+    /// Connects the containers that lack IPv6. The host may get its address long after they have started.
+    pub fn repair(&mut self, host: &Host, records: &Records) -> io::Result<()> {
+        let mut socket = Socket::route()?;
+        if self.wanted.is_empty() || links::host_ipv6_addresses(&mut socket)?.is_empty() {
+            return Ok(());
+        }
+        let Some(bridge) = links::get(&mut socket, &host.bridge)?.filter(|it| it.mtu >= MTU_MIN) else {
+            return Ok(());
+        };
+        host.forward_ipv6(records).map_err(io::Error::other)?;
+
+        for (address, namespace) in &self.wanted {
+            if !self.connected.contains(address) {
+                enable(&mut socket, &bridge, host.subnet.gateway(), host.subnet)?;
+                links::pin_ipv6_neighbour(&mut socket, bridge.index, address_of(*address), mac_of(*address))?;
+                connect(namespace, *address, host.subnet)?;
+                self.connected.insert(*address);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The place of the IPv4 address within an IPv6 address.
+pub fn embedded((layer, offset): (Layer, u32)) -> (Layer, u32) {
+    (layer, offset + 12)
+}
+
+/// Matches the IPv6 addresses of a node's containers.
+pub fn address_in(rule: Rule, address: (Layer, u32), subnet: Subnet) -> Rule {
+    let (layer, offset) = embedded(address);
+    let with_prefix = rule.ipv6_only().bytes_are(address.0, address.1, &PREFIX);
+    with_prefix.masked_bytes_are(layer, offset, subnet.mask().octets(), subnet.base().octets())
+}
+
+/// Without `members`, the set keeps the elements that it has in the kernel.
+pub fn member_set(members: Option<&BTreeSet<Ipv6Addr>>) -> Set {
+    let elements = members.map(|all| all.iter().map(|address| address.octets().to_vec()).collect());
+    Set { name: MEMBERS, key_types: &[8], key_len: 16, elements }
+}
+
+/// Containers reach the public ports of nodes only over IPv4.
+pub fn blocked_destinations() -> Vec<Rule> {
+    const NAT64: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
+    let to = |prefix: &[u8]| Rule::new().ipv6_only().bytes_are(DESTINATION.0, DESTINATION.1, prefix);
+
+    let mut rules = Vec::from(METADATA.map(|address| to(&address.octets()).reject()));
+    rules.push(Rule::new().ipv6_only().ipv6_address_in_set(DESTINATION, MEMBERS).reject());
+    rules.push(to(&NAT64).address_in_set(embedded(DESTINATION), super::rules::MEMBERS).reject());
+    rules
+}
+
+fn connect(namespace: &Namespace, address: Ipv4Addr, subnet: Subnet) -> io::Result<()> {
+    within(namespace, || {
+        let mut socket = Socket::route()?;
+        let Some(link) = links::get(&mut socket, "eth0")? else { return Ok(()) };
+        let gateway = subnet.gateway();
+        enable(&mut socket, &link, address, subnet)?;
+        links::pin_ipv6_neighbour(&mut socket, link.index, address_of(gateway), mac_of(gateway))?;
+        links::add_ipv6_default_route(&mut socket, link.index, address_of(gateway))
+    })
+}
+
+fn enable(socket: &mut Socket, link: &links::Link, address: Ipv4Addr, subnet: Subnet) -> io::Result<()> {
+    // Mode 1 generates no link-local address.
+    for (setting, value) in [("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
+        write_setting(&format!("ipv6/conf/{}/{setting}", link.name), value)?;
+    }
+    links::add_ipv6_address(socket, link.index, address_of(address), 96 + subnet.prefix_len())
+}
+
+fn address_of(address: Ipv4Addr) -> Ipv6Addr {
+    let mut octets = [0; 16];
+    octets[..12].copy_from_slice(&PREFIX);
+    octets[12..].copy_from_slice(&address.octets());
+    octets.into()
+}
