@@ -36,6 +36,8 @@ const TCP_PORTS: [u16; 22] = [
 ];
 const NAMES_MAX: usize = 32;
 const PUBLIC_PORTS_MAX: usize = 100;
+/// The manifest refuses it in `public_udp`.
+const DHCP_CLIENT_PORT: u16 = 68;
 
 /// An entry of `ports` or `expose`.
 struct Ports {
@@ -100,13 +102,8 @@ impl Service<'_> {
             _ if entry.is_udp && self.context.target.lacks_udp() => {
                 Unsupported(format!("UDP port {port} is unreachable until all nodes run nodectl 0.5"))
             }
-            Some(first)
-                if entry.is_udp
-                    && !entry.is_local
-                    && !self.app.is_one_shot
-                    && !is_private(self.source, port) =>
-            {
-                self.add_public_udp(entry, first)
+            Some(first) if entry.is_udp && !entry.is_local && !self.app.is_one_shot => {
+                self.publish_udp(entry, first, is_web)
             }
             _ if !entry.is_tcp => unproxied(entry),
             _ if main.is_none() => Changed("a service that runs to completion publishes no port".into()),
@@ -124,6 +121,19 @@ impl Service<'_> {
         }
     }
 
+    fn publish_udp(&mut self, entry: &Ports, first: u16, is_web: bool) -> Outcome {
+        let port = *entry.target.start();
+        match first {
+            _ if self.context.source.has_chosen_ports => self.add_public_udp(entry, first),
+            _ if is_private(self.source, port) => unproxied(entry),
+            // HTTP/3 would bypass the access restrictions of the routes.
+            443 if is_web => {
+                Changed(format!("the proxy serves HTTPS itself, so UDP port {port} is not published"))
+            }
+            _ => self.add_public_udp(entry, first),
+        }
+    }
+
     fn add_public_udp(&mut self, entry: &Ports, first: u16) -> Outcome {
         let mut ports = items(&self.process["public_udp"]).to_vec();
         if ports.len() + entry.target.len() > PUBLIC_PORTS_MAX {
@@ -132,9 +142,17 @@ impl Service<'_> {
 
         for (port, public) in entry.target.clone().zip(first..=u16::MAX) {
             let pair = Value::from(format!("{public}:{port}"));
-            if !ports.contains(&pair) {
-                ports.push(pair);
+            if ports.contains(&pair) {
+                continue;
             }
+            if public == DHCP_CLIENT_PORT {
+                return Unsupported(format!("UDP port {public} is reserved for the host's DHCP client"));
+            }
+            let prefix = format!("{public}:");
+            if ports.iter().filter_map(Value::as_str).any(|other| other.starts_with(&prefix)) {
+                return Unsupported(format!("UDP port {public} is published twice"));
+            }
+            ports.push(pair);
         }
         self.process["public_udp"] = ports.into();
 

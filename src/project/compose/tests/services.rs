@@ -262,3 +262,12 @@ fn one_plain_pre_stop_hook_is_kept_and_others_are_reported() {
         );
     }
 }
+
+#[test]
+fn http_3_and_unusable_udp_ports_stay_closed_without_failing_the_deploy() {
+    let ports = "['80:80', '443:443/udp', '53:53/udp', '68:68/udp', '53:54/udp']";
+    let project = Fixture::of(&format!("services: {{a: {{image: a, ports: {ports}}}}}")).deploy();
+
+    assert_eq!(project.losses(), ["a.ports[3]", "a.ports[4]"]);
+    assert_eq!(Vec::from_iter(project.process("a").container.public_udp.clone()), [(53, 53)]);
+}

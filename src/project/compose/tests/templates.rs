@@ -268,3 +268,14 @@ fn a_second_http_port_gets_a_host_and_a_chosen_port_is_published() {
     assert_eq!(project.spec("web").routes[0].options.target_port, Some(9001));
     assert_eq!(project.app("web").ports(), ["80 (HTTP)", "22 (public as 2200)"]);
 }
+
+#[test]
+fn a_udp_port_is_published_only_by_choice() {
+    let compose = "services: { web: { image: a, ports: ['53:53/udp', '443:443/udp'], environment: [SERVICE_URL_UI_80] } }";
+    let mut request = request(compose, None);
+    request.record.uses_level_5 = true;
+    assert_eq!(deploy(&request).0.app("web").ports(), ["80 (HTTP)"]);
+
+    request.record.published.insert("web:443/udp".into(), "443".into());
+    assert_eq!(deploy(&request).0.app("web").ports(), ["80 (HTTP)", "443/udp (public as 443)"]);
+}
