@@ -287,6 +287,7 @@ fn detach(spec: &mut AppSpec, project: &AppName) {
     let metadata = Arc::make_mut(&mut spec.metadata);
     metadata.rebased_edits.clear();
     metadata.edits.retain(|edit| edit.path.first().is_none_or(|key| key != "route" && key != "tcp"));
+    metadata.edits.retain(|edit| edit.path.get(2).is_none_or(|key| key != "public_udp"));
     // The default host takes its access restrictions from the routes.
     if spec.routes.iter().any(|route| route.options.restricts_access()) {
         spec.network.is_private = true;
@@ -298,6 +299,7 @@ fn detach(spec: &mut AppSpec, project: &AppName) {
     }
     spec.routes.clear();
     spec.tcp.iter_mut().for_each(|tcp| tcp.public_port = None);
+    spec.processes.values_mut().for_each(|process| process.container.public_udp.clear());
 }
 
 fn newest(state: &ClusterState, project: &AppKey, name: &str) -> Result<SecretRef, Fault> {
