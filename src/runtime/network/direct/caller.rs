@@ -46,8 +46,11 @@ impl Caller {
     }
 
     /// Steers new connections, and then ends the open ones that `new` does not allow.
-    pub fn steer(&mut self, new: &Steering) -> io::Result<()> {
-        if self.written.as_ref().map_or(new.callees.is_empty(), |old| old == new) {
+    ///
+    /// A container that `is_called` needs tables too. If tracking began in the middle of an incoming connection, that
+    /// could look like an outgoing one, and be reset.
+    pub fn steer(&mut self, new: &Steering, is_called: bool) -> io::Result<()> {
+        if self.written.as_ref().map_or(new.callees.is_empty() && !is_called, |old| old == new) {
             return Ok(());
         }
         if self.written.is_none() {

@@ -77,7 +77,9 @@ impl Direct {
 
         let mut failure = None;
         for (address, steering) in &paths.callers {
-            if let Some(Err(error)) = self.callers.get_mut(address).map(|caller| caller.steer(steering)) {
+            let Some(caller) = self.callers.get_mut(address) else { continue };
+            let is_called = paths.callers.values().any(|other| other.callees.contains(address));
+            if let Err(error) = caller.steer(steering, is_called) {
                 self.callers.remove(address);
                 failure = Some(error);
             }

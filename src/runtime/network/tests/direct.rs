@@ -172,3 +172,24 @@ fn connections_outlive_a_flush_and_the_node_process() {
     scene.set_paths(|_| {});
     assert_reset(&open);
 }
+
+#[test]
+fn an_incoming_connection_outlives_changes_to_the_callees_own_paths() {
+    let Some((scene, server, _proxy)) = scene() else { return };
+    let allow = |calls: &[(usize, usize)]| {
+        scene.set_paths(|paths| {
+            for (from, to) in calls {
+                paths.callers.entry(scene.address(*from)).or_default().callees.insert(scene.address(*to));
+            }
+        });
+    };
+    allow(&[(0, 1)]);
+    let mut open = scene.call(SocketAddrV4::new(scene.address(1), 5432), &server);
+    // The callee sends first.
+    open.reverse();
+
+    allow(&[(0, 1), (1, 2)]);
+    assert_carries(&open);
+    allow(&[(0, 1)]);
+    assert_carries(&open);
+}
