@@ -23,7 +23,7 @@ impl Gate for ProxyGate {
     async fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) {
         let key = format!("{instance}.{attempt}");
         let (closed, ()) =
-            tokio::join!(self.proxy.close_gate(instance, attempt, drain), self.direct.drain(&key));
+            tokio::join!(self.proxy.close_gate(instance, attempt, drain), self.direct.drain(&key, drain));
         // Without a proxy, no requests are in flight.
         if let Err(error) = closed {
             tracing::debug!(%error, %instance, "could not close the traffic gate");

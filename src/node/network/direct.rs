@@ -77,15 +77,15 @@ impl DirectPaths {
         }
     }
 
-    /// Sends the new connections of a container's services to the proxy.
-    pub async fn drain(&self, key: &str) {
+    /// Sends the new connections of a container's services to the proxy, and gives it up to `limit` to accept the others.
+    pub async fn drain(&self, key: &str, limit: Duration) {
         let Some((address, container)) = self.mark_draining(key) else { return };
         self.update_or_retry_later().await;
 
         let paths = Arc::clone(&self.written.lock().await.paths);
         let is_service = self.tables.borrow().as_ref().is_some_and(|table| container.is_service(table));
         if is_service && paths.callers.values().any(|steering| steering.callees.contains(&address)) {
-            tokio::time::sleep(ACCEPT_TIME).await;
+            tokio::time::sleep(ACCEPT_TIME.min(limit)).await;
         }
     }
 
