@@ -28,7 +28,7 @@ use initramfs::Initramfs;
 use tempfile::TempDir;
 
 /// Modules from Debian's package, provided as files for the kernel to load on demand.
-const AVAILABLE_MODULES: [&str; 30] = [
+const AVAILABLE_MODULES: [&str; 34] = [
     "overlay",
     "fuse",
     "veth",
@@ -50,6 +50,10 @@ const AVAILABLE_MODULES: [&str; 30] = [
     "nft_limit",
     "nft_log",
     "nft_compat",
+    "nft_fwd_netdev",
+    "nft_fib_ipv4",
+    "nf_conntrack_netlink",
+    "tcp_diag",
     "xt_comment",
     "xt_conntrack",
     "xt_tcpudp",
