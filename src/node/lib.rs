@@ -12,6 +12,9 @@ mod network;
 mod run;
 mod serve;
 mod setup;
+#[cfg(test)]
+#[path = "../../tests/support/skipped.rs"]
+mod skipped;
 mod state;
 mod storage;
 pub mod upgrade;

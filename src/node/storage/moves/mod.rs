@@ -111,7 +111,8 @@ impl Session {
             Action::StartReceiving(_) => {
                 self.receiving.get_or_insert_with(|| Box::new(volumes.begin_receiving()));
                 reply.completed_round = self.start_round(round).unwrap_or(0);
-                reply.is_sealed = volumes.is_staged(record);
+                // Also once it is installed: a former leader must not stage old data beside the live volume.
+                reply.is_sealed = volumes.is_staged(record) || is_installed(volumes, record)?;
                 if !reply.is_sealed && self.receiver.is_none() {
                     let incoming = volumes.open_incoming(record)?;
                     let receiver = Receiver::new(incoming.path(), volumes.transfer_reserve()?)?;
@@ -158,4 +159,9 @@ impl Session {
         let previous = std::mem::replace(&mut self.round, round);
         std::mem::take(&mut self.is_round_complete).then_some(previous)
     }
+}
+
+/// Compares only the time of creation, because the commit gives the copy's record a new log index.
+fn is_installed(volumes: &Volumes, copy: &VolumeRecord) -> io::Result<bool> {
+    Ok(volumes.claim(&copy.key)?.is_some_and(|claim| claim.created_at_ms == copy.created_at.unix_ms))
 }

@@ -24,6 +24,8 @@ pub(super) struct Sender {
     walk: Walk,
     /// `None` if no later round may rely on the stamps of this one.
     cutoff: Option<Cutoff>,
+    /// The file system that was flushed after the cutoff. Another may be mounted inside the volume.
+    flushed_device: u64,
     starts_listing: bool,
     /// The entries of the previous round that the walk has not reached.
     previous: VecDeque<Sent>,
@@ -60,6 +62,7 @@ impl Sender {
         }
 
         Ok(Self {
+            flushed_device: Stamp::of(&root)?.device,
             walk: Walk::new(&Arc::new(root)),
             cutoff,
             starts_listing: previous.is_none(),
@@ -144,7 +147,8 @@ impl Sender {
         let is_same_inode = old.is_some_and(|old| inode(&old.stamp) == inode(&entry.stamp));
         self.pending.push_back(Kind::Entry(to_wire(&entry, hard_link_target.as_deref(), is_same_inode)));
 
-        let is_settled = self.cutoff.is_some_and(|cutoff| cutoff.follows(&entry.stamp));
+        let is_settled = entry.stamp.device == self.flushed_device
+            && self.cutoff.is_some_and(|cutoff| cutoff.follows(&entry.stamp));
         self.remember(Sent { path: entry.path, stamp: entry.stamp, hard_link_target, is_settled }, false);
         Ok(())
     }

@@ -7,7 +7,8 @@ use nodectl_proto::v1::{VolumeCopyBatch, VolumeCopyChange, VolumeCopyEntry};
 use prost::Message;
 use rustix::fs::XattrFlags;
 use std::fs::{self, File};
-use std::process::Command;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
 
 const BATCH_BYTES: usize = 50_000;
 
@@ -105,6 +106,35 @@ fn next_round_repairs_the_changes_made_during_a_round() {
     trees.round("echo 2 >a; seq 7 90000 >db; mv z b");
     trees.follow("");
     assert_eq!(trees.shell("copy", "cat a b/file; head -1 db"), "2\n1\n7\n");
+}
+
+#[test]
+fn repeated_writes_to_one_mapped_page_are_copied() {
+    const SCRIPT: &str = "import mmap, sys
+file = open(sys.argv[1], 'r+b'); mapping = mmap.mmap(file.fileno(), 0)
+for line in sys.stdin: mapping[0] += 1; print(flush=True)";
+    if !crate::skipped::has_programs(&["python3"]) {
+        return;
+    }
+
+    let mut trees = Trees::new();
+    trees.follow("truncate -s 1M db");
+    let mut command = Command::new("python3");
+    command.args(["-c", SCRIPT]).arg(trees.directory.path().join("source/db"));
+    let mut app = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = app.stdin.take().unwrap();
+    let mut output = BufReader::new(app.stdout.take().unwrap());
+
+    // A write to a page that is already dirty leaves the timestamps as they are.
+    for expected in 1..=3_u8 {
+        writeln!(input).unwrap();
+        output.read_line(&mut String::new()).unwrap();
+        trees.round("");
+        assert_eq!(fs::read(trees.directory.path().join("copy/db")).unwrap()[0], expected);
+    }
+
+    drop(input);
+    app.wait().unwrap();
 }
 
 #[test]
