@@ -9,6 +9,7 @@ pub use restart::blocked_restarts;
 use super::impact::Impact;
 use super::placement::unplaced::Unplaced;
 use super::plan::{Plan, plan_with};
+use super::volume_drain::{moving_instances, take_moving};
 use super::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{Deployment, DeploymentStatus};
@@ -120,7 +121,7 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
 /// As [`simulate`], and also describes each instance and job run that would be preempted.
 #[doc(hidden)]
 pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation, Vec<String>) {
-    let before = settle_present(state);
+    let mut before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
 
@@ -132,13 +133,22 @@ pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation
     // Apps that were already unplaced are replanned too.
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
     let everything = what.iter().any(|what| matches!(what, What::AddNodes { .. }));
-    let after = world.settle((!everything).then_some(dirty));
+    let mut after = world.settle((!everything).then_some(dirty));
+
+    let planned_moves = before.take_volume_moves();
+    let mut volume_moves = after.take_volume_moves();
+    volume_moves.retain(|moved| !planned_moves.contains(moved));
+    let mut simulation = compare(&before, &after, start);
+    for moved in volume_moves {
+        let position = simulation.moves.partition_point(|other| other.name < moved.name);
+        simulation.moves.insert(position, moved);
+    }
 
     let instances = after.state.preemptions_since(&before.state).into_iter();
     let instances = instances.map(|it| format!("{} by {}", it.victim_name(), it.preemptor_name()));
     let runs = crate::jobs::pending_victims(&after.state).into_iter();
     let runs = runs.map(|it| format!("{} by {}/{}", it.name(), it.by.app.qualified(), it.by.process));
-    (compare(&before, &after, start), instances.chain(runs).collect())
+    (simulation, instances.chain(runs).collect())
 }
 
 /// The predicted result of a proposed change.
@@ -252,7 +262,9 @@ pub fn stays_on(state: &ClusterState, node: NodeId) -> Vec<Unplaced> {
     let name = patient.name.clone();
     let mut world = Copy::of(state);
     world.state.nodes.insert(node, Arc::new(patient));
-    let mut stays = world.settle(None).unplaced;
+    let mut settled = world.settle(None);
+    settled.take_volume_moves();
+    let mut stays = settled.unplaced;
     stays.retain(|unplaced| unplaced.leaving.contains(&name));
     stays
 }
@@ -288,6 +300,23 @@ struct SettledState {
     last: Timestamp,
     /// The processes of which an instance stopped to make room for its successor.
     replaced_in_place: BTreeSet<ProcessKey>,
+}
+
+impl SettledState {
+    /// Removes the instances that a drain moves with their volumes from `unplaced`. They keep their place in the state:
+    /// a copy can take hours, and the loss of their node meanwhile loses them.
+    fn take_volume_moves(&mut self) -> Vec<Move> {
+        let moving = moving_instances(&self.state);
+        let mut moves = Vec::new();
+        for unplaced in &mut self.unplaced {
+            for (instance, to) in take_moving(unplaced, &moving) {
+                let from = self.state.nodes.get(&instance.node).map(|node| node.name.clone());
+                moves.push(Move { name: instance.qualified_name(), from, to });
+            }
+        }
+        self.unplaced.retain(|unplaced| !unplaced.slots.is_empty());
+        moves
+    }
 }
 
 /// Computes the baseline: completes work in progress, so that it is not attributed to the simulated event.

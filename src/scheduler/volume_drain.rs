@@ -1,11 +1,13 @@
 //! Decides where the volumes of a draining node go. Postgres members are left out: they move by replication.
 
+use crate::Unplaced;
 use crate::volume_move::{companions, group_obstacle, is_wanted, tie_to_node};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{NodeName, TenantName};
+use nodectl_model::instance::Instance;
 use nodectl_model::operation::{Operation, Plan, Status, VolumeMove};
 use nodectl_model::time::Timestamp;
 use std::cmp::Reverse;
@@ -19,7 +21,8 @@ pub struct Group<'a> {
 }
 
 pub enum Outlook<'a> {
-    Moving,
+    /// With the destination.
+    Moving(NodeName),
     MovesTo(&'a Node),
     /// With the reason.
     Stays(String),
@@ -83,6 +86,55 @@ pub fn next_move(state: &ClusterState, now: Timestamp) -> Option<(TenantName, Vo
     None
 }
 
+/// The instances that leave a draining node with their volumes, each with its destination.
+pub(crate) fn moving_instances(state: &ClusterState) -> Vec<(&Instance, NodeName)> {
+    let mut moving = Vec::new();
+    for node in state.nodes.values().filter(|node| node.draining && node.status == NodeStatus::Up) {
+        for group in groups_on(state, node) {
+            let destination = match &group.outlook {
+                Outlook::Moving(name) => name,
+                Outlook::MovesTo(other) => &other.name,
+                Outlook::Stays(_) => continue,
+            };
+            for user in state.users_of_any(group.volumes.iter().map(|record| &record.key)) {
+                moving.push((user, destination.clone()));
+            }
+        }
+    }
+    moving
+}
+
+/// Removes the instances of `moving` from a report, and returns them. A plan reports them as staying on their node,
+/// because an operation moves them.
+pub(crate) fn take_moving<'a>(
+    unplaced: &mut Unplaced,
+    moving: &[(&'a Instance, NodeName)],
+) -> Vec<(&'a Instance, NodeName)> {
+    let mut taken = Vec::new();
+    for (instance, destination) in moving {
+        let is_of_process = instance.app == unplaced.app && instance.process == unplaced.process;
+        if is_of_process && !unplaced.leaving.is_empty() && unplaced.slots.contains(&instance.slot) {
+            unplaced.slots.retain(|slot| *slot != instance.slot);
+            taken.push((*instance, destination.clone()));
+        }
+    }
+    taken
+}
+
+/// The other nodes that accept instances, the best for `volumes` first.
+pub fn candidates<'a>(state: &'a ClusterState, node: &Node, volumes: &[VolumeRecord]) -> Vec<&'a Node> {
+    let mut candidates: Vec<&Node> = state.nodes.values().map(|other| &**other).collect();
+    candidates.retain(|other| other.id != node.id && other.accepts_instances());
+
+    // Keeps the app's slots apart, and their spread over the zones as it is.
+    candidates.sort_by_key(|other| {
+        let peers = state.volumes_of(&volumes[0].key.app).filter(|record| record.node == other.id).count();
+        let free = other.capacity.saturating_sub(state.used_on(other.id));
+        (peers, other.zone != node.zone, Reverse(free.memory_bytes))
+    });
+    candidates
+}
+
 fn outlook<'a>(
     state: &'a ClusterState,
     node: &Node,
@@ -90,8 +142,7 @@ fn outlook<'a>(
     operations: &[Operation],
 ) -> Outlook<'a> {
     let key = &volumes[0].key;
-    let mut candidates: Vec<&Node> = state.nodes.values().map(|other| &**other).collect();
-    candidates.retain(|other| other.id != node.id && other.accepts_instances());
+    let mut candidates = candidates(state, node, volumes);
 
     // A failed move may have restarted the app, so a drain tries each destination only once.
     let mut problem = None;
@@ -101,7 +152,7 @@ fn outlook<'a>(
             continue;
         }
         if operation.finished_at.is_none() {
-            return Outlook::Moving;
+            return Outlook::Moving(plan.destination_name.clone());
         }
         if operation.status != Status::Done && plan.drain == Some((node.id, node.modified)) {
             candidates.retain(|other| other.id != plan.destination && !operation.was_cancelled());
@@ -122,12 +173,6 @@ fn outlook<'a>(
         return Outlook::Stays(tie);
     }
 
-    // Keeps the app's slots apart, and their spread over the zones as it is.
-    candidates.sort_by_key(|other| {
-        let peers = state.volumes_of(&key.app).filter(|record| record.node == other.id).count();
-        let free = other.capacity.saturating_sub(state.used_on(other.id));
-        (peers, other.zone != node.zone, Reverse(free.memory_bytes))
-    });
     for candidate in candidates {
         let Some(obstacle) = group_obstacle(state, volumes, candidate) else {
             return Outlook::MovesTo(candidate);
@@ -140,7 +185,9 @@ fn outlook<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::World;
+    use crate::explain::{Subject, why};
+    use crate::simulate::{What, simulate, stays_on};
+    use crate::testing::{World, key};
     use nodectl_model::app::volume::{Mount, Source};
     use nodectl_model::app::{AppSpec, ProcessSpec};
     use nodectl_model::command::{Action, Change, ChangeKind};
@@ -220,6 +267,36 @@ mod tests {
 
         let groups = groups_on(&world.state, world.state.nodes.get(&node).unwrap());
         assert!(groups[0].obstacle().unwrap().ends_with("disk full"));
+    }
+
+    #[test]
+    fn instance_that_moves_with_its_volumes_is_not_reported_as_staying() {
+        let (world, node) = draining_world();
+        for subject in [Subject::App(key("db")), Subject::Node(NodeName::new("node-1").unwrap())] {
+            let text = why(&world.state, &subject, world.now).to_string();
+            assert!(text.contains("db/main.1 moves to node-3 with its volumes"), "{text}");
+            assert!(!text.contains("stays there"), "{text}");
+        }
+        assert!(stays_on(&world.state, node).is_empty());
+
+        // Its data is on the node until the move ends.
+        let simulation = simulate(&world.state, &[What::LoseNode(node)]);
+        assert!(simulation.unplaced_before.is_empty());
+        assert!(simulation.moves.is_empty());
+    }
+
+    #[test]
+    fn simulated_node_takes_an_instance_that_had_nowhere_to_go() {
+        let (mut world, node) = draining_world();
+        let each = world.state.nodes.get(&node).unwrap().capacity;
+        for id in Vec::from_iter(world.state.nodes.values().map(|node| node.id)) {
+            set_draining(&mut world, id, true);
+        }
+
+        let simulation = simulate(&world.state, &[What::AddNodes { count: 1, each, zone: None }]);
+        assert_eq!(simulation.unplaced_before.len(), 1);
+        assert_eq!(simulation.moves[0].name, "db/main.1");
+        assert_eq!(simulation.moves[0].to.as_str(), "new-1-1");
     }
 
     #[test]

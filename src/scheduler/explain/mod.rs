@@ -21,6 +21,7 @@ use super::rollout::stage::Deploying;
 use super::rollout::succession::Succession;
 use super::rollout::successor::Successor;
 use super::rollout::verdict::tell_awaited;
+use super::volume_drain::{moving_instances, take_moving};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, DeploymentStatus};
 use nodectl_model::cluster::node::{Node, NodeStatus};
@@ -190,8 +191,29 @@ pub fn why(state: &ClusterState, subject: &Subject, now: Timestamp) -> Explanati
         Subject::Instance { process, slot } => asker.process(process, Some(*slot)),
         Subject::Node(name) => asker.node(name),
     };
+    explanation.findings = with_volume_moves(state, explanation.findings);
     explanation.findings.extend(history::findings(state, subject, now));
     explanation
+}
+
+/// Names the destination of each instance that a drain moves with its volumes, instead of saying that it stays.
+fn with_volume_moves(state: &ClusterState, findings: Vec<Finding>) -> Vec<Finding> {
+    let moving = moving_instances(state);
+    let mut corrected = Vec::new();
+    for mut finding in findings {
+        if let Finding::Unplaced(unplaced) = &mut finding {
+            let taken = take_moving(unplaced, &moving);
+            for (instance, destination) in &taken {
+                let name = instance.name();
+                corrected.push(Finding::History(format!("{name} moves to {destination} with its volumes")));
+            }
+            if !taken.is_empty() && unplaced.slots.is_empty() {
+                continue;
+            }
+        }
+        corrected.push(finding);
+    }
+    corrected
 }
 
 /// The nodes that could take another instance of a process, and why the others cannot.
