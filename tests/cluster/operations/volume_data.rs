@@ -41,6 +41,20 @@ fn failed_move_or_import_leaves_the_volumes_and_the_destination_as_they_were() {
 }
 
 #[test]
+fn drain_says_at_once_that_a_volume_fits_on_no_other_disk() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.deploy("db", "volumes = ['data:/data']");
+        let _worker = small_worker(lab, &server);
+        server.shell("head -c 58M /dev/zero >d1/volumes/default/db/data.1/data/film");
+
+        let printed = server.ok("node drain m1");
+        assert_contains(&printed, "volume db/data.1 cannot move");
+        assert_contains(&printed, "m2: not enough disk space");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn disk_pressure_names_the_volume_that_takes_the_space_or_the_inodes() {
     with_lab(|lab| {

@@ -13,4 +13,5 @@ mod priorities;
 pub mod rebalance;
 mod records;
 pub(crate) mod simulate;
+mod staying;
 mod store_backup;

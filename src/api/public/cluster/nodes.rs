@@ -1,7 +1,6 @@
 //! The Nodes and Cluster services.
 
 use crate::{Api, Fault, StoreError, View};
-use nodectl_controller::databases::relocation;
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::node::Node;
@@ -10,9 +9,7 @@ use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
-use nodectl_scheduler::simulate::stays_on;
-use nodectl_scheduler::volume_drain::{Group, groups_on};
-use nodectl_scheduler::{Unplaced, explain};
+use nodectl_scheduler::explain;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -209,34 +206,6 @@ impl v1::cluster_server::Cluster for Api {
 }
 
 impl Api {
-    /// Describes the instances on a draining node that cannot be placed elsewhere.
-    pub(crate) async fn staying(&self, node: NodeId) -> Result<Vec<String>, Fault> {
-        let (mut state, now) = (self.store.view().state, self.store.now());
-        let found = tokio::task::spawn_blocking(move || {
-            state.now = now.max(state.now);
-            let mut unplaced = stays_on(&state, node);
-            unplaced.retain(|it| state.database(&it.app).is_none());
-
-            let mut groups = state.nodes.get(&node).map_or_else(Vec::new, |node| groups_on(&state, node));
-            groups.retain(|group| group.is_wanted(&state));
-            let moving =
-                groups.iter().filter(|group| group.obstacle().is_none()).flat_map(|group| &group.volumes);
-            for user in state.users_of_any(moving.map(|record| &record.key)) {
-                unplaced.retain(|it| {
-                    it.app != user.app || it.process != user.process || !it.slots.contains(&user.slot)
-                });
-            }
-            let volumes = groups.iter().filter_map(Group::obstacle);
-
-            let databases = relocation::databases_on(&state, node).into_iter().filter_map(|database| {
-                let obstacle = relocation::obstacle(&state, state.postgres(&database.key)?, node)?;
-                Some(format!("database {} stays: {obstacle}", database.key.qualified()))
-            });
-            unplaced.iter().map(Unplaced::to_string).chain(volumes).chain(databases).collect()
-        });
-        found.await.map_err(|error| Fault::Internal(error.to_string()))
-    }
-
     /// Lists every node, with heartbeat ages if the leader is reachable.
     async fn node_views(&self, state: &ClusterState) -> Vec<v1::NodeView> {
         let voters = self.store.voters();

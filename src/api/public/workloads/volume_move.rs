@@ -51,6 +51,19 @@ impl Api {
     /// destination also checks its space during the copy.
     /// Returns the size of the volumes, of which there is at least one.
     pub(crate) async fn check_space(&self, volumes: &[VolumeRecord], node: &Node) -> Result<u64, Fault> {
+        let total = self.total_volume_usage(volumes).await;
+        match self.space_shortage(&volumes[0], total, node).await {
+            Some(reason) => Err(Fault::Conflict(format!(
+                "cannot move {} to {}: {reason}; nothing was moved",
+                Bytes(total.bytes),
+                node.name
+            ))),
+            None => Ok(total.bytes),
+        }
+    }
+
+    /// Leaves out the volumes that cannot be measured.
+    pub(crate) async fn total_volume_usage(&self, volumes: &[VolumeRecord]) -> VolumeUsage {
         let mut total = VolumeUsage::default();
         for volume in volumes {
             if let Ok(Some(usage)) = self.host.volume_usage(volume).await {
@@ -58,15 +71,20 @@ impl Api {
                 total.files += usage.files;
             }
         }
+        total
+    }
 
-        let copy = VolumeRecord { node: node.id, ..volumes[0].clone() };
-        match self.host.check_volume_space(&copy, total).await {
-            Err(HostError::Exhausted(reason)) => Err(Fault::Conflict(format!(
-                "cannot move {} to {}: {reason}; nothing was moved",
-                Bytes(total.bytes),
-                node.name
-            ))),
-            _ => Ok(total.bytes),
+    /// The reason that `usage` is known not to fit on `node`.
+    pub(crate) async fn space_shortage(
+        &self,
+        volume: &VolumeRecord,
+        usage: VolumeUsage,
+        node: &Node,
+    ) -> Option<String> {
+        let copy = VolumeRecord { node: node.id, ..volume.clone() };
+        match self.host.check_volume_space(&copy, usage).await {
+            Err(HostError::Exhausted(reason)) => Some(reason),
+            _ => None,
         }
     }
 
