@@ -52,6 +52,32 @@ fn running_app_follows_a_move_and_a_leave_without_losing_a_request_or_a_write() 
 }
 
 #[test]
+fn drain_moves_the_apps_that_share_a_volume_together() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.shell(
+            "mkdir shop; echo 'volumes: { uploads: {}, cache: {} }
+services:
+  web: { image: shop:1, expose: [8080], volumes: [uploads:/uploads] }
+  thumbs: { image: shop:1, expose: [8080], volumes: [uploads:/uploads, cache:/cache] }' >shop/compose.yaml",
+        );
+        server.ok("deploy -f shop/compose.yaml");
+        server.ok("exec -a shop-web -- sh -c 'echo before >/uploads/rows'");
+        server.ok("exec -a shop-thumbs -- sh -c 'echo own >/cache/rows'");
+
+        let _worker = lab.join(2, &server, "--worker");
+        let printed = server.ok("node drain m1");
+        assert!(!printed.contains("stays") && !printed.contains("cannot move"), "{printed}");
+        server.wait_for("volume ls", "m2");
+        assert_eq!(server.ok("volume ls").matches("m2").count(), 2);
+
+        server.wait_for("exec -a shop-web -- cat /uploads/rows", "before\n");
+        server.ok("exec -a shop-web -- sh -c 'echo after >>/uploads/rows'");
+        server.wait_for("exec -a shop-thumbs -- cat /uploads/rows /cache/rows", "before\nafter\nown\n");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn soak_move_over_a_slow_link_keeps_the_quorum_of_two_servers() {
     with_lab(|lab| {
