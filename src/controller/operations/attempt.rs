@@ -56,7 +56,7 @@ impl Attempt {
         self.check_term()?;
 
         let changes = self.operation.write(&self.state);
-        let notices = Vec::from_iter(self.final_notice());
+        let notices = self.final_notices();
         self.store.propose(&self.operation.author.name, Action::Record { changes, notices }).await?;
         self.operation.version = self.store.shared_view().state.setting_version(&self.operation.key(ACTIVE));
         self.stored = self.operation.clone();
@@ -132,6 +132,15 @@ impl Attempt {
             return Ok(());
         }
         Err(Fault::Unavailable("the leader has changed".into()))
+    }
+
+    /// An abandoned move ends its hold here, and only a notice makes the scheduler start each of its apps again.
+    fn final_notices(&self) -> Vec<Notice> {
+        let Some(notice) = self.final_notice() else { return Vec::new() };
+        if !matches!(self.operation.plan, Plan::VolumeMove(_)) {
+            return vec![notice];
+        }
+        self.operation.apps().into_iter().map(|app| Notice { app: Some(app), ..notice.clone() }).collect()
     }
 
     /// The event for an operation that has ended or is blocked. A project's rollouts have events of their own.
