@@ -50,6 +50,8 @@ pub struct Source {
     /// Services whose profiles are not active.
     pub(super) disabled: BTreeSet<String>,
     pub(super) keys: Vec<KeyReport>,
+    /// The variables that the files could refer to.
+    pub(super) variables: Variables,
     /// See [`Options::root`].
     pub(super) root: Option<PathBuf>,
     /// The services that are served as HTTP whatever their `ports` say. `None` selects the image's port.
@@ -139,6 +141,7 @@ impl Options {
             .complete(profiles, &mut loader, &variables)
             .map_err(|problem| format!("{}: {problem}", source.shown_file()))?;
         source.report_reading(&loader);
+        source.variables = variables;
 
         Ok(source)
     }

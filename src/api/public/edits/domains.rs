@@ -102,7 +102,7 @@ impl Api {
         self.check_names(&state, &key.tenant, &mut reply.domains).await;
 
         if let Some(project) = crate::public::projects::record::project_of(&state, &key)
-            && let Ok(Some(record)) = self.stored_record(&state, &project)
+            && let Ok(Some(record)) = self.current_record(&state, &project)
             && !record.template.is_empty()
             && !hosts.contains(&record.host)
             && let Some(host) = hosts.iter().find(|host| !host.starts_with('*'))

@@ -238,8 +238,13 @@ impl Comparison {
                 summary.changes.push(format!("{service}: image {old} becomes {new}"));
                 let is_given = self.message.variables.keys().any(|name| sets_image(request, name, service));
                 if !(self.is_update || is_given || self.message.discard_edits) {
+                    let advice = if request.record.template.is_empty() {
+                        "deploy its Compose file".to_owned()
+                    } else {
+                        format!("run `{update}`")
+                    };
                     summary.refusals.push(format!(
-                        "{service} runs {old}, but the project's text has {new}: run `{update}` first"
+                        "{service} runs {old}, but the project's text has {new}: {advice} first"
                     ));
                 }
             }

@@ -13,7 +13,7 @@ use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::routes::options::TlsMode;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_model::tenant::rights::Role;
-use nodectl_project::compose::template::{self, Ingress, Record, Template};
+use nodectl_project::compose::template::{self, Ingress, Origin, Record, Template};
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
@@ -32,7 +32,11 @@ impl Api {
             state.require_level(LEVEL_5, "publishing a template's port")?;
         }
 
-        let stored = self.stored_record(&state, &key)?;
+        let stored = if wanted.is_empty() && message.compose.is_empty() {
+            self.current_record(&state, &key)?
+        } else {
+            self.stored_record(&state, &key)?
+        };
         // A variable can copy a password into the summary, so a viewer's is made with other passwords.
         let may_deploy = auth::has_role(&key.tenant, None, Role::Deployer);
         let live = stored.as_ref().filter(|_| exists && may_deploy);
@@ -47,7 +51,7 @@ impl Api {
         let mut record = previous.clone().unwrap_or(fresh);
         let is_outdated = has_update(&state, &record);
         record.uses_level_5 |= is_level_5 && (!exists || message.update || (is_update && is_outdated));
-        if is_level_5 {
+        if is_level_5 && record.origin == Origin::Cluster {
             record.files = catalogs::pack_text(&template.compose, template.settings.as_deref())?;
         }
 
@@ -75,8 +79,12 @@ impl Api {
                 "this keeps the template's version; `nodectl project update {name}` takes the newer one"
             ));
         }
+        if request.record.origin != Origin::Cluster {
+            summary.warnings.push("the next deploy of the project's files replaces these values".into());
+        }
         if to_json(&request.record)?.len() > VALUE_BYTES_MAX {
             request.record.files.clear();
+            request.record.compose.clear();
             summary.warnings.push("the project's text is too large for the cluster to keep".into());
         }
         request.backs_up_first = is_level_5
@@ -158,6 +166,12 @@ fn choose_text(
     };
     let live = live.filter(|it| ["", it.template.as_str(), short_name(&it.template)].contains(&wanted));
     let Some(record) = live else { return from_catalog(wanted, true) };
+    if record.origin != Origin::Cluster && record.compose.is_empty() {
+        return Err(Fault::Conflict(format!(
+            "project {} needs more than one Compose file and its values: change its files, and deploy them",
+            message.project
+        )));
+    }
 
     let is_update = message.update || !(wanted.is_empty() || changes_values(message, record));
     let Some(template) = text_of(record).filter(|_| !is_update) else {

@@ -23,7 +23,7 @@ impl v1::project_records_server::ProjectRecords for Api {
     ) -> Result<Response<v1::ProjectRecord>, Status> {
         let key = project_key(&request.get_ref().tenant, &request.get_ref().project)?;
         let state = self.view(false).await?.state;
-        let record = self.stored_record(&state, &key)?.unwrap_or_default();
+        let record = self.current_record(&state, &key)?.unwrap_or_default();
 
         let mut overrides = Vec::new();
         for (service, release) in members(&state, &key) {
@@ -34,7 +34,7 @@ impl v1::project_records_server::ProjectRecords for Api {
             );
         }
         Ok(Response::new(v1::ProjectRecord {
-            is_stored: !record.files.is_empty() || !record.template.is_empty(),
+            is_stored: text_of(&record).is_some() || !record.template.is_empty(),
             has_update: has_update(&state, &record),
             template: record.template,
             host: record.host,
@@ -45,14 +45,35 @@ impl v1::project_records_server::ProjectRecords for Api {
 }
 
 impl Api {
+    /// The record of the last deploy, which may have been from files.
+    pub(crate) fn current_record(
+        &self,
+        state: &ClusterState,
+        project: &AppKey,
+    ) -> Result<Option<Record>, Fault> {
+        match self.open_record(state, project, &files_record_id(project)?)? {
+            Some(record) => Ok(Some(record)),
+            None => self.stored_record(state, project),
+        }
+    }
+
+    /// The record of the last template or Compose text that a server was given.
     pub(crate) fn stored_record(
         &self,
         state: &ClusterState,
         project: &AppKey,
     ) -> Result<Option<Record>, Fault> {
-        let id = record_id(project)?;
-        let Some(secret) = state.secret(&id) else { return Ok(None) };
-        let value = self.vault()?.open(state, &id, secret.newest()).ok();
+        self.open_record(state, project, &record_id(project)?)
+    }
+
+    fn open_record(
+        &self,
+        state: &ClusterState,
+        project: &AppKey,
+        id: &SecretId,
+    ) -> Result<Option<Record>, Fault> {
+        let Some(secret) = state.secret(id) else { return Ok(None) };
+        let value = self.vault()?.open(state, id, secret.newest()).ok();
         let record = value.and_then(|value| serde_json::from_slice(value.expose()).ok());
         let unreadable = || {
             Fault::Conflict(format!(
@@ -139,7 +160,11 @@ pub(crate) fn own_variables(state: &ClusterState, app: &AppKey) -> BTreeSet<Stri
 }
 
 pub(super) fn text_of(record: &Record) -> Option<Template> {
-    let (compose, settings) = catalogs::unpack(&record.files)?;
+    let (compose, settings) = if record.compose.is_empty() {
+        catalogs::unpack(&record.files)?
+    } else {
+        (record.compose.clone(), None)
+    };
     Some(Template { compose, settings, ..Template::default() })
 }
 
@@ -180,7 +205,15 @@ fn projects<'a>(state: &'a ClusterState, tenant: &'a TenantName) -> impl Iterato
 }
 
 pub(crate) fn record_id(project: &AppKey) -> Result<SecretId, Fault> {
-    let name = SecretName::new(&template::record_name(project.app.as_str()));
+    secret_id(project, &template::record_name(project.app.as_str()))
+}
+
+pub(crate) fn files_record_id(project: &AppKey) -> Result<SecretId, Fault> {
+    secret_id(project, &template::files_record_name(project.app.as_str()))
+}
+
+fn secret_id(project: &AppKey, name: &str) -> Result<SecretId, Fault> {
+    let name = SecretName::new(name);
     Ok(SecretId {
         tenant: project.tenant.clone(),
         name: name.map_err(|error| Fault::Invalid(error.to_string()))?,

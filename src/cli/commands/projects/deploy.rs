@@ -27,6 +27,7 @@ struct Checked {
     steps: Vec<Step>,
     /// Secrets that are new or have a new value.
     changed_secrets: BTreeSet<String>,
+    stores_records: bool,
 }
 
 /// The last line of `-o json`.
@@ -58,7 +59,7 @@ pub async fn run(
     if !source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused) {
         operation::await_earlier(&source.name, args.force, &client, &out).await?;
     }
-    let Checked { mut project, mut steps, changed_secrets } =
+    let Checked { mut project, mut steps, changed_secrets, stores_records } =
         check(&source, &args.what, &base, &client, &out).await?;
 
     steps.iter().try_for_each(|step| step.show(&out, false))?;
@@ -70,6 +71,11 @@ pub async fn run(
         Box::pin(record::begin(stored, &client, &out)).await?;
     }
     secrets::store(&project, &changed_secrets, &client).await?;
+    let record_name = match &stored {
+        Some(stored) => Some(stored.record.secret_name(&project.name)),
+        None if stores_records => Box::pin(record::store_files(&source, &client)).await?,
+        None => None,
+    };
     let mut code =
         Box::pin(operation::run(&project.name, &mut steps, args.detach, stored.is_some(), &client, &out))
             .await?;
@@ -81,7 +87,7 @@ pub async fn run(
         code = manage::remove_apps(&std::mem::take(&mut project.orphans), false, &client, &out).await?;
     }
     if code == ExitCode::SUCCESS {
-        secrets::remove_unused(&project.name, &project.apps, &client).await;
+        secrets::remove_unused(&project.name, &project.apps, record_name.as_deref(), &client).await;
     }
 
     // An app that was left alone has no reply with its URLs.
@@ -166,7 +172,7 @@ async fn check(
     }
     rollout::repeat_one_shots(&mut steps);
 
-    Ok(Checked { project, steps, changed_secrets: changed })
+    Ok(Checked { project, steps, changed_secrets: changed, stores_records: feature_level >= LEVEL_5 })
 }
 
 /// Builds or pulls the images. One that another starts `FROM` comes first; the result is in the order of `apps`.

@@ -7,8 +7,8 @@ use crate::failure::{from_status, may_be_unsupported};
 use crate::output::{Out, OutputArguments, plain};
 use anyhow::Context;
 use clap::Args;
-use nodectl_project::compose::Secret;
-use nodectl_project::compose::template::{Record, Request, record_name};
+use nodectl_project::compose::template::{Record, Request};
+use nodectl_project::compose::{Secret, Source};
 use nodectl_project::label::label_from;
 use nodectl_proto::v1::{self, project_records_client::ProjectRecordsClient};
 use serde_json::{Value, json};
@@ -143,6 +143,25 @@ pub async fn begin(stored: &Request, client: &Client, out: &Out) -> anyhow::Resu
     Ok(())
 }
 
+/// Stores the record of a deploy from files, and returns its secret's name. The deploy does not depend on it.
+pub async fn store_files(source: &Source, client: &Client) -> anyhow::Result<Option<String>> {
+    let record = Record::of_files(source, tempfile::tempdir()?.path());
+    let name = record.secret_name(&source.name);
+    let message = request(v1::SetSecretRequest {
+        tenant: String::new(),
+        name: name.clone(),
+        value: serde_json::to_vec(&record)?,
+        roll: Some(v1::RollRequest::default()),
+    });
+    let Err(status) = client.secrets().await?.set(message).await else { return Ok(Some(name)) };
+
+    // A token for single apps may set none of the tenant's secrets.
+    if !may_be_unsupported(&status) {
+        crate::confirm::warn(&[format!("could not store the project's record: {}", status.message())]);
+    }
+    Ok(None)
+}
+
 /// If the project still runs as before, the next change must not repeat the failed one.
 pub async fn handle_failure(stored: &Request, steps: &[Step], client: &Client) -> anyhow::Result<()> {
     let is_as_before = steps.iter().any(|step| step.was_up)
@@ -154,6 +173,6 @@ pub async fn handle_failure(stored: &Request, steps: &[Step], client: &Client) -
 }
 
 async fn store(project: &str, record: &Record, client: &Client) -> anyhow::Result<()> {
-    let secret = Secret { name: record_name(project), value: serde_json::to_vec(record)? };
+    let secret = Secret { name: record.secret_name(project), value: serde_json::to_vec(record)? };
     secrets::set(&secret, false, client).await.map(drop)
 }

@@ -42,12 +42,14 @@ pub async fn store(project: &Project, names: &BTreeSet<String>, client: &Client)
     Ok(())
 }
 
-/// Removes the project's secrets that neither a release nor one of `apps` uses. A failure is only a warning.
-pub async fn remove_unused(project: &str, apps: &[App], client: &Client) {
+/// Removes the project's secrets that neither a release nor one of `apps` uses, except `record`.
+/// A failure is only a warning.
+pub async fn remove_unused(project: &str, apps: &[App], record: Option<&str>, client: &Client) {
     let wanted = by_name(apps);
     let remove = async {
         for view in list(client).await? {
             if is_secret_of(project, &view.name)
+                && record != Some(view.name.as_str())
                 && view.used_by.is_empty()
                 && !wanted.contains_key(view.name.as_str())
             {

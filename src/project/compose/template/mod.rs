@@ -9,12 +9,14 @@
 mod catalog;
 mod coolify;
 mod dokploy;
+mod from_files;
 mod generate;
 mod hosts;
 mod ports;
 mod restrict;
 
 pub use catalog::Catalog;
+pub use from_files::{Origin, files_record_name};
 pub use hosts::{Ingress, host_of};
 pub use ports::Port;
 
@@ -76,6 +78,11 @@ pub struct Record {
     /// therefore gets them with an update.
     #[serde(default)]
     pub uses_level_5: bool,
+    #[serde(default)]
+    pub origin: Origin,
+    /// The text as a client has stored it, in place of `files`.
+    #[serde(default)]
+    pub compose: String,
 }
 
 /// Everything that decides a project.
@@ -202,7 +209,10 @@ impl Request {
         }
 
         source.secret_values = generator.secrets;
-        source.hide_passwords(&self.record.variables);
+        // A deploy from a directory hides none, so doing it here would restart services that have not changed.
+        if self.record.origin != Origin::Directory {
+            source.hide_passwords(&self.record.variables);
+        }
         source.uses_placeholders = self.record.uses_level_5;
         let mut urls = BTreeMap::new();
         let mut ports = Vec::new();

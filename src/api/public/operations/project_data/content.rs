@@ -90,7 +90,7 @@ impl Content {
                 project.app
             )));
         }
-        Ok(Self { services, record: api.stored_record(state, project)? })
+        Ok(Self { services, record: api.current_record(state, project)? })
     }
 
     pub fn load(api: &Api, state: &ClusterState, project: &AppKey, id: &str) -> Result<Self, Fault> {
@@ -187,7 +187,12 @@ impl Content {
     ) -> Result<(), Fault> {
         let Some(stored) = &self.record else { return Ok(()) };
         let value = SecretValue::new(serde_json::to_vec(stored).map_err(internal)?);
-        api.add_secret(transaction, &record::record_id(project)?, &value).map(drop)
+        let id = secret_id(project, &stored.secret_name(project.app.as_str()))?;
+        let of_files = record::files_record_id(project)?;
+        if id != of_files && transaction.state().secret(&of_files).is_some() {
+            transaction.add(Action::RemoveSecret { id: of_files })?;
+        }
+        api.add_secret(transaction, &id, &value).map(drop)
     }
 }
 

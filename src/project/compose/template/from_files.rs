@@ -1,0 +1,103 @@
+//! The record of a project that is deployed from a directory or a commit. Each such deploy replaces it.
+
+use super::{Record, Request, parse_raw, record_name, references_in};
+use crate::compose::yaml::items;
+use crate::compose::{Source, names};
+use crate::dotenv;
+use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::path::Path;
+
+/// The owner of a project's text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// A template, or a Compose text that was sent to a server.
+    #[default]
+    Cluster,
+    Directory,
+    Commit,
+}
+
+/// It is among the project's own secrets, so `project rm` removes it, and so does a deploy that does not renew it.
+pub fn files_record_name(project: &str) -> String {
+    names::secret(project, "compose:record")
+}
+
+impl Record {
+    /// It has the text and the values only if those alone give the same project. `scratch` is an empty directory.
+    pub fn of_files(source: &Source, scratch: &Path) -> Self {
+        let origin = if source.root.is_some() { Origin::Commit } else { Origin::Directory };
+        let bare = Self { origin, ..Self::default() };
+        with_text(bare.clone(), source, scratch).unwrap_or(bare)
+    }
+
+    pub fn secret_name(&self, project: &str) -> String {
+        match self.origin {
+            Origin::Cluster => record_name(project),
+            Origin::Directory | Origin::Commit => files_record_name(project),
+        }
+    }
+}
+
+fn with_text(mut record: Record, source: &Source, scratch: &Path) -> Option<Record> {
+    let [file] = source.files.as_slice() else { return None };
+    // A pipe can be read only once.
+    if !file.is_file() || source.services().any(|(_, service)| needs_files(service)) {
+        return None;
+    }
+
+    record.compose = dotenv::read_text(file).ok()?;
+    for reference in references_in(&parse_raw(&record.compose).ok()?) {
+        if let Some(value) = source.variables.get(&reference.name).filter(|value| !value.is_empty()) {
+            record.variables.insert(reference.name, value.clone());
+        }
+    }
+
+    let mut request = Request { project: source.name.clone(), record, ..Request::default() };
+    request.template.compose.clone_from(&request.record.compose);
+    let is_same = request.instantiate(scratch).ok()?.source.document == source.document;
+    let fits = serde_json::to_vec(&request.record).ok()?.len() <= VALUE_BYTES_MAX;
+    (is_same && fits).then_some(request.record)
+}
+
+fn needs_files(service: &Value) -> bool {
+    !service["build"].is_null()
+        || items(&service["volumes"]).iter().any(|mount| mount["type"] == "bind")
+        || service["x-nodectl"].to_string().contains(r#""files":"#)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::Options;
+
+    fn record_of(text: &str) -> Record {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("compose.yaml"), text).unwrap();
+        std::fs::write(dir.path().join(".env"), "TITLE=Notes\nUNUSED=private").unwrap();
+        let source = Options { dir: dir.path().to_owned(), name: Some("shop".into()), ..Options::default() }
+            .load()
+            .unwrap();
+        Record::of_files(&source, tempfile::tempdir().unwrap().path())
+    }
+
+    #[test]
+    fn record_has_the_text_and_only_the_values_that_it_uses() {
+        let text = "services: { web: { image: a, environment: [PAGE=$TITLE], volumes: ['data:/data'] } }\nvolumes: { data: {} }";
+        let record = record_of(text);
+        assert_eq!(record.compose, text);
+        assert_eq!(Vec::from_iter(record.variables), [("TITLE".to_owned(), "Notes".to_owned())]);
+    }
+
+    #[test]
+    fn text_that_needs_other_files_is_not_kept() {
+        for key in ["env_file: .env", "build: .", "volumes: ['.:/app']"] {
+            assert_eq!(
+                record_of(&format!("services: {{ web: {{ image: a, {key} }} }}")).compose,
+                "",
+                "{key}"
+            );
+        }
+    }
+}
