@@ -159,6 +159,11 @@ fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
         assert_eq!(get("vault-1.localhost", "/").unwrap().body_text().trim(), password);
         assert!(!node.ok(&["app", "export", "vault-web"]).contains(&password));
 
+        node.ok(&["app", "set", "web.hostname=mine", "-a", "vault-web"]);
+        add(&node, &[("vault/docker-compose.yml", &format!("{VAULT}\n    hostname: theirs"))]);
+        node.ok(&["project", "update", "vault"]);
+        assert_eq!(inside("cat /proc/sys/kernel/hostname"), "mine\n");
+
         add(&node, &[("vault/docker-compose.yml", &VAULT.replace("'data:", "'state:"))]);
         assert!(node.ok(&["project", "show", "vault"]).contains("an update is available"));
         refused(&node, &["vault"], "would lose the data of volume data");

@@ -1,5 +1,6 @@
 //! Keeps an app's edits in the release that a deploy or a rollback makes, and records that release's inputs.
 
+use crate::public::projects::record::{is_from_template, of_app};
 use crate::public::workloads::deploy::content_hash;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
@@ -36,10 +37,15 @@ pub(crate) struct Kept {
 }
 
 /// The current release, if its edit replaced `image` and a manifest still names that.
-pub(crate) fn release_replacing(state: &ClusterState, key: &AppKey, image: &Digest) -> Option<Arc<Release>> {
+pub(crate) fn release_replacing(
+    api: &Api,
+    state: &ClusterState,
+    key: &AppKey,
+    image: &Digest,
+) -> Option<Arc<Release>> {
     let base = state.base_release(state.app(key)?).filter(|_| state.feature_level >= LEVEL_4)?;
     // A template's next image may still be older than the user's.
-    let lasts = crate::public::projects::record::has_record(state, key);
+    let lasts = is_from_template(api, state, key);
     let replaces =
         |edit: &Edit| edit.is_image() && (lasts || edit.original.as_deref() == Some(image.as_str()));
     state.edits_of(base).iter().any(replaces).then(|| base.clone())
@@ -47,6 +53,7 @@ pub(crate) fn release_replacing(state: &ClusterState, key: &AppKey, image: &Dige
 
 /// Gives `spec` the app's edits, or with `discards` takes them out.
 pub(crate) fn in_deploy(
+    api: &Api,
     state: &ClusterState,
     key: &AppKey,
     spec: &mut AppSpec,
@@ -75,8 +82,8 @@ pub(crate) fn in_deploy(
         return Ok(Kept { edits: Vec::new(), notes: warnings.collect() });
     }
 
-    let mut merged =
-        merge::merge(base, &edits, spec, image, Winner::Manifest).map_err(|it| conflict(key, &it))?;
+    let winner = if is_from_template(api, state, key) { Winner::Override } else { Winner::Manifest };
+    let mut merged = merge::merge(base, &edits, spec, image, winner).map_err(|it| conflict(key, &it))?;
     let of_image = edits.into_iter().filter(Edit::is_image);
     if keeps_image { &mut merged.kept } else { &mut merged.replaced }.extend(of_image);
 
@@ -95,9 +102,9 @@ impl Kept {
     }
 
     /// Records `deploy --image` as an edit if the app's manifest comes from its project's record.
-    pub fn add_image(&mut self, state: &ClusterState, key: &AppKey, image: (&str, &Digest)) {
+    pub fn add_image(&mut self, api: &Api, state: &ClusterState, key: &AppKey, image: (&str, &Digest)) {
         if let Some(base) = state.app(key).and_then(|app| state.base_release(app))
-            && crate::public::projects::record::has_record(state, key)
+            && of_app(api, state, key).is_some()
         {
             self.edits.extend(state.edits_after(base, image, &base.spec).into_iter().filter(Edit::is_image));
         }

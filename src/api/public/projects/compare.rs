@@ -205,9 +205,8 @@ impl Comparison {
             let variables = app.variables();
             let names: BTreeSet<&String> = variables.keys().chain(old_variables.keys()).collect();
             for name in names.into_iter().filter(|name| variables.get(*name) != old_variables.get(*name)) {
-                let running =
-                    self.running.get(&service.to_lowercase()).filter(|it| it.own_variables.contains(name));
-                let Some(running) = running else {
+                let running = self.running.get(&service.to_lowercase());
+                let Some(command) = running.and_then(|it| self.command_to_unset(it, name)) else {
                     summary.changes.push(format!("{service}: variable {name} changes"));
                     continue;
                 };
@@ -216,11 +215,26 @@ impl Comparison {
                 } else {
                     &mut summary.warnings
                 };
-                list.push(format!(
-                    "{service} keeps its own {name} until `nodectl config unset {name} -a {}`",
-                    running.release.app
-                ));
+                list.push(format!("{service} keeps its own {name} until `{command}`"));
             }
+        }
+    }
+
+    /// `None` unless the app's config or an edit overrides the variable.
+    fn command_to_unset(&self, running: &Running, name: &str) -> Option<String> {
+        let app = &running.release.app;
+        if running.own_variables.contains(name) {
+            return Some(format!("nodectl config unset {name} -a {app}"));
+        }
+
+        let end = ["env".to_owned(), name.to_owned()];
+        let edit = running.release.spec.metadata.edits.iter().find(|edit| edit.path.ends_with(&end))?;
+        if self.message.discard_edits {
+            None
+        } else if edit.original.is_none() {
+            Some(format!("nodectl app unset {} -a {app}", edit.key()))
+        } else {
+            Some(format!("nodectl app set {}=VALUE -a {app}", edit.key()))
         }
     }
 

@@ -177,10 +177,16 @@ pub(crate) fn project_of(state: &ClusterState, app: &AppKey) -> Option<AppKey> {
     Some(AppKey { tenant: app.tenant.clone(), app: state.project_of(app)? })
 }
 
-/// Whether the app's project has a record. Its user then has no file in which to change the image.
-pub(crate) fn has_record(state: &ClusterState, app: &AppKey) -> bool {
-    let id = project_of(state, app).and_then(|project| record_id(&project).ok());
-    state.feature_level >= LEVEL_5 && id.is_some_and(|id| state.secret(&id).is_some())
+/// The record of the app's project, if the cluster owns its text. An unreadable record cannot be the source of a
+/// deploy, so it counts as none.
+pub(crate) fn of_app(api: &Api, state: &ClusterState, app: &AppKey) -> Option<Record> {
+    let project = project_of(state, app).filter(|_| state.feature_level >= LEVEL_5)?;
+    api.current_record(state, &project).ok()?.filter(|record| record.origin == template::Origin::Cluster)
+}
+
+/// Such an app's user has no file to change, so edits outlast changes to its manifest.
+pub(crate) fn is_from_template(api: &Api, state: &ClusterState, app: &AppKey) -> bool {
+    of_app(api, state, app).is_some_and(|record| !record.template.is_empty())
 }
 
 /// Refuses to remove the only copy of a project's passwords, which no release names.

@@ -135,7 +135,7 @@ impl Api {
             deploy_source.from = if has_release { SpecFrom::Release } else { deploy_source.from };
         } else if request.image_override.is_none()
             && !request.discard_edits
-            && let Some(edited) = keep::release_replacing(&state, &key, &image.1.digest)
+            && let Some(edited) = keep::release_replacing(self, &state, &key, &image.1.digest)
         {
             image = self.image_of_release(&edited).await?;
             deploy_source.from = SpecFrom::Manifest { keeps_image: true };
@@ -193,7 +193,7 @@ impl Api {
         let (from, source) = (deploy_source.from, deploy_source.to_record(&state, &request));
         let described = merge::Image { facts: &facts, labels: &image.labels };
         let mut kept =
-            keep::in_deploy(&state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
+            keep::in_deploy(self, &state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         // A redeploy of the remembered repository has no flags, so their settings must last.
         let has_flags = !overrides.env.is_empty() || !overrides.volumes.is_empty();
@@ -206,7 +206,7 @@ impl Api {
         }
         kept.settle(&app, &resolved.spec, from);
         if from == SpecFrom::Release {
-            kept.add_image(&state, &app, (&image_name, &record.digest));
+            kept.add_image(self, &state, &app, (&image_name, &record.digest));
         }
         prepare::complete(&state, &mut resolved.spec, &record)?;
         resolved.spec.deploy.auto_revert |= request.always_revert;

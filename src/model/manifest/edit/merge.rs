@@ -31,6 +31,8 @@ pub enum Winner {
     Manifest,
     /// In a rollback, the edit is.
     Edit,
+    /// In the deploy of a template, the edit stays, and then refers to the new manifest.
+    Override,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +71,11 @@ pub fn merge(
             continue;
         }
 
-        let may_apply = winner == Winner::Edit || !is_changed_in(&manifest, edit, &edits);
+        // A template's routes follow the host that the user has chosen.
+        let is_route = matches!(&edit.path[..], [list, _] if list == "route");
+        let may_apply = winner == Winner::Edit
+            || (winner == Winner::Override && !is_route)
+            || !is_changed_in(&manifest, edit, &edits);
         if may_apply && edited.put(&edit.path, edit.value.as_deref()) {
             applied.push(edit);
         } else if manifest.get(&edit.path) != edit.value {
@@ -85,9 +91,14 @@ pub fn merge(
     let spec = if edited == manifest { next.clone() } else { read(edited, next, image)? };
     let result = Keyed::new(&app.app, &spec, is_static_site);
     Ok(match winner {
-        Winner::Manifest => {
-            let adopted =
-                edits.into_iter().filter(|edit| is_addition(edit) && result.get(&edit.path).is_some());
+        Winner::Manifest | Winner::Override => {
+            let overrides = |edit: &Edit| {
+                applied.iter().any(|it| it.path == edit.path)
+                    && result.get(&edit.path) != manifest.get(&edit.path)
+            };
+            let adopted = edits
+                .into_iter()
+                .filter(|edit| is_addition(edit) && !overrides(edit) && result.get(&edit.path).is_some());
             let adopted = adopted.filter_map(|edit| {
                 let value = Some(manifest.get(&edit.path)?);
                 Some(Edit { path: edit.path.clone(), original: value.clone(), value })
