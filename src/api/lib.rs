@@ -82,7 +82,7 @@ use nodectl_raft::View;
 use on_first_use::OnFirstUse;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{RwLock, Semaphore};
@@ -152,6 +152,8 @@ struct Api {
     dialer: Option<Dialer>,
     /// Absent in a program that embeds the API.
     restarter: Option<Arc<dyn Restarter>>,
+    /// Set once the services exist. It is weak because they hold this value.
+    push_gate: Arc<OnceLock<Weak<public::git::PushGate>>>,
     audit: public::audit::Recorder,
     /// Limits concurrent join and login requests from unauthenticated clients.
     unauthenticated: Arc<Semaphore>,
@@ -258,6 +260,7 @@ pub fn supervised_routes(
         node: deps.node,
         dialer: deps.dialer,
         restarter,
+        push_gate: Arc::default(),
         unauthenticated: public::cluster::members::unauthenticated_limit(),
         stopping,
     };

@@ -39,6 +39,7 @@ type Refusal = (StatusCode, String);
 /// `routes`.
 pub(crate) fn with_git(routes: Routes, api: Api, tasks: &mut Tasks) -> Routes {
     let gate = Arc::new(PushGate { api: api.clone(), services: routes.clone() });
+    api.push_gate.get_or_init(|| Arc::downgrade(&gate));
     nodectl_forge::leader::spawn(tasks, api.forge(), gate.clone());
     if let Some(receiver) = api.host.git() {
         receiver.set_gate(Some(gate.clone()));

@@ -21,7 +21,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             command = format!("{command} --id {}", quote(context.field("id")));
             let body = html! {
                 p { "The project stops, and starts as it was at the backup. Its present data moves to the trash." }
-                (input("Make a copy instead; its Set values then gives it its own URLs", "to", "", "a new name", false))
+                (input("Make a copy instead", "to", "", "a new name", false))
             };
             ("Restore", body)
         }

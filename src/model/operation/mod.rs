@@ -179,7 +179,12 @@ impl Operation {
     }
 
     pub fn conflicts_with(&self, other: &Operation) -> bool {
-        self.tenant == other.tenant && self.plan.conflicts_with(&other.plan)
+        // The last step of a project's copy starts a rollout.
+        let is_own_rollout = matches!(
+            (&self.plan, self.step(), &other.plan),
+            (Plan::ProjectData(_), Some(Step::DeployServices), Plan::ProjectRollout(_))
+        );
+        self.tenant == other.tenant && !is_own_rollout && self.plan.conflicts_with(&other.plan)
     }
 
     /// Whether `rights` suffice to start it.

@@ -125,6 +125,8 @@ pub struct DatabasePassword {
 pub struct ProjectData {
     pub name: String,
     pub is_restore: bool,
+    /// It copies a template's project, whose releases have the original's URLs.
+    pub needs_urls: bool,
     pub backup: ProjectBackup,
     /// The app of each service in the backup.
     pub services: BTreeMap<String, AppName>,
@@ -218,7 +220,10 @@ impl Plan {
                 vec![AddTemporaryLogin, RollOutApps, ChangePassword, RollOutApps, DropTemporaryLogin]
             }
             Plan::ProjectData(plan) if plan.is_restore => {
-                vec![StopServices, CreateServices, RestoreVolumes, RestoreReleases, StartServices]
+                let mut steps =
+                    vec![StopServices, CreateServices, RestoreVolumes, RestoreReleases, StartServices];
+                steps.extend(plan.needs_urls.then_some(DeployServices));
+                steps
             }
             Plan::ProjectData(plan) if plan.stopped.is_empty() => vec![BackUpVolumes],
             Plan::ProjectData(_) => vec![StopServices, BackUpVolumes, StartServices],

@@ -82,6 +82,25 @@ impl v1::projects_server::Projects for PushGate {
     }
 }
 
+impl PushGate {
+    /// Deploys a project from its record with the caller's rights, and discards the output.
+    pub(crate) async fn deploy_record(&self, project: &AppKey) -> Result<(), Fault> {
+        let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;
+        let message =
+            v1::DeployProjectRequest { project: project.app.to_string(), yes: true, ..Default::default() };
+        let Prepared { key, request, summary, .. } = self.api.prepare_project(&message).await?;
+        if !summary.refusals.is_empty() {
+            return Err(Fault::Invalid(summary.refusals.join("; ")));
+        }
+
+        let _slot = run::Slot::take(&key)?;
+        let push = self.push_for(auth::Call::clone(&call), key);
+        let input = to_json(&request)?;
+        let (output, _) = mpsc::channel(1);
+        run::deploy(push, &run::arguments(&message), &input, &output).await
+    }
+}
+
 fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, Fault> {
     serde_json::to_vec(value).map_err(|error| Fault::Internal(error.to_string()))
 }

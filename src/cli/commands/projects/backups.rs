@@ -1,6 +1,5 @@
 //! `nodectl project backup`, `backups` and `restore`.
 
-use super::{record, template};
 use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::confirm;
@@ -103,15 +102,6 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
     // It has no deadline, since the server may have to pull images.
     let started = ProjectBackupsClient::new(client.channel().await?).restore(message).await;
     let operation = follow(started.map_err(from_status)?.into_inner(), client, &out).await?;
-    if is_copy && !record::get(&target, client).await?.template.is_empty() {
-        out.note(format!("giving {target} its own URLs; if that fails, run `nodectl project set {target}`"));
-        template::deploy(
-            &out,
-            v1::DeployProjectRequest { project: target.clone(), yes: true, ..Default::default() },
-            client,
-        )
-        .await?;
-    }
 
     if out.is_json() {
         return out.json_line(&json!({ "project": target, "operation": operation }));

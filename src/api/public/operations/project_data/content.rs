@@ -26,7 +26,7 @@ const BYTES_MAX: usize = 512 << 10;
 #[derive(Serialize, Deserialize)]
 pub struct Content {
     pub services: BTreeMap<String, Service>,
-    record: Option<Record>,
+    pub record: Option<Record>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -64,6 +64,8 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let mut content = Content::load(self, &state, &source, &backup.id)?;
         content.retarget(&state, &source, &target)?;
         let mut plan = plan_restore(&state, &target, &content, backup);
+        plan.needs_urls =
+            target != source && content.record.as_ref().is_some_and(|it| !it.template.is_empty());
         let same = Plan::ProjectData(Box::new(plan.clone()));
         if let Some(active) = self.join_operation(&state, Some(&target.tenant), &same).await? {
             return Ok(Response::new(active));

@@ -37,6 +37,7 @@ pub(crate) async fn perform(
         Step::RestoreVolumes => restore_volume(api, attempt, &mut plan).await,
         Step::CreateServices | Step::RestoreReleases => install(api, attempt, &project, &plan, step).await,
         Step::StartServices => start(api, attempt, &plan).await,
+        Step::DeployServices => give_urls(api, attempt, &project).await,
         Step::RemoveServices => remove(api, attempt, &plan.created).await,
         _ => unknown_step(step),
     };
@@ -246,6 +247,25 @@ async fn start(api: &Api, attempt: &mut Attempt, plan: &ProjectData) -> Result<P
         return waiting(format!("starting {first}"));
     }
     attempt.operation.note(format!("warning: {first} is not ready: see `nodectl why {first}`"));
+    Ok(Progress::Done)
+}
+
+/// The data is complete by now, and the remedy for a failure is another deploy, so that is only a warning.
+async fn give_urls(api: &Api, attempt: &mut Attempt, project: &AppKey) -> Result<Progress, Fault> {
+    let Some(gate) = api.push_gate.get().and_then(std::sync::Weak::upgrade) else {
+        return waiting("the server is starting");
+    };
+    let name = &project.app;
+    attempt.announce(format!("giving {name} its own URLs")).await?;
+
+    let result = attempt.unless_cancelled(Box::pin(gate.deploy_record(project))).await;
+    if let Err(fault) = result {
+        // After a change of leader, the next one repeats the step.
+        attempt.refresh().await?;
+        attempt.operation.note(format!(
+            "warning: {name} has the original's URLs until `nodectl project set {name}` succeeds: {fault}"
+        ));
+    }
     Ok(Progress::Done)
 }
 
