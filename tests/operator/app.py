@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 
 from state import Commit
-from steps import HOSTS, MEMBERS, PROJECT, VARIABLES, VOLUMES
+from steps import HOSTS, MEMBERS, PROJECT, TEMPLATE, VARIABLES, VOLUMES
 
 IMAGE = "base:1"
 SHOW = f"""#!/bin/sh
@@ -83,6 +83,19 @@ def write_compose_file(path: Path, commit: Commit) -> Path:
     project = {"name": PROJECT, "services": services, "volumes": {"data": None}}
     path.write_text(json.dumps(project, indent=2))
     return path
+
+
+def write_catalogue(directory: Path, commit: Commit) -> Path:
+    """It has one template, in Coolify's format."""
+    variables = ["SERVICE_URL_WEB_8080", f"PAGE={commit.page}", "TITLE=${TITLE:-}"]
+    service = {"image": IMAGE, "environment": variables, "volumes": ["data:/data"]}
+    if "hostname" in commit.manifest:
+        service["hostname"] = commit.manifest["hostname"]
+
+    directory.mkdir(exist_ok=True)
+    text = json.dumps({"services": {"web": service}}, indent=2)
+    (directory / f"{TEMPLATE}.yaml").write_text(text)
+    return directory.resolve()
 
 
 def write_image(path: Path) -> Path:

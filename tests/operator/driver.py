@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from app import mounts, write_compose_file, write_image, write_source
+from app import mounts, write_catalogue, write_compose_file, write_image, write_source
 from failure import Rule, Violation
 from forge import BRANCH, Forge, Repository, commit_all
 from model import Prediction
 from node import Node, wait_for
 from state import MAIL_KEY, Commit, volume_name
-from steps import MEMBERS, PROJECT
+from steps import MEMBERS, PROJECT, TEMPLATE_APP
 
 MANIFEST_KEYS = {"color": "web.env.COLOR", "hostname": "web.hostname"}
 GRANT = ["--preview-secret", "mail-key"]
@@ -291,6 +291,25 @@ class Driver:
 
     def project_restore(self, project: str) -> None:
         self.nodectl("project", "restore", project)
+
+    def template_change(self, _change: str) -> None:
+        assert self.after.template
+        catalogue = write_catalogue(Path("catalogue"), self.after.template)
+        self.nodectl("template", "add", catalogue)
+
+    def project_update(self, project: str) -> None:
+        if TEMPLATE_APP in self.prediction.before.apps:
+            self.nodectl("project", "update", project)
+        else:
+            self.nodectl("deploy", "--template", project)
+            self.write(TEMPLATE_APP, "data", "a")
+
+    def project_set(self, project: str) -> None:
+        value = self.value(TEMPLATE_APP, "TITLE")
+        self.nodectl("project", "set", project, f"TITLE={value}")
+
+    def project_edit(self, key: str) -> None:
+        self.set(TEMPLATE_APP, key)
 
     def project_rm(self, volumes: str) -> None:
         options = ["--volumes"] if volumes == "delete-volumes" else []

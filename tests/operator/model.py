@@ -20,7 +20,7 @@ from state import (
     VolumeName,
     volume_name,
 )
-from steps import KEYS, MEMBERS, Step
+from steps import KEYS, MEMBERS, TEMPLATE_APP, Step
 
 FIRST_COMMIT = Commit("", {"data": PRESENT, "mail-key": PRESENT})
 FIRST_COMPOSE_FILE = Commit("", {"data": PRESENT})
@@ -373,6 +373,29 @@ class Rules:
             app.history = {self.step.number: app.release}
             self.state.apps[name] = app
         self.state.volumes[MEMBERS[0], "data"] = Volume(files)
+
+    def template_change(self, change: str) -> None:
+        """No project changes with its catalogue."""
+        manifest = dict((self.state.template or FIRST_COMPOSE_FILE).manifest)
+        if change in KEYS:
+            manifest[change] = self.step.value(change)
+        self.state.template = Commit(self.step.value("page"), manifest)
+
+    def project_update(self, _project: str) -> None:
+        """Values, edits and data stay. The first one installs the template, and writes a file."""
+        commit = self.state.template
+        if commit is None:
+            raise NotApplicable
+        app = self.state.apps.setdefault(TEMPLATE_APP, App(Release(commit, {}), commit))
+        self.roll_out(app, Release(commit, dict(app.variables)))
+        first = Volume({"a": self.step.value("text")})
+        self.state.volumes.setdefault((TEMPLATE_APP, "data"), first)
+
+    def project_set(self, _project: str) -> None:
+        self.config_set(TEMPLATE_APP, "TITLE")
+
+    def project_edit(self, key: str) -> None:
+        self.set(TEMPLATE_APP, key)
 
     def project_rm(self, volumes: str) -> None:
         for name in MEMBERS:

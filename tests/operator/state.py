@@ -96,6 +96,8 @@ class State:
     backups: dict[int, Backup] = field(default_factory=dict)
     # The members and their files in the project's newest backup.
     project_backup: tuple[dict[str, App], dict[str, str]] | None = None
+    # The version of the template that the catalogue has.
+    template: Commit | None = None
     # The apps, also removed ones, that have had a volume, and so have automatic backups.
     names_with_data: set[str] = field(default_factory=set)
     # The values that no command may print.

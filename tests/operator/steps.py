@@ -10,6 +10,9 @@ from dataclasses import dataclass
 APPS = ("shop", "blog", "wiki")
 PROJECT = "team"
 MEMBERS = ("team-api", "team-web")
+# A project from a template, and its only app.
+TEMPLATE = "notes"
+TEMPLATE_APP = "notes-web"
 PREVIEWS = tuple(f"{app}-{suffix}" for app in APPS for suffix in ("try", "pr-1"))
 HOSTS = ("one.test", "two.test", "three.test")
 KEYS = ("color", "hostname")
@@ -79,6 +82,10 @@ FEATURES: dict[str, dict[str, Verb]] = {
         "project-rm": (1, [("keep-volumes", "delete-volumes")]),
         "project-backup": (3, [("running", "stopped")]),
         "project-restore": (3, [(PROJECT,)]),
+        "template-change": (5, [("page", "hostname")]),
+        "project-update": (6, [(TEMPLATE,)]),
+        "project-set": (6, [(TEMPLATE,)]),
+        "project-edit": (4, [("hostname",)]),
     },
     "names": {
         "rename": (3, [APPS, APPS]),
@@ -90,8 +97,15 @@ FEATURES: dict[str, dict[str, Verb]] = {
     },
 }
 VERBS = {name: verb for verbs in FEATURES.values() for name, verb in verbs.items()}
-# These stop a whole project, so the low seeds of CI leave them out.
-SLOW_VERBS = {"project-backup", "project-restore"}
+# These stop or back up a whole project, so the low seeds of CI leave them out.
+SLOW_VERBS = {
+    "project-backup",
+    "project-restore",
+    "template-change",
+    "project-update",
+    "project-set",
+    "project-edit",
+}
 FIRST_SLOW_SEED = 1000
 
 

@@ -218,6 +218,27 @@ impl Day<'_> {
         self.confirms_the_project("wiki");
         self.serves_with("wiki-web", "welcome");
 
+        let newer = COMPOSE.replace("{GREETING: ", "{EDITION: revised, GREETING: ");
+        std::fs::write(templates.join("wiki.yaml"), newer).unwrap();
+        self.cli(&["template", "add", catalog.to_str().unwrap()]);
+        self.changes_the_project();
+    }
+
+    fn changes_the_project(&self) {
+        let variables = || self.cli(&["exec", "wiki-web", "--", "sh", "-c", "echo $GREETING $EDITION"]);
+        self.open("projects/wiki");
+        self.act("project-set", &[("variables", "GREETING=goodbye")], "Deployed wiki.");
+        self.serves_with("wiki-web", "goodbye");
+        assert_eq!(variables(), "goodbye\n");
+
+        self.open("projects/wiki");
+        self.browser.click("[data-dialog*='/do/project-update']");
+        self.browser.sees("web: variable EDITION changes");
+        self.submit("dialog form", &[]);
+        self.browser.sees("Deployed wiki.");
+        self.serves_with("wiki-web", "revised");
+        assert_eq!(variables(), "goodbye revised\n");
+
         self.open("projects/wiki");
         self.browser.sees("Values: GREETING");
         self.act("project-backup", &[], "Started operation");
