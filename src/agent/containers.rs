@@ -518,7 +518,7 @@ impl Containers for Host {
         }
 
         if let Some(hook) = assignment.process().and_then(|process| process.stop.pre_stop.as_ref()) {
-            pre_stop::store(&container, hook);
+            self.store_pre_stop(&container, hook);
         }
 
         let port = assignment.process().and_then(|process| process.port);

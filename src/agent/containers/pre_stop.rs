@@ -3,11 +3,12 @@
 //! The command is stored in the container's run directory, because a host that shuts down and a node whose
 //! instance was replaced have no assignment for it. A marker beside it outlives the node process.
 
-use super::{Host, WatchedContainer};
+use super::{Host, WatchedContainer, with_secrets};
 use nodectl_model::app::PreStop;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_runtime::{Container, ExecSpec, State};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -24,15 +25,21 @@ const EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The time for the last output to arrive after the exit status.
 const OUTPUT_DELAY: Duration = Duration::from_millis(200);
 
-/// Keeps the command for the container's stop.
-pub(super) fn store(container: &Container, hook: &PreStop) {
-    let json = serde_json::to_vec(hook).expect("a command serializes to JSON");
-    if let Err(error) = std::fs::write(container.run_file(COMMAND_FILE), json) {
-        tracing::warn!(%error, container = container.key(), "could not store a pre_stop command");
-    }
-}
-
 impl Host {
+    /// Keeps the command for the container's stop, with its secrets. The directory is on a tmpfs.
+    pub(super) fn store_pre_stop(&self, container: &Container, hook: &PreStop) {
+        let secrets = self.secrets.as_ref().and_then(|secrets| secrets.of(container.instance()));
+        let command = with_secrets(&hook.command, &secrets.unwrap_or_default());
+        let json = serde_json::to_vec(&PreStop { command, timeout: hook.timeout })
+            .expect("a command serializes to JSON");
+
+        let path = container.run_file(COMMAND_FILE);
+        let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+        if let Err(error) = file.and_then(|mut file| file.write_all(&json)) {
+            tracing::warn!(%error, container = container.key(), "could not store a pre_stop command");
+        }
+    }
+
     /// Runs the container's command, or waits for the run that has begun. Returns its failure.
     pub(super) async fn run_pre_stop(
         &self,
@@ -42,7 +49,12 @@ impl Host {
         let container = &watched.container;
         let stored =
             || serde_json::from_slice::<PreStop>(&std::fs::read(container.run_file(COMMAND_FILE)).ok()?).ok();
-        let hook = assigned.cloned().or_else(stored)?;
+        let needs_secret = |hook: &PreStop| hook.command.iter().any(|word| word.starts_with("${secret:"));
+        let hook = assigned
+            .filter(|hook| !needs_secret(hook))
+            .cloned()
+            .or_else(stored)
+            .or_else(|| assigned.cloned())?;
         watched.pre_stop.get_or_init(|| Box::pin(self.run_once(container, hook))).await.clone()
     }
 

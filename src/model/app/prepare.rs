@@ -31,7 +31,8 @@ pub fn complete(state: &ClusterState, spec: &mut AppSpec, record: &ImageRecord) 
             super::Check::Command { command } => Some(command),
             _ => None,
         };
-        process.command.iter().chain(&process.container.entrypoint).chain(check).flatten()
+        let hook = process.stop.pre_stop.as_ref().map(|hook| &hook.command);
+        process.command.iter().chain(&process.container.entrypoint).chain(check).chain(hook).flatten()
     });
     if arguments.any(|word| word.starts_with("${secret:")) {
         state.require_level(LEVEL_5, "a secret as an argument")?;

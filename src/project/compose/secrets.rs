@@ -30,6 +30,7 @@ impl Service<'_> {
             ("entrypoint", "/entrypoint", "SCRIPT_OF_ENTRYPOINT"),
             ("command", "/command", "SCRIPT_OF_COMMAND"),
             ("healthcheck", "/health/command", "SCRIPT_OF_HEALTHCHECK"),
+            ("pre_stop", "/stop/pre_stop", "SCRIPT_OF_PRE_STOP"),
         ];
         for (key, pointer, variable) in places {
             let words = self.process.pointer(pointer).cloned().unwrap_or_default();
@@ -38,7 +39,9 @@ impl Service<'_> {
             let Some(last) = strings(&words).last() else { continue };
             let is_script = matches!(all[..], [shell, flags, _] if is_shell(shell) && flags.starts_with('-') && flags.ends_with('c'));
 
-            if is_script && project.has_secret(last) {
+            // Hiding the hook would restart a project of version 0.4, so that waits for an update.
+            let may_hide = key != "pre_stop" || project.uses_placeholders;
+            if is_script && may_hide && project.has_secret(last) {
                 self.manifest["env"][variable] = self.secret_variable(variable, last);
                 if let Some(script) =
                     self.process.pointer_mut(pointer).and_then(|it| it.as_array_mut()?.last_mut())

@@ -279,3 +279,18 @@ fn a_udp_port_is_published_only_by_choice() {
     request.record.published.insert("web:443/udp".into(), "443".into());
     assert_eq!(deploy(&request).0.app("web").ports(), ["80 (HTTP)", "443/udp (public as 443)"]);
 }
+
+#[test]
+fn a_password_in_pre_stop_becomes_a_secret_or_is_reported() {
+    for command in ["[save, $PASSWORD]", "[sh, -c, 'save $PASSWORD']"] {
+        let compose = format!("services: {{ web: {{ image: a, pre_stop: [{{ command: {command} }}] }} }}");
+        let mut request = request(&compose, None);
+        request.record.variables.insert("PASSWORD".into(), "hunter2".into());
+        let (older, _dir) = deploy(&request);
+        assert!(format!("{:?}", older.keys).contains("stored unencrypted"), "{command}");
+
+        request.record.uses_level_5 = true;
+        let (project, _dir) = deploy(&request);
+        assert!(!project.app("web").text().unwrap().contains("hunter2"), "{command}");
+    }
+}

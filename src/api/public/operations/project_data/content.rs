@@ -269,6 +269,7 @@ impl Service {
                     .iter_mut()
                     .chain(&mut process.container.entrypoint)
                     .chain(check)
+                    .chain(process.stop.pre_stop.as_mut().map(|hook| &mut hook.command))
                     .flatten();
                 words
                     .filter(|word| **word == placeholder(&old))
