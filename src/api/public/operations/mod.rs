@@ -71,6 +71,13 @@ pub(crate) fn check_idle(state: &ClusterState, key: &AppKey) -> Result<(), Fault
     check_not_held_by(state.operation_on_app(key))
 }
 
+/// Refuses to start an app while only some of its project's volumes and releases may be restored.
+pub(crate) fn check_not_being_restored(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+    check_not_held_by(state.operation_on_app(key).filter(|operation| {
+        matches!(operation.step(), Some(Step::CreateServices | Step::RestoreVolumes | Step::RestoreReleases))
+    }))
+}
+
 pub(crate) fn check_not_held_by(operation: Option<Operation>) -> Result<(), Fault> {
     operation.filter(holds_its_subject).map_or(Ok(()), |operation| Err(conflict(&operation)))
 }
