@@ -20,7 +20,7 @@ fn listed(help: &str) -> Vec<&str> {
 }
 
 /// The table of the upgrade guide: the former spelling of a command, and today's.
-fn renamed() -> BTreeMap<String, String> {
+pub fn renamed() -> BTreeMap<String, String> {
     let guide = read("docs/upgrades.md");
     let section = guide.split_once("# Renamed commands\n").unwrap().1.split("\n#").next().unwrap();
     let rows = section.lines().filter(|line| line.starts_with("| `"));

@@ -55,10 +55,12 @@ fn every_verb_has_help_with_an_example() {
         &["deploy"],
     ];
 
+    let renamed = crate::spellings::renamed();
     for verb in verbs {
         let run = run(&[verb, &["--help"]].concat());
         assert_eq!(run.code, Some(0), "{verb:?}");
-        let example = format!("nodectl {}", verb.join(" "));
+        let command = verb.join(" ");
+        let example = format!("nodectl {}", renamed.get(&command).unwrap_or(&command));
         let after = run.stdout.split("Example").nth(1).unwrap_or_else(|| panic!("{verb:?} has no example"));
         assert!(after.contains(&example), "{verb:?}: {after}");
     }
