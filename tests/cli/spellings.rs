@@ -32,6 +32,12 @@ pub fn renamed() -> BTreeMap<String, String> {
     .collect()
 }
 
+pub fn visible_spelling(renamed: &BTreeMap<String, String>, command: &str) -> String {
+    // The last match is the longest.
+    let moved = renamed.iter().rfind(|(from, _)| format!("{command} ").starts_with(&format!("{from} ")));
+    moved.map_or(command.to_owned(), |(from, to)| command.replacen(from.as_str(), to, 1))
+}
+
 #[test]
 fn help_fits_one_screen_and_leads_to_the_other_commands() {
     let help = run("--help").stdout;
@@ -66,9 +72,7 @@ fn every_released_command_works_and_is_documented_under_its_visible_spelling() {
         };
         assert!(help.stdout.contains(&format!("Usage: nodectl {old}")), "{old}: {}", help.stdout);
 
-        // The last match is the longest.
-        let moved = renamed.iter().rfind(|(from, _)| format!("{old} ").starts_with(&format!("{from} ")));
-        let new = moved.map_or(old.to_owned(), |(from, to)| old.replacen(from.as_str(), to, 1));
+        let new = visible_spelling(&renamed, old);
         assert!(reference.contains(&format!("# nodectl {new}\n")) || old == "import", "{old} as {new}");
     }
 }

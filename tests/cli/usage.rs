@@ -60,7 +60,7 @@ fn every_verb_has_help_with_an_example() {
         let run = run(&[verb, &["--help"]].concat());
         assert_eq!(run.code, Some(0), "{verb:?}");
         let command = verb.join(" ");
-        let example = format!("nodectl {}", renamed.get(&command).unwrap_or(&command));
+        let example = format!("nodectl {}", crate::spellings::visible_spelling(&renamed, &command));
         let after = run.stdout.split("Example").nth(1).unwrap_or_else(|| panic!("{verb:?} has no example"));
         assert!(after.contains(&example), "{verb:?}: {after}");
     }
