@@ -132,7 +132,12 @@ mod tests {
         assert_eq!(check(Engine::Valkey, "8.1.0", "9.0.0"), Ok(()));
 
         for (engine, old, new, part) in [
-            (Engine::Postgres, "17.6", "18.1", "nodectl db upgrade main --image new --into NEW"),
+            (
+                Engine::Postgres,
+                "17.6",
+                "18.1",
+                "nodectl db upgrade main --image new --keep-name (or --into NEW)",
+            ),
             (Engine::Postgres, "18.1", "17.6", "another major version"),
             (Engine::Postgres, "17.4-1.pgdg120+2", "17.6-1.pgdg13+1", "Debian 13, not Debian 12"),
             (Engine::Postgres, "17.6-1.pgdg13+1", "17.6", "sort text differently"),
