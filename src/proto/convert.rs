@@ -7,19 +7,14 @@
 //! path starts with a slash is the manifest's to say. One file for each file of the model:
 //! start with `app.rs`.
 
-mod alert;
 mod app;
 mod audit;
-mod autoscale;
-mod backup;
 mod command;
 mod config;
-mod container;
 mod database;
 mod edit;
 mod event;
 mod instance;
-mod job;
 mod keys;
 #[doc(hidden)]
 pub mod maintenance;
@@ -34,6 +29,7 @@ mod scheduling;
 pub mod secret;
 #[doc(hidden)]
 pub mod settings;
+mod spec;
 mod stack;
 #[doc(hidden)]
 pub mod tenant;
@@ -41,7 +37,6 @@ pub mod tenant;
 mod tests;
 mod trash;
 pub mod trial;
-mod uptest;
 
 use crate::v1;
 use nodectl_model::ids::{AppKey, Digest, NameError, NodeId, ProcessName};

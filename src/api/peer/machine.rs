@@ -5,7 +5,7 @@ use crate::host::{
     LogStream, VolumeUsage,
 };
 use crate::public::tasks::machine::NodeTasks;
-use crate::public::workloads::volume_data::{to_chunks, to_reply};
+use crate::public::workloads::storage::volume_data::{to_chunks, to_reply};
 use crate::stream::Reply;
 use crate::{Fault, MESSAGE_BYTES_MAX, exec};
 use futures_util::StreamExt;

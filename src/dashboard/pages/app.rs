@@ -1,6 +1,8 @@
 //! An app, a process or an instance: the heading, the tabs and the status tab.
 
-use super::{Context, Page, activity, config, connections, releases, rollout, routes, tasks, topology};
+use super::monitoring::activity;
+use super::source::connections;
+use super::{Context, Page, config, releases, rollout, routes, tasks, topology};
 use crate::states;
 use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
@@ -35,15 +37,16 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     };
     let quoted = widgets::quote(target);
     let (command, body) = match tab {
-        "logs" => super::logs::render(context, target),
-        "requests" => Box::pin(super::history::requests(context, app)).await,
-        "incidents" => Box::pin(super::history::incidents(context, app)).await,
+        "logs" => super::monitoring::logs::render(context, target),
+        "requests" => Box::pin(super::monitoring::history::requests(context, app)).await,
+        "incidents" => Box::pin(super::monitoring::history::incidents(context, app)).await,
         "settings" => {
             (format!("nodectl app export -a {app}"), Box::pin(super::settings::render(context, status)).await)
         }
-        "volumes" => {
-            (format!("nodectl backups ls {app}"), Box::pin(super::volumes::of_app(context, app)).await)
-        }
+        "volumes" => (
+            format!("nodectl backups ls {app}"),
+            Box::pin(super::storage::volumes::of_app(context, app)).await,
+        ),
         "shell" => (format!("nodectl exec {quoted} sh"), super::shell::render(context, status, target)),
         "releases" => (format!("nodectl releases {app}"), Box::pin(deploys_tab(context, app)).await),
         "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
@@ -78,7 +81,8 @@ fn is_offered(status: &v1::AppStatus, tab: &str) -> bool {
 }
 
 async fn deploys_tab(context: &Context, app: &str) -> Vec<Markup> {
-    let mut parts = vec![connections::of_app(context, app).await, super::builds::notices(context, app)];
+    let mut parts =
+        vec![connections::of_app(context, app).await, super::source::builds::notices(context, app)];
     parts.extend(releases::render(context, app).await);
     parts.extend(tasks::of_app(context, app).await);
     parts
@@ -131,13 +135,13 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
                 (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
             }
         } },
-        super::builds::notices(context, app),
+        super::source::builds::notices(context, app),
         deploy_warnings(status),
         html! { @if status.is_database { p { "This app runs the managed database " (link("databases", app)) "." } } },
-        Box::pin(super::stacks::notice(context, status)).await,
-        super::alerts::summary(context, app).await,
+        Box::pin(super::source::stacks::notice(context, status)).await,
+        super::monitoring::alerts::summary(context, app).await,
         rollout::render(context, status).await,
-        super::usage::charts(context, app).await,
+        super::monitoring::usage::charts(context, app).await,
         html! { @if !context.has_one_node() {
             (section("Placement", topology::legend(), topology::render(context, instances.clone(), false)))
         } },

@@ -12,14 +12,14 @@ pub(super) async fn render(context: &Context) -> Page {
     };
     let body = if context.apps().is_empty() { first_app() } else { table(context, widgets::ROWS_MAX).await };
     let (builds, connections) =
-        (super::builds::notices(context, ""), super::connections::without_app(context).await);
+        (super::source::builds::notices(context, ""), super::source::connections::without_app(context).await);
     let parts = vec![widgets::heading("Apps", html! {}, actions), builds, connections, body];
     Page::new("Apps", "nodectl app ls", parts)
 }
 
 /// At most `limit` apps. If they do not all fit, those in trouble come first.
 pub(super) async fn table(context: &Context, limit: usize) -> Markup {
-    let usage = super::usage::current(context, "").await;
+    let usage = super::monitoring::usage::current(context, "").await;
     let mut apps: Vec<_> = context.apps().iter().collect();
     apps.retain(|app| {
         let project = app.project.as_ref().map_or("", |project| project.name.as_str());
@@ -41,7 +41,7 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
             td { (badge(states::app(status))) }
             td { (ready) " of " (wanted) }
             td { @if let Some(release) = &status.release { "v" (release.number) } }
-            (super::usage::cells(metrics))
+            (super::monitoring::usage::cells(metrics))
             td { @if let Some(deployment) = &status.deployment { (widgets::time(deployment.started_at_ms)) } }
             td { @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) } }
         } }

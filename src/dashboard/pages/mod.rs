@@ -1,22 +1,12 @@
 //! Maps a URL to its page. Pages only read; `actions` makes the changes.
 
 mod access;
-mod activity;
-mod alerts;
 mod app;
 mod apps;
-mod audit;
-mod backup_store;
-mod backups;
-mod builds;
 mod config;
-mod connections;
-mod databases;
 mod dependencies;
-mod git_push;
-mod history;
 mod jobs;
-mod logs;
+mod monitoring;
 mod new_app;
 mod nodes;
 mod operations;
@@ -28,13 +18,12 @@ mod rollout;
 mod routes;
 mod settings;
 mod shell;
-mod stacks;
+mod source;
+mod storage;
 mod tasks;
 mod tenants;
 mod topology;
 mod uptests;
-mod usage;
-mod volumes;
 
 use super::builds::Builds;
 use super::client::{Client, decode, encode};
@@ -112,8 +101,8 @@ pub(super) async fn render(context: &Context) -> Page {
         ("apps", target) => app::render(context, target).await,
         ("new", "") => new_app::render(context).await,
         ("projects", name) if !name.is_empty() => Box::pin(project::render(context, name)).await,
-        ("stacks", "") => Box::pin(stacks::render(context)).await,
-        ("builds", id) => builds::render(context, id),
+        ("stacks", "") => Box::pin(source::stacks::render(context)).await,
+        ("builds", id) => source::builds::render(context, id),
         ("tasks", id) => tasks::render(context, id).await,
         ("nodes" | "zones", _) if !context.identity().is_administrator => {
             Page::forbidden("Only cluster administrators see nodes.")
@@ -121,21 +110,21 @@ pub(super) async fn render(context: &Context) -> Page {
         ("nodes", "") => nodes::list(context),
         ("nodes", name) => nodes::render(context, name).await,
         ("zones", name) => nodes::zone(context, name).await,
-        ("databases", "") => Box::pin(databases::list(context)).await,
-        ("databases", name) => Box::pin(databases::render(context, name)).await,
-        ("backups", "") => Box::pin(backup_store::render(context)).await,
-        ("volumes", "") => Box::pin(volumes::render(context)).await,
-        ("volumes", name) => Box::pin(backups::render(context, name)).await,
+        ("databases", "") => Box::pin(storage::databases::list(context)).await,
+        ("databases", name) => Box::pin(storage::databases::render(context, name)).await,
+        ("backups", "") => Box::pin(storage::backup_store::render(context)).await,
+        ("volumes", "") => Box::pin(storage::volumes::render(context)).await,
+        ("volumes", name) => Box::pin(storage::backups::render(context, name)).await,
         ("dependencies", "") => Box::pin(dependencies::render(context)).await,
-        ("alerts", "") => alerts::render(context).await,
+        ("alerts", "") => monitoring::alerts::render(context).await,
         ("operations", "") => Box::pin(operations::render(context)).await,
-        ("activity", "") => activity::render(context),
+        ("activity", "") => monitoring::activity::render(context),
         ("access", "") => access::render(context).await,
         ("tenants", "") => tenants::render(context).await,
         ("audit", "") if !context.identity().has_in_whole_tenant(TenantRole::Owner) => {
             Page::forbidden("Only the tenant's owners see its audit log.")
         }
-        ("audit", "") => audit::render(context).await,
+        ("audit", "") => monitoring::audit::render(context).await,
         _ => Page::not_found("There is no such page."),
     };
 

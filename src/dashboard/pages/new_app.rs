@@ -1,6 +1,7 @@
 //! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
 
-use super::{Context, Page, builds, git_push, projects, tasks};
+use super::source::{builds, git_push};
+use super::{Context, Page, projects, tasks};
 use crate::http::Fields;
 use crate::widgets::{self, input};
 use maud::{Markup, html};

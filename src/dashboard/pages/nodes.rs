@@ -147,7 +147,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
                 ul class="attention" { @for it in &conditions { (overview::condition(it).1) } }
             }
         },
-        Box::pin(super::usage::node_charts(context, node, reserved)).await,
+        Box::pin(super::monitoring::usage::node_charts(context, node, reserved)).await,
         topology::instance_table(context, &instances),
         app::why(context, name).await,
         section("Disk", html! {}, disk(context, name).await),

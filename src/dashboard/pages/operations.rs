@@ -26,7 +26,7 @@ pub(super) async fn render(context: &Context) -> Page {
 fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
     let tone = match operation.state.as_str() {
         "done" => Tone::Ready,
-        "blocked" => Tone::Failed,
+        "blocked" | "failed" => Tone::Failed,
         "running" | "undoing" => Tone::Changing,
         _ => Tone::Degraded,
     };

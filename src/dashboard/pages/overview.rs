@@ -1,6 +1,7 @@
 //! The overview: what needs attention, the topology and recent events.
 
-use super::{Context, Page, activity, topology};
+use super::monitoring::activity;
+use super::{Context, Page, topology};
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, link, plural, prose, section};
 use maud::{Markup, html};
@@ -33,12 +34,12 @@ pub(super) async fn render(context: &Context) -> Page {
     let events = activity::table(&events);
 
     let app_table = super::apps::table(context, ITEMS_MAX).await;
-    let backups = Box::pin(super::backup_store::report(context, false)).await;
+    let backups = Box::pin(super::storage::backup_store::report(context, false)).await;
     let parts = vec![
         widgets::heading("Overview", facts, new_app),
         attention(context),
-        super::builds::notices(context, ""),
-        super::alerts::summary(context, "").await,
+        super::source::builds::notices(context, ""),
+        super::monitoring::alerts::summary(context, "").await,
         Box::pin(super::dependencies::summary(context)).await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
         html! { @if (is_administrator || !apps.is_empty()) && !context.has_one_node() {

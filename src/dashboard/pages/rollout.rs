@@ -22,7 +22,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
         return html! {};
     }
 
-    let usage = super::usage::current(context, app).await;
+    let usage = super::monitoring::usage::current(context, app).await;
     let (nodes, total) = (context.nodes(), weights.values().map(|weight| u64::from(*weight)).sum::<u64>());
     let mut rows = releases.into_iter().map(|release| {
         let instances: Vec<_> = status.instances.iter().filter(|it| it.release == release).collect();
@@ -40,7 +40,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
             }
             td { (instances.iter().filter(|it| is_ready(it)).count()) " of " (instances.len()) }
             td { @if total > 0 { (widgets::meter("Share of traffic", weight, total)) } @else { "–" } }
-            (super::usage::cells(metrics.and_then(|it| it.figures)))
+            (super::monitoring::usage::cells(metrics.and_then(|it| it.figures)))
         } }
     });
 

@@ -1,6 +1,7 @@
 //! An app's processes with their main settings, its databases, and its removal. `actions/edits.rs` changes them.
 
-use super::{Context, databases};
+use super::Context;
+use super::storage::databases;
 use crate::states;
 use crate::widgets::{self, Bytes, button, section};
 use maud::{Markup, html};

@@ -2,7 +2,6 @@
 //! and placed by the scheduler.
 
 pub mod alert;
-pub mod autoscale;
 #[doc(hidden)]
 pub mod backup;
 pub mod canary;
@@ -23,15 +22,11 @@ pub mod membership;
 #[doc(hidden)]
 pub mod memory;
 pub mod network;
-pub mod placement;
 #[doc(hidden)]
 pub mod prepare;
 #[doc(hidden)]
-pub mod priority;
-#[doc(hidden)]
 pub mod restart;
-#[doc(hidden)]
-pub mod schedule;
+mod scheduling;
 pub mod secret;
 mod shared_volumes;
 #[doc(hidden)]
@@ -42,6 +37,12 @@ pub mod variants;
 pub mod volume;
 
 pub use container::{ContainerOptions, ProbeTarget};
+pub use scheduling::autoscale;
+pub use scheduling::placement;
+#[doc(hidden)]
+pub use scheduling::priority;
+#[doc(hidden)]
+pub use scheduling::schedule;
 
 use super::ids::{AppKey, AppName, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
 use super::resources::Resources;

@@ -32,7 +32,7 @@ impl From<&App> for v1::App {
             stopped: app.stopped,
             removing: app.removing,
             scale: counts_to_wire(&app.scale),
-            autoscaled: super::autoscale::counts_to_wire(&app.autoscaled),
+            autoscaled: super::spec::autoscale::counts_to_wire(&app.autoscaled),
             open_periods: app.open_periods.iter().cloned().collect(),
             generation: app.generation,
             discard: app.discard,
@@ -58,7 +58,7 @@ impl TryFrom<v1::App> for App {
             stopped: app.stopped,
             removing: app.removing,
             scale: counts_from_wire(app.scale, "scale")?,
-            autoscaled: super::autoscale::counts_from_wire(app.autoscaled)?,
+            autoscaled: super::spec::autoscale::counts_from_wire(app.autoscaled)?,
             open_periods: app.open_periods.into_iter().collect(),
             generation: app.generation,
             discard: app.discard,
@@ -268,7 +268,7 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
             once: process.once,
             container: process
                 .container
-                .map(super::container::checked)
+                .map(super::spec::container::checked)
                 .transpose()
                 .within("container")?
                 .unwrap_or_default(),

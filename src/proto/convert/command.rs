@@ -1,10 +1,10 @@
 //! Protobuf conversions for log commands.
 
-use super::autoscale::{resume_from_wire, resume_to_wire};
 use super::config::{reads_from_wire, reads_to_wire, set_config_to_wire, set_config_values};
 use super::members::hash;
 use super::scheduling::{preempt_from_wire, preempt_to_wire};
 use super::secret::{items_from_wire, items_to_wire};
+use super::spec::autoscale::{resume_from_wire, resume_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};
 use super::{
     Error, Within, counts_from_wire, counts_to_wire, digest, hex_u128, known, list, ms, name, node_id,

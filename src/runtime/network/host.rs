@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{Flock, FlockArg};
 
-use super::foreign::{self, Warning};
+use super::coexistence::firewalld;
+use super::coexistence::foreign::{self, Warning};
+use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
 use super::isolation::Isolation;
 use super::links;
@@ -23,7 +25,6 @@ use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
 use super::source_filter::{SourceFilter, is_unsupported};
 use super::subnet::{self, Subnet, mac_of};
 use super::{Attachment, Config, Error, Inside, Proto, kernel};
-use super::{firewalld, forwarding};
 
 const WRITE_ISOLATION: &str = "write the nftables isolation table";
 

@@ -5,12 +5,12 @@
 //!
 //! ```text
 //!  subnet   which addresses (pure)          inside   the container's end, in its namespace
-//!  host     one node's bridge and tables    foreign  beside Docker's and the host's firewalls
+//!  host     one node's bridge and tables    coexistence  Docker's and the host's firewalls
 //!  links    rtnetlink: bridge, veth, …      rules    the firewall as a value (pure)
 //!  netlink  framing, for links and nft      rule     one rule's matches and verdict
 //!  records  state kept on kill -9           nft      tables of rules, as the kernel wants them
 //!  egress   limits on outside networks      watch    detects changes to the host's firewall
-//!  inspect  the checks of `doctor`          isolation  the table that survives a flush
+//!  ipv6     outgoing IPv6                   isolation  the table that survives a flush
 //!  direct   paths that bypass the proxy     conntrack  lists and ends connections
 //! ```
 //!
@@ -21,19 +21,16 @@
 //! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
 //! elsewhere may hold for a while.
 
+mod coexistence;
 mod conntrack;
 mod direct;
 pub(crate) mod docker_resolver;
 mod egress;
-mod firewalld;
 #[doc(hidden)]
 pub mod floating;
-mod foreign;
 mod forwarding;
 mod host;
-mod inbound;
 mod inside;
-mod inspect;
 mod ipv6;
 mod isolation;
 mod links;
@@ -46,7 +43,6 @@ mod public_udp;
 mod records;
 mod rule;
 mod rules;
-mod ruleset;
 mod slow;
 mod source_filter;
 mod subnet;
@@ -67,18 +63,18 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+pub use coexistence::foreign::Warning;
+#[doc(hidden)]
+pub use coexistence::inbound::closed_port_advice;
+#[doc(hidden)]
+pub use coexistence::inspect::{HostProblems, inspect_host};
 #[doc(hidden)]
 pub use direct::{Namespaces, probe_direct_path};
 #[doc(hidden)]
 pub use egress::EgressLimits;
-pub use foreign::Warning;
 use host::Host;
 #[doc(hidden)]
-pub use inbound::closed_port_advice;
-#[doc(hidden)]
 pub use inside::Namespace;
-#[doc(hidden)]
-pub use inspect::{HostProblems, inspect_host};
 use records::{Records, is_key};
 #[doc(hidden)]
 pub use rules::METADATA;

@@ -1,10 +1,11 @@
 //! The blocking operations behind [`super::Network`], which change the kernel's links and rules.
 
+use super::coexistence::firewalld;
 use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
-use super::{Bypass, Namespaces, SourceFilter, Warning, firewalld, kernel, subnet};
+use super::{Bypass, Namespaces, SourceFilter, Warning, kernel, subnet};
 use nodectl_model::routes::direct::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,8 @@
 //! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
 use super::members::Gatekeeper;
-use crate::public::workloads::copy_warnings::{self, qualified};
-use crate::public::workloads::volume_data::check_readable;
+use crate::public::workloads::storage::copy_warnings::{self, qualified};
+use crate::public::workloads::storage::volume_data::check_readable;
 use crate::stream::Reply as Pieces;
 use crate::{Api, Fault, HostError, View};
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Handles joins, logins and certificate renewal.
 
 use crate::auth::Credential;
-use crate::public::workloads::volume_warnings;
+use crate::public::workloads::storage::volume_warnings;
 use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;

@@ -19,7 +19,7 @@ pub(crate) use create::NewDatabase;
 pub(crate) use login::apps_with_login;
 pub(crate) use show::named_by;
 
-use super::workloads::volume_warnings;
+use super::workloads::storage::volume_warnings;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;

@@ -5,7 +5,7 @@
 
 use super::volume_copy::{self, Round};
 use super::{unknown_step, waiting};
-use crate::public::workloads::volume_data::{check_destination, existing, location};
+use crate::public::workloads::storage::volume_data::{check_destination, existing, location};
 use crate::public::workloads::volume_move::{companion_notes, plan_move, warnings};
 use crate::{Api, Fault};
 use nodectl_controller::operations::{Attempt, Progress};

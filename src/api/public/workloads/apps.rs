@@ -254,7 +254,7 @@ impl v1::apps_server::Apps for Api {
         self.host.wait_for_routes(reply.get_ref().index).await;
 
         let state = self.store.view().state;
-        reply.get_mut().notes.extend(super::volume_warnings::opened_by_tasks(&state, &key));
+        reply.get_mut().notes.extend(super::storage::volume_warnings::opened_by_tasks(&state, &key));
         Ok(reply)
     }
 
@@ -276,7 +276,7 @@ impl v1::apps_server::Apps for Api {
         let volumes = request.get_ref().volumes;
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
         if volumes {
-            reply.get_mut().notes = super::volume_warnings::deleted(
+            reply.get_mut().notes = super::storage::volume_warnings::deleted(
                 &view.state,
                 &view.state.volumes_removed_with(&key),
                 "volume",

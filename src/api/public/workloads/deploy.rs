@@ -1,10 +1,10 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
-pub(crate) use super::deploy_source::app_of_image;
+pub(crate) use super::rollout::deploy_source::app_of_image;
 pub(crate) use nodectl_model::app::prepare::{check_not_leaving, check_platform};
 pub use nodectl_proto::hash::content_hash;
 
-use super::deploy_source::{By, DeploySource};
+use super::rollout::deploy_source::{By, DeploySource};
 use super::{capacity, show, target};
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::{Api, Fault, StoreError, tenant};
@@ -81,7 +81,7 @@ impl Api {
             );
             if request.refuse_if_superseded {
                 // Copying the image may have taken minutes.
-                super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
+                super::rollout::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
             }
 
             let grant = super::build_secrets::plan_grant(&prepared.state, &prepared.app, build_secrets);
@@ -182,7 +182,7 @@ impl Api {
         state.check_not_database(&app)?;
         check_not_leaving(&state, &app)?;
         if request.refuse_if_superseded {
-            super::superseded::check(&state, &app, &record.digest)?;
+            super::rollout::superseded::check(&state, &app, &record.digest)?;
         }
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let preview = crate::public::forge::confinement(&state, &app)?;
@@ -312,8 +312,8 @@ fn spec_notes(
     notes.extend(
         manifest::volume_warnings(spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
     );
-    notes.extend(super::volume_warnings::unmounted(state, app, spec));
-    notes.extend(super::volume_warnings::opened_by_tasks(state, app));
+    notes.extend(super::storage::volume_warnings::unmounted(state, app, spec));
+    notes.extend(super::storage::volume_warnings::opened_by_tasks(state, app));
     notes
 }
 

@@ -1,17 +1,12 @@
 //! Apps, with their releases, configuration, instances and volumes.
 
 pub(crate) mod apps;
-mod batch;
 pub(crate) mod build_secrets;
 pub mod capacity;
 mod command_output;
 pub(crate) mod config;
-pub(crate) mod copy_warnings;
 pub(crate) mod database_variables;
 pub(crate) mod deploy;
-mod deploy_source;
-mod file_conflicts;
-mod identical;
 pub(crate) mod instances;
 pub mod logs;
 pub mod plan;
@@ -21,15 +16,12 @@ pub(crate) mod redeploy;
 pub(crate) mod release_changes;
 pub(crate) mod releases;
 pub(crate) mod restarting;
+mod rollout;
 pub mod secrets;
 pub(crate) mod show;
-mod site_rollback;
-mod superseded;
+pub(crate) mod storage;
 pub(crate) mod target;
-pub(crate) mod volume_data;
-mod volume_lifecycle;
 pub(crate) mod volume_move;
-pub(crate) mod volume_warnings;
 pub mod volumes;
 mod waits;
 mod watch;

@@ -76,7 +76,7 @@ impl Api {
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
-        notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
+        notes.extend(super::storage::volume_warnings::unmounted(&state, &app.key, &release.spec));
         notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
 
         let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();

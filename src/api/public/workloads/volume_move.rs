@@ -1,8 +1,8 @@
 //! The checks before a move of volumes, and the move itself below feature level 5. From that level on, it is a stored
 //! operation: see `operations::volume_move`.
 
-use super::copy_warnings;
-use super::volume_data::{check_readable, location};
+use super::storage::copy_warnings;
+use super::storage::volume_data::{check_readable, location};
 use crate::host::{HostError, VolumeUsage};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;

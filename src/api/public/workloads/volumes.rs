@@ -1,6 +1,7 @@
 //! The Volumes service: list, inspect and delete.
 
-use super::{target, volume_warnings};
+use super::storage::volume_warnings;
+use super::target;
 use crate::host::HostError;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;

@@ -252,7 +252,7 @@ fn select<'a>(
 fn is_key_of(list: &str, key: &str) -> bool {
     match list {
         "route" => crate::manifest::route::ROUTE_KEYS.known.contains(&key),
-        "tcp" => crate::manifest::tcp::TCP_KEYS.known.contains(&key),
+        "tcp" => crate::manifest::networking::tcp::TCP_KEYS.known.contains(&key),
         _ => false,
     }
 }

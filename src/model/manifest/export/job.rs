@@ -6,8 +6,8 @@ use super::process::inheritable;
 use crate::app::job::{JobAction, JobSpec};
 use crate::app::{AppSpec, ProcessSpec};
 use crate::manifest::job::JOB_KEYS;
-use crate::manifest::release::of_main;
 use crate::manifest::resolve::primary_process;
+use crate::manifest::rollout::release::of_main;
 
 pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
     let usual = JobSpec::new(job.name.clone());

@@ -1,6 +1,7 @@
 //! Applies the labels of an image built by nodectl to a release: its Procfile and its source revision.
 
-use super::{PROCESS_OF_RELEASE, PROCESSES_MAX, Resolved, release};
+use super::rollout::release;
+use super::{PROCESS_OF_RELEASE, PROCESSES_MAX, Resolved};
 use crate::app::{AppSpec, ProcessSpec};
 use crate::ids::ProcessName;
 use crate::project::main_process;

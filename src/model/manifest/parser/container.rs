@@ -1,8 +1,9 @@
 //! Process keys that mirror `docker run` flags. Each is declared once, in the table below.
 
+use super::networking::udp;
 use super::reader::{Field, Section};
 use super::volumes::size_of;
-use super::{files, project, udp};
+use super::{files, project};
 use crate::app::ContainerOptions;
 use crate::app::restart::Restart;
 use crate::resources::Bytes;

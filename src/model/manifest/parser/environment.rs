@@ -3,8 +3,9 @@
 //! The merge works on parsed tables, whose keys keep their positions, so every error names the
 //! line that the author wrote.
 
+use super::Manifest;
 use super::reader::{ManifestError, Reader, Section};
-use super::{Manifest, pipeline};
+use super::rollout::pipeline;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
 use toml::Spanned;

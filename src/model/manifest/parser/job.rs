@@ -389,7 +389,7 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
         field.fail("has pre_stop, which is only for processes: handle the stop signal in the job's command");
     }
 
-    let mut spec = super::release::of_main(base.unwrap_or(&ProcessSpec::default()), Vec::new());
+    let mut spec = super::rollout::release::of_main(base.unwrap_or(&ProcessSpec::default()), Vec::new());
     (spec.command, spec.uptests, spec.autoscale) = (None, None, None);
     spec.placement.prefer.clear();
     if own.placement.extent == Extent::Everywhere {

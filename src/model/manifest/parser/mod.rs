@@ -10,42 +10,33 @@
 //! rejected by name. `reader.rs` walks the tables; the other files define the keys.
 
 mod alert;
-mod autoscale;
 mod backup;
 mod build;
 #[doc(hidden)]
 pub mod built;
 mod cache;
-mod canary;
 mod config;
 mod container;
 pub(super) mod databases;
-pub(super) mod deploy;
 mod environment;
 mod files;
 pub(super) mod health;
 pub(super) mod job;
 mod key_list;
-mod network;
+pub(super) mod networking;
 mod overrides;
-mod pipeline;
-mod placement;
 pub(super) mod process;
 pub(super) mod project;
-mod public;
 mod reader;
-pub(super) mod release;
 pub(super) mod resolve;
+pub(super) mod rollout;
 pub(super) mod route;
-mod schedule;
+mod scheduling;
 mod secrets;
 mod shell;
 pub(super) mod signal;
 #[doc(hidden)]
 pub mod site;
-pub(super) mod tcp;
-mod udp;
-mod uptest;
 pub(super) mod volumes;
 
 #[doc(hidden)]
@@ -55,13 +46,13 @@ pub(crate) use container::describe as describe_container;
 pub use environment::{Environments, environments, flatten};
 #[doc(hidden)]
 pub use overrides::Overrides;
-#[doc(hidden)]
-pub use pipeline::{Destination, parse_pipeline};
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
 #[doc(hidden)]
 pub use resolve::{volume_warnings, with_new_image};
+#[doc(hidden)]
+pub use rollout::pipeline::{Destination, parse_pipeline};
 #[doc(hidden)]
 pub use shell::command_line_words;
 pub(crate) use shell::shell_words;
@@ -102,7 +93,7 @@ pub struct Manifest {
     mentions: Vec<(SecretName, usize, String)>,
     /// The line of each process, for errors found later.
     lines: BTreeMap<ProcessName, usize>,
-    network_lines: network::Lines,
+    network_lines: networking::network::Lines,
 }
 
 /// `[build] static = "public"`: a directory with an index.html, relative to the manifest.
@@ -169,7 +160,7 @@ pub(super) const TOP_KEYS: Keys = Keys {
         (container::KEYS, "[process.web]"),
         (&["host", "path"], "[[route]]"),
         (&["callers", "egress"], "[network]"),
-        (deploy::DEPLOY_KEYS.known, "[deploy]"),
+        (rollout::deploy::DEPLOY_KEYS.known, "[deploy]"),
         (&["static", "dockerfile", "buildpack"], "[build]"),
     ],
 };
@@ -255,7 +246,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     if let Some(app) = &app {
         check_together(top, app, &processes);
     }
-    release::add(top, &mut processes, &mut notes);
+    rollout::release::add(top, &mut processes, &mut notes);
 
     let lines = processes.iter().map(|(name, process)| (name.clone(), process.line)).collect();
     let processes = processes.into_iter().map(|(name, process)| (name, process.spec)).collect();
@@ -267,7 +258,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         manifest_secrets: manifest_secrets.collect(),
         ..Config::default()
     });
-    let (network, network_lines) = network::read(top, app.as_ref());
+    let (network, network_lines) = networking::network::read(top, app.as_ref());
     let mut spec = AppSpec {
         processes,
         routes,
@@ -289,8 +280,8 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     job::read(top, &mut spec, &mut notes);
     spec.stored_files = files::read_stored(top, &spec);
     site::read_spa(top, &mut spec);
-    public::read(top, &mut spec, &mut notes);
-    udp::check(top, &spec, &mut notes);
+    networking::public::read(top, &mut spec, &mut notes);
+    networking::udp::check(top, &spec, &mut notes);
     let mentions = top.reader.mentions();
     Some(Manifest {
         app: app?,
@@ -447,7 +438,7 @@ fn read_tcp(
     let Some(field) = top.get("tcp") else { return Vec::new() };
     let Some(sections) = field.sections("in [[tcp]]", "[[tcp]]") else { return Vec::new() };
     let processes = processes.iter().map(|(name, p)| (name.clone(), serves(name, p))).collect();
-    tcp::read(&sections, &processes, notes)
+    networking::tcp::read(&sections, &processes, notes)
 }
 
 /// `web`, else the first process that has a port: the rule of `project::main_process`.
@@ -505,7 +496,7 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
         return DeployPolicy::default();
     };
 
-    let (policy, defaults) = deploy::read(&section);
+    let (policy, defaults) = rollout::deploy::read(&section);
     note_defaults(notes, "deploy", &defaults);
     policy
 }
@@ -513,10 +504,10 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
 /// Checks across processes: volume ownership, affinities and the deploy strategy.
 fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<ProcessName, Process>) {
     volumes::check_owners(top, processes);
-    release::check_one_runs_once(top, processes);
+    rollout::release::check_one_runs_once(top, processes);
 
     let placements = processes.iter().map(|(name, p)| (name.clone(), &p.spec.placement)).collect();
-    for (name, problem) in placement::check_apart(app.as_str(), &placements) {
+    for (name, problem) in scheduling::placement::check_apart(app.as_str(), &placements) {
         let key = format!("process.{name}.near");
         top.reader.error(processes[&name].line, &key, || format!("process {name} {problem}"));
     }

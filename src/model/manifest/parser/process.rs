@@ -97,9 +97,9 @@ pub(super) struct Process {
 pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     section.check_keys(&PROCESS_KEYS);
     let mut process = read_settings(name, section);
-    process.spec.schedule = super::schedule::read(name, section, &process.spec);
-    super::autoscale::complete(section, &mut process);
-    super::release::read_once(name, section, &mut process);
+    process.spec.schedule = super::scheduling::schedule::read(name, section, &process.spec);
+    super::scheduling::autoscale::complete(section, &mut process);
+    super::rollout::release::read_once(name, section, &mut process);
     process
 }
 
@@ -162,7 +162,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         defaults.push("health tcp".into());
     }
 
-    spec.placement = super::placement::read(section);
+    spec.placement = super::scheduling::placement::read(section);
     if let Some(field) = section.get("stop")
         && let Some(stop) =
             field.section(format!("{location} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
@@ -220,8 +220,8 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
 
     super::files::check_against_mounts(section, &spec);
-    super::uptest::read(section, &mut spec);
-    super::autoscale::read(name, section, &mut spec, &mut defaults);
+    super::rollout::uptest::read(section, &mut spec);
+    super::scheduling::autoscale::read(name, section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }
 }
 

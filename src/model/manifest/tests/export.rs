@@ -83,8 +83,8 @@ fn the_samples_use_every_key_that_a_release_stores() {
         process::PROCESS_KEYS,
         job::JOB_KEYS,
         route::ROUTE_KEYS,
-        tcp::TCP_KEYS,
-        deploy::DEPLOY_KEYS,
+        networking::tcp::TCP_KEYS,
+        rollout::deploy::DEPLOY_KEYS,
         volumes::VOLUME_KEYS,
     ];
 

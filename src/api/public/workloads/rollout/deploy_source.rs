@@ -1,0 +1,178 @@
+//! The manifest or image that a deploy request names, and the errors that point to its lines.
+
+use crate::Fault;
+use crate::public::edits::keep::{self, SpecFrom};
+use crate::public::workloads::target;
+use nodectl_model::app::{AppSpec, edit};
+use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::ids::{AppKey, AppName};
+use nodectl_model::manifest::edit::build_table;
+use nodectl_model::manifest::{self, ImageFacts, Manifest, Resolved};
+use nodectl_model::{ClusterState, Missing};
+use nodectl_proto::v1;
+use nodectl_proto::v1::deploy_request::Source;
+
+/// A deploy request before its image is resolved.
+pub(in crate::public::workloads) struct DeploySource {
+    pub app: AppName,
+    pub image: String,
+    pub by: By,
+    pub from: SpecFrom,
+    pub notes: Vec<String>,
+}
+
+pub(in crate::public::workloads) enum By {
+    Manifest(Box<Manifest>),
+    Image { port: Option<u16> },
+}
+
+impl DeploySource {
+    pub fn read(
+        source: Source,
+        image_override: Option<String>,
+        environment: Option<&str>,
+    ) -> Result<Self, Fault> {
+        let from = SpecFrom::Manifest { keeps_image: false };
+        match source {
+            Source::Manifest(v1::ManifestSource { file_name, text }) => {
+                let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
+                let manifest =
+                    manifest::parse_environment(file, &text, environment).map_err(Fault::Manifest)?;
+
+                let mut notes = Vec::new();
+                let image = match (&image_override, &manifest.image, &manifest.build) {
+                    (Some(given), own, _) => {
+                        if let Some(own) = own.as_ref().filter(|own| *own != given) {
+                            notes.push(format!("image {given} overrides the manifest's {own}"));
+                        }
+                        given.clone()
+                    }
+                    (None, Some(own), _) => own.clone(),
+                    (None, None, Some(build)) => {
+                        return Err(Fault::Invalid(format!(
+                            "{file} builds its image from the directory {:?}: build it \
+                             first and give its name; `nodectl deploy` does both",
+                            build.folder
+                        )));
+                    }
+                    (None, None, None) => {
+                        return Err(Fault::Invalid(format!(
+                            "{file} names no image: add image = \"NAME\", or [build] with static = \"FOLDER\""
+                        )));
+                    }
+                };
+
+                let app = manifest.app.clone();
+                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), from, notes })
+            }
+            Source::Image(_) if environment.is_some() => {
+                Err(Fault::Invalid("an environment needs a manifest".into()))
+            }
+            Source::Image(v1::ImageSource { image, app, port }) => {
+                let image = image_override.unwrap_or(image);
+                if image.is_empty() {
+                    return Err(Fault::Invalid("no image specified: see `nodectl image ls`".into()));
+                }
+
+                let port = match port {
+                    Some(port) => {
+                        Some(u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| {
+                            Fault::Invalid(format!("the port must be from 1 to 65535; it is {port}"))
+                        })?)
+                    }
+                    None => None,
+                };
+
+                let mut notes = Vec::new();
+                let app = if app.is_empty() {
+                    let app = app_of_image(&image)?;
+                    notes.push(format!("app {app} (from the image's name)"));
+                    app
+                } else {
+                    target::app_name(&app)?
+                };
+                Ok(DeploySource { app, image, by: By::Image { port }, from, notes })
+            }
+        }
+    }
+
+    /// The source that the release remembers.
+    pub fn to_record(&self, state: &ClusterState, request: &v1::DeployRequest) -> edit::Source {
+        let build = match &self.by {
+            By::Manifest(manifest) => build_table(manifest),
+            By::Image { .. } => String::new(),
+        };
+        let mut source = keep::read_source(&request.checkout.clone().unwrap_or_default(), build);
+
+        // Clients before version 0.4 do not say that they built the image, but name it by its digest.
+        let is_built = match &self.by {
+            By::Manifest(manifest) => manifest.image.is_none() && self.image.starts_with("sha256:"),
+            By::Image { .. } => false,
+        };
+        if !request.is_built && !is_built {
+            source.image.clone_from(&self.image);
+        }
+        if state.feature_level < LEVEL_5 {
+            source.commit_subject.clear();
+        }
+        source
+    }
+
+    /// Refuses unresolved dependencies and unknown egress groups, with their lines if there is a manifest.
+    pub fn check_network(&self, state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+        let By::Manifest(manifest) = &self.by else {
+            return state
+                .check_dependencies(app, spec)
+                .map_err(|refusal| Fault::Conflict(refusal.to_string()));
+        };
+
+        let unresolved = state.unresolved_dependencies(app, spec).into_iter();
+        let mut errors: Vec<_> =
+            unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
+        let egress = state.check_egress(&app.tenant, &spec.network);
+        errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
+        errors.extend(
+            state.resolve_databases(app, spec).err().map(|problem| manifest.databases_error(problem)),
+        );
+        errors.sort_by_key(|error| error.line);
+
+        if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
+    }
+
+    pub fn missing(&self, state: &ClusterState, app: &AppKey, missing: &Missing) -> Fault {
+        match (&self.by, missing) {
+            (By::Manifest(manifest), Missing::Set(set)) => {
+                Fault::Manifest(vec![manifest.unknown_set(set, state.config_sets(&app.tenant))])
+            }
+            (By::Manifest(manifest), Missing::Secret(secret)) => {
+                let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
+                let known = known.filter(|name| !name.is_dependency_value());
+                Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
+            }
+            (By::Image { .. }, missing) => {
+                Fault::Conflict(format!("app {app} uses the {missing}, which does not exist"))
+            }
+        }
+    }
+
+    /// `current` is the spec of the app's release, if the app exists.
+    pub fn resolve(&self, facts: &ImageFacts, current: Option<&AppSpec>) -> Result<Resolved, Fault> {
+        let invalid = |problem: String| Fault::Invalid(format!("image {}: {problem}", self.image));
+        match (&self.by, current) {
+            (By::Manifest(manifest), _) => manifest.resolve(facts).map_err(Fault::Manifest),
+            (By::Image { port }, Some(spec)) => manifest::with_new_image(spec, facts, *port).map_err(invalid),
+            (By::Image { port }, None) => manifest::from_image(facts, *port).map_err(invalid),
+        }
+    }
+}
+
+/// `ghcr.io/acme/my_shop:1.4` → `my-shop`.
+pub(crate) fn app_of_image(image: &str) -> Result<AppName, Fault> {
+    let name = image.split('@').next().unwrap_or_default();
+    let last = name.rsplit('/').next().unwrap_or_default();
+    let last = last.split(':').next().unwrap_or_default();
+    let label = last.to_ascii_lowercase().replace(['_', '.'], "-");
+    AppName::new(&label).map_err(|_| {
+        Fault::Invalid(format!("cannot derive an app name from image {image:?}: set one with --name"))
+    })
+}

@@ -1,0 +1,7 @@
+//! The inputs and checks of a deploy or rollback.
+
+pub(super) mod batch;
+pub(super) mod deploy_source;
+pub(super) mod identical;
+pub(super) mod site_rollback;
+pub(super) mod superseded;

@@ -1,0 +1,7 @@
+//! The calls and warnings for volumes.
+
+pub(crate) mod copy_warnings;
+pub(super) mod file_conflicts;
+pub(crate) mod volume_data;
+pub(super) mod volume_lifecycle;
+pub(crate) mod volume_warnings;

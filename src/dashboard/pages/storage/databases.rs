@@ -1,0 +1,233 @@
+//! Managed databases: the list, and one database's members, lag and backups.
+
+use super::{backup_store, volumes};
+use crate::pages::{Context, Page};
+use crate::states::{State, Tone};
+use crate::widgets::{self, Bytes, badge, button, link, local_time, prose, section, time};
+use maud::{Markup, html};
+use nodectl_proto::v1;
+
+pub(in crate::pages) async fn list(context: &Context) -> Page {
+    let may_create = context.identity().deploys_in_whole_tenant();
+    let has_store = may_create && volumes::newest_backups(context, "").await.is_ok_and(|list| list.is_on);
+    let actions = html! {
+        (widgets::filter("Filter databases", context.field("q")))
+        @if has_store { (button("Restore a backup", "db-restore", &[])) }
+        @if may_create { (button("New database", "db-create", &[])) }
+    };
+    let body = match context.databases("").await {
+        Ok(databases) if databases.is_empty() => html! { div class="blank" {
+            h2 { "No databases yet" }
+            p { "The cluster runs Postgres and Valkey for your apps, and gives them the URL." }
+        } },
+        Ok(databases) => table(context, databases),
+        Err(error) => widgets::unavailable(&error),
+    };
+    Page::new("Databases", "nodectl db ls", vec![widgets::heading("Databases", html! {}, actions), body])
+}
+
+fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
+    databases.retain(|it| context.matches(&|| format!("{} {} {}", it.name, it.engine, it.state)));
+    let mut rows = databases.iter().map(|it| {
+        let ready = it.members.iter().filter(|member| member.ready).count();
+        let lag = it.members.iter().filter_map(|member| member.lag_bytes).max();
+        html! { tr id={ "database-" (it.name) } {
+            td { (link("databases", &it.name)) }
+            td { (state_badge(it)) }
+            td { (it.engine) " " (it.version) }
+            td { (ready) " of " (it.wanted_members) }
+            td { @if let Some(lag) = lag { (Bytes(lag).to_string()) } }
+            td { @if let Some(usage) = &it.usage { (Bytes(usage.size_bytes).to_string()) } }
+            td { @if let Some(usage) = &it.usage { (usage.connections) " of " (usage.connection_limit) } }
+            td { (badge(backup_state(it))) }
+            td { @for attachment in &it.attachments { (link("apps", &attachment.app)) " " } }
+        } }
+    });
+
+    let columns = ["Database", "State", "Engine", "Members", "Lag", "Size", "Connections", "Backups", "Apps"];
+    widgets::table(&columns, "No database matches the filter.", &mut rows)
+}
+
+pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
+    let command = format!("nodectl db show {}", widgets::quote(name));
+    let status = match context.databases(name).await {
+        Ok(mut databases) => databases.pop().unwrap_or_default(),
+        Err(error) if matches!(error.code(), tonic::Code::NotFound | tonic::Code::InvalidArgument) => {
+            return Page::not_found(&format!("There is no database {name}."));
+        }
+        Err(error) => return Page::new(name, &command, vec![widgets::unavailable(&error)]),
+    };
+
+    let facts = html! {
+        (state_badge(&status))
+        span { (status.engine) " " (status.version) }
+        span { (Bytes(status.memory_bytes).to_string()) }
+        code { (status.host) ":" (status.port) }
+    };
+    let (path, named) = (format!("apps/{name}"), [("name", name)]);
+    let may_change = context.identity().deploys_in_whole_tenant() && status.state != "removing";
+    let is_serving = matches!(status.state.as_str(), "ready" | "degraded" | "updating");
+    let actions = html! {
+        a href=(widgets::url(&path, &[])) { "Usage" }
+        a href=(widgets::url(&path, &[("tab", "logs")])) { "Logs" }
+        a href=(widgets::url(&path, &[("tab", "events")])) { "Events" }
+        @if may_change && is_serving && status.engine == "postgres" {
+            (button("Fork", "db-fork", &named))
+            (button("Upgrade", "db-upgrade", &named))
+            (button("Change password", "db-password", &named))
+        }
+        @if may_change && status.attachments.is_empty() && status.named_by.is_empty() {
+            (button("Remove", "db-remove", &named))
+        }
+    };
+    let reason = html! { @for text in std::iter::once(&status.reason).chain(&status.warnings) {
+        @if !text.is_empty() { p class="banner" { (prose(text)) } }
+    } };
+    let attach = html! { @if may_change { (button("Attach", "db-attach", &named)) } };
+
+    let parts = vec![
+        widgets::heading(name, facts, actions),
+        reason,
+        html! { @if let Some(it) = &status.usage { (usage(it)) } },
+        section("Apps", attach, attachments(context, std::slice::from_ref(&status), "")),
+        backups(context, &status),
+        section("Members", html! {}, members(context, &status)),
+        users(&status),
+    ];
+    Page::new(name, &command, parts)
+}
+
+/// The databases of an app.
+pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
+    let databases = match context.databases("").await {
+        Ok(databases) => databases,
+        Err(error) => return section("Databases", html! {}, widgets::unavailable(&error)),
+    };
+    let action = html! { @if context.identity().deploys_in_whole_tenant() {
+        @if databases.is_empty() {
+            (button("New database", "db-create", &[]))
+        } @else {
+            (button("Attach a database", "db-attach", &[("app", app)]))
+        }
+    } };
+    section("Databases", action, attachments(context, &databases, app))
+}
+
+fn usage(usage: &v1::DatabaseUsage) -> Markup {
+    let disk_used = usage.disk_bytes.saturating_sub(usage.disk_free_bytes);
+    html! { dl class="metrics" {
+        div { dt { "Connections" } dd {
+            (usage.connections) " of " (usage.connection_limit) " "
+            (widgets::meter("Connections in use", usage.connections.into(), usage.connection_limit.into()))
+        } }
+        div { dt { "Size" } dd { (Bytes(usage.size_bytes).to_string()) } }
+        div { dt { "Free disk" } dd {
+            (Bytes(usage.disk_free_bytes).to_string()) " " (widgets::meter("Disk in use", disk_used, usage.disk_bytes)) " used"
+        } }
+        div { dt { "Longest transaction" } dd { (usage.longest_transaction_seconds) " s" } }
+    } }
+}
+
+/// Empty without any.
+fn users(status: &v1::DatabaseStatus) -> Markup {
+    let mut rows = status.users.iter().map(|it| {
+        html! { tr {
+            td { (it.name) }
+            td { @if it.read_only { "read-only" } @else { "read and write" } }
+            td class="dim" { @if !it.can_log_in { "It has no password in this copy." } }
+        } }
+    });
+    let table = widgets::table(&["User", "Access", "Note"], "", &mut rows);
+    let hint = widgets::hint(&format!("nodectl db user add {} NAME --read-only", status.name));
+    html! { @if !status.users.is_empty() { (section("Users", hint, table)) } }
+}
+
+fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+    let mut rows = status.members.iter().map(|it| {
+        let tone = if it.ready { Tone::Ready } else { Tone::Degraded };
+        html! { tr id={ "member-" (it.slot) } {
+            td { (link("apps", &it.name)) }
+            td { (it.role) }
+            td class="wrap" { (badge((tone, it.state.as_str()))) }
+            td { @if let Some(lag) = it.lag_bytes { (Bytes(lag).to_string()) } }
+            td { @if !it.node.is_empty() { (context.node_link(&it.node)) } }
+            td { (it.zone) }
+        } }
+    });
+    widgets::table(&["Member", "Role", "State", "Lag", "Node", "Zone"], "No members.", &mut rows)
+}
+
+fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+    let (backups, is_postgres) = (status.backups.clone().unwrap_or_default(), status.engine == "postgres");
+    let volume = format!("{}/data.1", status.name);
+    let actions = html! {
+        @if is_postgres {
+            @if backups.latest_restore_ms > 0 && context.identity().deploys_in_whole_tenant() {
+                @if backups.enabled { (button("Back up", "db-backup", &[("name", status.name.as_str())])) }
+                (button("Restore", "db-restore", &[("name", status.name.as_str())]))
+            }
+        } @else {
+            @if backups.last_backup_ms > 0 { a href={ "/ui/volumes/" (volume) } { "Restore a backup" } }
+            @if backups.enabled { (button("Back up", "backup-run", &[("volume", volume.as_str())])) }
+        }
+    };
+
+    let body = html! {
+        @if !backups.enabled { (backup_store::off_notice(context)) }
+        p { (badge(backup_state(status))) " " span class="dim" {
+            @if !backups.problem.is_empty() { (prose(&backups.problem)) } @else if backups.enabled && backups.latest_restore_ms > 0 { "continuously" }
+        } }
+        @if backups.last_backup_ms > 0 { p { "The last full backup was " (time(backups.last_backup_ms)) "." } }
+        @if backups.latest_restore_ms > 0 { p {
+            "Restorable to any time from " (local_time(backups.earliest_restore_ms)) " to "
+            (local_time(backups.latest_restore_ms)) "."
+        } }
+    };
+    section("Backups", actions, body)
+}
+
+/// Those of `app`, or all if it is empty.
+fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -> Markup {
+    let all = databases.iter().flat_map(|database| database.attachments.iter().map(move |it| (database, it)));
+    let shown: Vec<_> = all.filter(|(_, it)| app.is_empty() || it.app == app).collect();
+    let mut rows = shown.into_iter().map(|(database, it)| html! { tr id={ "attachment-" (database.name) "-" (it.app) } {
+        td {
+            @if !app.is_empty() { (link("databases", &database.name)) }
+            @else if context.app(&it.app).is_some() { (link("apps", &it.app)) }
+            @else { (it.app) span class="dim" { " (not deployed yet)" } }
+        }
+        td { code { (it.variable) } }
+        td class="end" {
+            @if database.named_by.contains(&it.app) {
+                span class="dim" { "in its manifest" }
+            } @else if context.identity().deploys_in_whole_tenant() {
+                (button("Detach", "db-detach", &[("name", database.name.as_str()), ("app", it.app.as_str())]))
+            }
+        }
+    } });
+
+    let (first, empty) =
+        if app.is_empty() { ("App", "No app is attached.") } else { ("Database", "None is attached.") };
+    widgets::table(&[first, "Variable", ""], empty, &mut rows)
+}
+
+fn state_badge(status: &v1::DatabaseStatus) -> Markup {
+    let tone = match status.state.as_str() {
+        "ready" => Tone::Ready,
+        "failed" | "unavailable" => Tone::Failed,
+        "degraded" => Tone::Degraded,
+        "stopped" => Tone::Stopped,
+        _ => Tone::Changing,
+    };
+    badge((tone, status.state.as_str()))
+}
+
+pub(in crate::pages) fn backup_state(status: &v1::DatabaseStatus) -> State {
+    let backups = status.backups.clone().unwrap_or_default();
+    match backups.last_backup_ms {
+        _ if !backups.problem.is_empty() => (Tone::Failed, "failing"),
+        0 => (Tone::Degraded, "no backup"),
+        _ if !backups.enabled => (Tone::Degraded, "off"),
+        _ => (Tone::Ready, "backed up"),
+    }
+}

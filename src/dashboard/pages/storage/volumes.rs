@@ -1,0 +1,168 @@
+//! Volumes with their newest backups, of the tenant or of one app.
+
+use super::{backup_store, backups};
+use crate::pages::{Context, Page};
+use crate::states::Tone;
+use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
+use maud::{Markup, html};
+use nodectl_proto::{rpc, v1};
+use std::collections::BTreeMap;
+use tonic::Status;
+
+/// `app` is empty for all apps.
+pub(in crate::pages) async fn newest_backups(
+    context: &Context,
+    app: &str,
+) -> Result<v1::ListBackupsReply, Status> {
+    let request = v1::ListBackupsRequest {
+        volume: app.to_owned(),
+        latest_only: true,
+        stale: true,
+        ..Default::default()
+    };
+    context.read(rpc::backups::LIST, request).await
+}
+
+pub(in crate::pages) async fn render(context: &Context) -> Page {
+    let mut parts =
+        vec![widgets::heading("Volumes", html! {}, widgets::filter("Filter volumes", context.field("q")))];
+    parts.extend(of_app(context, "").await);
+    Page::new("Volumes", "nodectl backups ls", parts)
+}
+
+/// `app` is empty for all apps.
+pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
+    let request = v1::ListVolumesRequest { app: app.to_owned(), stale: true, ..Default::default() };
+    let mut volumes = match context.read(rpc::volumes::LIST, request.clone()).await {
+        Ok(reply) => reply.volumes,
+        Err(error) => return vec![widgets::unavailable(&error)],
+    };
+    let (list, notice) = match newest_backups(context, app).await {
+        Ok(list) => {
+            let notice =
+                html! { @if !list.is_on && !list.volumes.is_empty() { (backup_store::off_notice(context)) } };
+            (list, notice)
+        }
+        Err(_) if volumes.is_empty() => (v1::ListBackupsReply::default(), html! {}),
+        Err(error) => (v1::ListBackupsReply::default(), widgets::unavailable(&error)),
+    };
+
+    // Postgres has backups of its own, on the database's page.
+    volumes.retain(|volume| {
+        let name = name_of(volume.record.as_ref());
+        !context.is_database(app_of(&name)) || list.volumes.iter().any(|series| series.volume == name)
+    });
+
+    let is_wanted = |series: &v1::BackupSeries| !matches!(series.status.as_str(), "opted-out" | "deleted");
+    let actions = html! { @if list.is_on && list.volumes.iter().any(is_wanted) {
+        (button("Back up all", "backup-run", &[("volume", app)]))
+    } };
+    let table = section("Volumes and backups", actions, table(context, &volumes, &list));
+    let cluster = html! { @if let Some(series) = list.cluster.as_ref().filter(|_| list.is_on) {
+        p {
+            "The cluster's state and images: " (badge(backups::state(series)))
+            @if let Some(newest) = series.backups.last() { ", " (time(newest.at_ms)) }
+            " " span class="dim" { (prose(&series.error)) }
+        }
+    } };
+
+    let mut apps: Vec<String> =
+        list.volumes.iter().filter(|series| series.count > 0).map(|series| series.app.clone()).collect();
+    apps.dedup();
+    let drills = if apps.is_empty() {
+        html! {}
+    } else {
+        backups::drills(context, apps, app).await
+    };
+    let operations = backups::operations(context, app).await;
+    let trash = trash(context, request).await;
+    vec![notice, table, cluster, operations, drills, trash]
+}
+
+fn app_of(volume: &str) -> &str {
+    volume.split('/').next().unwrap_or_default()
+}
+
+fn name_of(record: Option<&v1::VolumeRecord>) -> String {
+    let Some(record) = record else { return String::new() };
+    format!("{}/{}.{}", record.app.as_ref().map_or("", |key| key.app.as_str()), record.name, record.slot)
+}
+
+/// Includes deleted volumes that still have backups, and puts problems first.
+fn table(context: &Context, volumes: &[v1::VolumeView], list: &v1::ListBackupsReply) -> Markup {
+    type Row<'a> = (Option<&'a v1::VolumeView>, Option<&'a v1::BackupSeries>);
+    let mut by_name: BTreeMap<String, Row<'_>> = BTreeMap::new();
+    for volume in volumes {
+        by_name.entry(name_of(volume.record.as_ref())).or_default().0 = Some(volume);
+    }
+    for series in &list.volumes {
+        by_name.entry(series.volume.clone()).or_default().1 = Some(series);
+    }
+
+    let mut shown: Vec<(String, Row<'_>)> = by_name.into_iter().collect();
+    shown.retain(|(name, _)| context.matches(&|| name.clone()));
+    shown.sort_by_key(|(_, (_, series))| series.map(|series| backups::state(series).0));
+    let mut rows =
+        shown.iter().map(|(name, (volume, series))| row(context, name, *volume, *series, list.is_on));
+
+    let columns = ["Volume", "Backup", "Newest", "Consistency", "Size", "Node", "Note", ""];
+    widgets::table(&columns, "No volumes. Files that an instance writes disappear with it.", &mut rows)
+}
+
+fn row(
+    context: &Context,
+    name: &str,
+    volume: Option<&v1::VolumeView>,
+    series: Option<&v1::BackupSeries>,
+    is_on: bool,
+) -> Markup {
+    let newest = series.and_then(|series| series.backups.last());
+    html! { tr id={ "volume-" (name) } {
+        td { (link("volumes", name)) }
+        td { @if let Some(series) = series { (badge(backups::state(series))) } }
+        td { @if let Some(newest) = newest { (time(newest.at_ms)) } }
+        td { @if let Some(newest) = newest { (backups::consistency(newest)) } }
+        td { @if let Some(newest) = newest { (Bytes(newest.size_bytes).to_string()) } }
+        td { @if let Some(volume) = volume {
+            @if volume.node.is_empty() { (badge((Tone::Failed, "left the cluster"))) } @else {
+                (context.node_link(&volume.node)) @if !volume.node_is_up { " " (badge((Tone::Failed, "down"))) }
+            }
+        } }
+        td class="wrap dim" {
+            @match series.filter(|series| !series.error.is_empty()) {
+                Some(series) => { (prose(&series.error)) }
+                None => { @if let Some(volume) = volume { @if volume.path.is_empty() { "not mounted" } @else { (volume.path) } } }
+            }
+        }
+        td class="end" {
+            @if is_on && volume.is_some() { (button("Back up", "backup-run", &[("volume", name)])) }
+            @if let Some(newest) = newest { (backups::restore_button(name, newest)) }
+        }
+    } }
+}
+
+/// Empty if there is nothing in it.
+async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
+    let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
+    let deleted = reply.unwrap_or_default().volumes;
+    let is_of_postgres = |volume: &str| {
+        let status = context.app(app_of(volume)).filter(|status| status.is_database);
+        status.is_some_and(|status| status.processes.iter().any(|it| it.process == "postgres"))
+    };
+    let mut rows = deleted.iter().map(|it| {
+        let (name, id) = (name_of(it.record.as_ref()), it.id.to_string());
+        html! { tr id={ "deleted-" (name) "-" (id) } {
+            td { (name) }
+            td { (time(it.deleted_at_ms)) }
+            td { @if it.is_protected { "never" } @else { (time(it.expires_at_ms)) } }
+            td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
+            td { (it.node) }
+            td class="end" { @if !is_of_postgres(&name) {
+                (button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
+            } }
+        } }
+    });
+
+    let table = widgets::table(&["Volume", "Deleted", "Expires", "Size", "Node", ""], "", &mut rows);
+    html! { @if !deleted.is_empty() { (section("Trash", html! {}, table)) } }
+}

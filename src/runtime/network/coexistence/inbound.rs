@@ -1,0 +1,153 @@
+//! Finds the TCP ports that the host's firewall closes to IPv4 clients. This file evaluates the rules of iptables
+//! and ufw, and `ruleset` those of nftables and firewalld.
+//!
+//! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
+//! new connection from outside. A condition that is not understood counts in favour of an open port.
+
+use super::foreign;
+use super::ruleset::{self, Connection};
+use crate::network::netlink::Socket;
+use crate::network::nft::hooked_chains;
+use std::io;
+
+/// The kernel's own limit for nested chains.
+pub(in crate::network) const JUMPS_MAX: u32 = 16;
+/// Name prefixes of interfaces on which no public client arrives.
+pub(in crate::network) const PRIVATE_INTERFACES: [&str; 6] =
+    ["lo", "ndctl-", "docker", "virbr", "wg", "tailscale"];
+
+/// If `port` is closed, returns the advice for opening it.
+///
+/// # Errors
+/// The rules cannot be read, which needs root.
+pub fn closed_port_advice(port: u16) -> io::Result<Option<String>> {
+    if let Some((_, rules)) = foreign::readable_rules()?.iter().find(|(_, rules)| blocks(rules, port)) {
+        return Ok(Some(match rules.contains("-N ufw-user-input") {
+            true => format!("run `ufw allow {port}/tcp`"),
+            false => format!("run `iptables -I INPUT -p tcp --dport {port} -j ACCEPT` and save the rules"),
+        }));
+    }
+
+    for chain in hooked_chains(&mut Socket::netfilter()?)? {
+        if chain.hook == foreign::HOOK_INPUT
+            && let Some(family) = foreign::native_family(&chain)
+            && ruleset::blocks(&chain, family, Connection { port, is_from_container: false })?
+        {
+            return Ok(Some(match chain.table.as_str() {
+                "firewalld" => {
+                    format!("run `firewall-cmd --permanent --add-port={port}/tcp && firewall-cmd --reload`")
+                }
+                table => format!(
+                    "run `nft insert rule {family} {table} {} tcp dport {port} accept` and save the rules",
+                    chain.name
+                ),
+            }));
+        }
+    }
+    Ok(None)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::network) enum Verdict {
+    Accept,
+    Drop,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::network) enum Applies {
+    No,
+    Maybe,
+    Yes,
+}
+
+/// `rules` is the output of `iptables -S`.
+fn blocks(rules: &str, port: u16) -> bool {
+    match evaluate(rules, "INPUT", port, 0) {
+        Some(verdict) => verdict == Verdict::Drop,
+        None => rules.lines().any(|line| line == "-P INPUT DROP"),
+    }
+}
+
+/// `None` if the packet returns from the chain.
+fn evaluate(rules: &str, chain: &str, port: u16, depth: u32) -> Option<Verdict> {
+    let prefix = format!("-A {chain} ");
+    for rule in rules.lines().filter_map(|line| line.strip_prefix(&prefix)) {
+        // Quoted text is a comment or a log prefix.
+        let words: Vec<&str> = rule.split('"').step_by(2).flat_map(str::split_whitespace).collect();
+        let Some(jump) = words.iter().position(|word| matches!(*word, "-j" | "-g")) else { continue };
+        let applies = applies(&words[..jump], port);
+        if applies == Applies::No {
+            continue;
+        }
+
+        let verdict = match *words.get(jump + 1)? {
+            "RETURN" => return None,
+            "ACCEPT" | "NFQUEUE" => Some(Verdict::Accept),
+            "DROP" | "REJECT" => Some(Verdict::Drop),
+            other if depth < JUMPS_MAX => evaluate(rules, other, port, depth + 1),
+            _ => None,
+        };
+        if verdict == Some(Verdict::Accept) || (verdict.is_some() && applies == Applies::Yes) {
+            return verdict;
+        }
+    }
+    None
+}
+
+fn applies(conditions: &[&str], port: u16) -> Applies {
+    let names_ports = conditions.iter().any(|word| word.starts_with("--dport"));
+    let mut result = Applies::Yes;
+    for (index, option) in conditions.iter().enumerate().filter(|(_, word)| word.starts_with('-')) {
+        let value = conditions.get(index + 1).copied().unwrap_or_default();
+        let holds = match *option {
+            "-m" | "--comment" => continue,
+            "-p" => value == "tcp",
+            "--dport" | "--dports" => value.split(',').any(|range| includes(range, port)),
+            "--state" | "--ctstate" => value.split(',').any(|state| state == "NEW"),
+            "-i" if PRIVATE_INTERFACES.iter().any(|prefix| value.starts_with(prefix)) => false,
+            // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
+            "-s" if !names_ports => false,
+            _ => {
+                result = Applies::Maybe;
+                continue;
+            }
+        };
+
+        let is_negated = conditions[..index].last() == Some(&"!");
+        if holds == is_negated {
+            return Applies::No;
+        }
+    }
+    result
+}
+
+/// `range` is `PORT` or `FIRST:LAST`.
+fn includes(range: &str, port: u16) -> bool {
+    let (first, last) = range.split_once(':').unwrap_or((range, range));
+    first.parse().is_ok_and(|first: u16| first <= port) && last.parse().is_ok_and(|last: u16| port <= last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_are_evaluated_for_a_new_connection_from_outside() {
+        let usual = "-A INPUT -i lo -j ACCEPT\n-A INPUT -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
+                     -A INPUT -p icmp -j ACCEPT\n-A INPUT -s 10.0.0.0/8 -j ACCEPT";
+        for (policy, rules, expected) in [
+            ("ACCEPT", "", [false, false]),
+            ("DROP", "", [true, true]),
+            ("ACCEPT", "-A INPUT -j REJECT --reject-with icmp-host-prohibited", [true, true]),
+            ("ACCEPT", "-A INPUT -p tcp -m tcp ! --dport 80 -j DROP", [false, true]),
+            ("ACCEPT", "-A INPUT -m set --match-set banned src -j DROP", [false, false]),
+            ("DROP", "-A INPUT -p tcp -m multiport --dports 22,400:500 -j ACCEPT", [true, false]),
+            ("DROP", "-A INPUT -s 192.0.2.0/24 -p tcp --dport 443 -j ACCEPT", [true, false]),
+            ("DROP", "-A INPUT -j user\n-A user -p tcp --dport 80 -j ACCEPT", [false, true]),
+            ("DROP", "-A INPUT -m comment --comment \"no -j DROP\" -j ACCEPT", [false, false]),
+        ] {
+            let all = format!("-P INPUT {policy}\n{usual}\n{rules}");
+            assert_eq!([80, 443].map(|port| blocks(&all, port)), expected, "{policy} {rules}");
+        }
+    }
+}

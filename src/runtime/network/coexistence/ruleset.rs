@@ -1,0 +1,178 @@
+//! Evaluates another program's nftables chain, such as firewalld's, for a new TCP connection over IPv4.
+//!
+//! The rules are read in the format of libnftables-json(5). As in `inbound`, a condition that is not understood
+//! counts in favour of the connection.
+
+use super::inbound::{Applies, JUMPS_MAX, PRIVATE_INTERFACES, Verdict};
+use crate::network::nft::HookedChain;
+use serde_json::Value;
+use std::io;
+use std::process::{Command, Stdio};
+
+#[derive(Clone, Copy)]
+pub(in crate::network) struct Connection {
+    pub port: u16,
+    /// Otherwise it comes from the internet.
+    pub is_from_container: bool,
+}
+
+/// Whether the chain certainly drops or rejects the connection. False if `nft` is not installed.
+pub(in crate::network) fn blocks(
+    chain: &HookedChain,
+    family: &str,
+    connection: Connection,
+) -> io::Result<bool> {
+    let Some(listing) = list_table(family, &chain.table)? else { return Ok(false) };
+    let table = Table { objects: elements(&listing["nftables"]), connection };
+    if table.all("table").any(|it| elements(&it["flags"]).iter().any(|flag| flag == "dormant")) {
+        return Ok(false);
+    }
+    Ok(table.evaluate(&chain.name, 0).map_or(chain.drops_by_default, |verdict| verdict == Verdict::Drop))
+}
+
+/// `None` without `nft`, or if it cannot list the table, which may just have been deleted.
+fn list_table(family: &str, table: &str) -> io::Result<Option<Value>> {
+    // A service's PATH may lack the sbin directories.
+    for program in ["nft", "/usr/sbin/nft"] {
+        match Command::new(program)
+            .args(["--json", "list", "table", family, table])
+            .stdin(Stdio::null())
+            .output()
+        {
+            Ok(output) => return Ok(serde_json::from_slice(&output.stdout).ok()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+struct Table<'a> {
+    objects: &'a [Value],
+    connection: Connection,
+}
+
+impl Table<'_> {
+    fn all(&self, kind: &'static str) -> impl Iterator<Item = &Value> {
+        self.objects.iter().filter_map(move |object| object.get(kind))
+    }
+
+    /// `None` if the packet returns from the chain.
+    fn evaluate(&self, chain: &str, depth: u32) -> Option<Verdict> {
+        let rules = self.all("rule").filter(|rule| rule["chain"] == chain);
+        for (applies, action) in rules.flat_map(|rule| self.actions(elements(&rule["expr"]))) {
+            let kind = kind_of(action);
+            let verdict = match kind {
+                "accept" | "queue" | "xt" => Some(Verdict::Accept),
+                "drop" | "reject" => Some(Verdict::Drop),
+                "jump" | "goto" if depth < JUMPS_MAX => {
+                    self.evaluate(action[kind]["target"].as_str()?, depth + 1)
+                }
+                _ => None,
+            };
+
+            let returns = verdict.is_none() && matches!(kind, "return" | "goto");
+            if applies == Applies::Yes && (returns || verdict.is_some()) {
+                return verdict;
+            }
+            if returns || verdict == Some(Verdict::Accept) {
+                return Some(Verdict::Accept);
+            }
+        }
+        None
+    }
+
+    /// The actions that a rule may take. A verdict map has several.
+    fn actions<'a>(&'a self, statements: &'a [Value]) -> Vec<(Applies, &'a Value)> {
+        let Some((last, conditions)) = statements.split_last() else { return Vec::new() };
+        let names_ports = conditions.iter().any(|it| it["match"]["left"]["payload"]["field"] == "dport");
+        let applies = conditions.iter().map(|it| self.applies(it, names_ports)).min().unwrap_or(Applies::Yes);
+
+        let mut actions = Vec::new();
+        match last.get("vmap") {
+            Some(map) => {
+                for pair in self.members(&map["data"]) {
+                    actions.push((applies.min(self.matches(&map["key"], &pair[0], names_ports)), &pair[1]));
+                }
+            }
+            None => actions.push((applies, last)),
+        }
+        actions.retain(|(applies, _)| *applies != Applies::No);
+        actions
+    }
+
+    fn applies(&self, statement: &Value, names_ports: bool) -> Applies {
+        if matches!(kind_of(statement), "counter" | "log") {
+            return Applies::Yes;
+        }
+        let condition = &statement["match"];
+        let left = &condition["left"];
+        if !matches!(left["payload"]["protocol"].as_str(), None | Some("ip" | "tcp" | "th" | "ether")) {
+            return Applies::No;
+        }
+
+        let results = self.members(&condition["right"]).iter().map(|it| self.matches(left, it, names_ports));
+        match (condition["op"].as_str(), results.max().unwrap_or(Applies::No)) {
+            (Some("==" | "in"), result) => result,
+            (Some("!="), Applies::Yes) => Applies::No,
+            (Some("!="), Applies::No) => Applies::Yes,
+            _ => Applies::Maybe,
+        }
+    }
+
+    /// Whether the connection has `value` in the field that `left` selects.
+    fn matches(&self, left: &Value, value: &Value, names_ports: bool) -> Applies {
+        // An element with a comment or a counter is wrapped.
+        let value = value.pointer("/elem/val").unwrap_or(value);
+        let text = value.as_str().unwrap_or_default();
+        let selector = &left[kind_of(left)];
+        let Connection { port, is_from_container } = self.connection;
+
+        let holds = match selector["field"].as_str().or(selector["key"].as_str()).unwrap_or_default() {
+            "dport" => {
+                let bounds = elements(value.get("range").unwrap_or(value));
+                let port = Some(u64::from(port));
+                selector["protocol"] != "udp"
+                    && (bounds.first().and_then(Value::as_u64)..=bounds.last().and_then(Value::as_u64))
+                        .contains(&port)
+            }
+            "state" => text == "new",
+            "status" if text == "dnat" => false,
+            "l4proto" | "protocol" | "nfproto" => {
+                matches!(text, "tcp" | "ip" | "ipv4") || *value == libc::IPPROTO_TCP
+            }
+            "iif" | "iifname"
+                if is_from_container || PRIVATE_INTERFACES.iter().any(|it| text.starts_with(it)) =>
+            {
+                false
+            }
+            // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
+            "saddr" if !names_ports && !is_from_container => false,
+            _ => return Applies::Maybe,
+        };
+        if holds { Applies::Yes } else { Applies::No }
+    }
+
+    /// The members of a list, or of an anonymous or named set or map.
+    fn members<'a>(&'a self, value: &'a Value) -> &'a [Value] {
+        let Some(name) = value.as_str().and_then(|text| text.strip_prefix('@')) else {
+            return elements(value.get("set").unwrap_or(value));
+        };
+        let named = self.all("set").chain(self.all("map")).find(|set| set["name"] == name);
+        named.map(|set| elements(&set["elem"])).unwrap_or_default()
+    }
+}
+
+/// A statement or an expression is an object with one key.
+fn kind_of(value: &Value) -> &str {
+    value.as_object().and_then(|object| object.keys().next()).map_or("", String::as_str)
+}
+
+/// A list of one element may be written as that element.
+fn elements(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(all) => all,
+        Value::Null => &[],
+        single => std::slice::from_ref(single),
+    }
+}
