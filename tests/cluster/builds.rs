@@ -165,10 +165,10 @@ fn failed_build_is_isolated_and_reports_the_cause() {
 
         project.write("Dockerfile", "FROM base\nRUN sleep 1000");
         let mut client = project.command("build").stderr(Stdio::null()).spawn().unwrap();
-        crate::tasks::wait_for_state("running", || project.builds()[0].clone());
+        crate::apps::tasks::wait_for_state("running", || project.builds()[0].clone());
         client.kill().unwrap();
         client.wait().unwrap();
-        crate::tasks::wait_for_state("cancelled", || project.builds()[0].clone());
+        crate::apps::tasks::wait_for_state("cancelled", || project.builds()[0].clone());
         assert!(project.node.interrupt().success());
         assert_eq!(project.node.traces(), Vec::<String>::new());
     });

@@ -1,9 +1,9 @@
 //! Deploys by `git push`, with the real git and ssh clients.
 
 use super::harness::{BINARY, Node, get, on_own_network, text, wait_for};
-use super::https::{has_tools, wait_for_text};
 use super::stage::{SOON, with_nodes};
 use super::{image, workers};
+use crate::traffic::https::{has_tools, wait_for_text};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};

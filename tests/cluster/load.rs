@@ -1,7 +1,7 @@
 //! Load on a cluster that is being harmed, with every result kept: writes of which each is a
 //! record of its own, and a register that several clients read and write.
 
-use super::linear::{Call, Event};
+use crate::nodes::linear::{Call, Event};
 use hyper_util::rt::TokioIo;
 use nodectl::proto::v1;
 use std::collections::BTreeSet;

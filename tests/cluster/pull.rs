@@ -1,9 +1,9 @@
 //! Pulls from the reference registry (Debian's docker-registry), which each test starts.
 
 use super::harness::{Disk, Node, get, on_own_network, text, wait_for};
-pub use super::https::has_tools as has_programs;
 use super::image;
 use super::stage::{SOON, with_nodes};
+pub use crate::traffic::https::has_tools as has_programs;
 use std::io::Write;
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 use super::harness::{Node, get_at, on_own_network, text, wait_for};
 use super::pull::{has_programs, skopeo, web_image};
 use super::stage::SOON;
-use super::witness::node;
+use crate::nodes::witness::node;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256, Sha512};
 use std::process::Command;

@@ -6,15 +6,15 @@ use crate::skipped::{Mode, NOT_BY_DEFAULT, mode, skipped};
 /// One test for each main job. None of them needs a program that a minimal system lacks.
 const DEFAULT_TESTS: [&str; 10] = [
     "builds::a_dockerfile_is_built_cached_and_deployed",
-    "deploys::deploy_survives_leader_failover_without_failed_requests",
-    "faults::node_sigkill_fails_no_request_and_containers_are_adopted",
-    "joining::retried_join_consumes_one_token_use",
-    "leaders::no_acknowledged_write_is_lost_when_leaders_are_killed",
-    "names::apps_reach_each_other_by_internal_name",
+    "apps::deploys::deploy_survives_leader_failover_without_failed_requests",
+    "nodes::faults::node_sigkill_fails_no_request_and_containers_are_adopted",
+    "nodes::joining::retried_join_consumes_one_token_use",
+    "nodes::leaders::no_acknowledged_write_is_lost_when_leaders_are_killed",
+    "traffic::names::apps_reach_each_other_by_internal_name",
     "single::a_bad_release_leaves_the_good_one_serving",
     "single::a_container_is_confined",
     "single::a_folder_is_served_as_a_static_site_across_restart",
-    "volumes::volume_data_survives_restarts_deploys_and_app_removal",
+    "storage::volumes::volume_data_survives_restarts_deploys_and_app_removal",
 ];
 
 /// The programs that the other tests may use without a check of their own.

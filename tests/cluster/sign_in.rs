@@ -2,10 +2,10 @@
 //! curl with a cookie jar is the browser.
 
 use super::harness::{text, wait_for};
-use super::https::{has_tools, wait_for_text};
 use super::image;
 use super::json_api::Curl;
 use super::stage::{SOON, Stage, with_nodes};
+use crate::traffic::https::{has_tools, wait_for_text};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -142,7 +142,7 @@ fn teammates_sign_in_with_an_invitation_or_a_provider() {
     with_nodes(2, |stage| {
         stage.inside().enter();
         let mut site = Site { stage, dir: tempfile::tempdir().unwrap(), provider: None };
-        super::https::tool(site.dir.path(), "ip link set lo up").unwrap();
+        crate::traffic::https::tool(site.dir.path(), "ip link set lo up").unwrap();
         let nodes: Vec<Ipv4Addr> = site.stage.addresses().into_values().collect();
         let [a, b, c, _] = nodes[0].octets();
         let gateway = Ipv4Addr::new(a, b, c, 1);

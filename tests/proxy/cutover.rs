@@ -2,8 +2,8 @@
 //! uploads in flight, while one proxy hears of it late or not at all, and no request fails. None enters
 //! an instance after its gate has closed, and none that was admitted is cut off.
 
-use crate::hop_gates::Load;
 use crate::mesh::*;
+use crate::remote::hop_gates::Load;
 use crate::support::*;
 use http::StatusCode;
 use nodectl::model::ids::InstanceId;

@@ -8,16 +8,13 @@ mod endings;
 mod framing;
 mod gates;
 mod health;
-mod hop_faults;
-mod hop_gates;
-mod hop_identity;
-mod hops;
 mod inside;
 mod interop;
 mod lifecycle;
 mod limits;
 mod mesh;
 mod parking;
+mod remote;
 mod retries;
 mod reuse;
 mod routing;
@@ -25,10 +22,8 @@ mod serving;
 mod shares;
 #[path = "../support/skipped.rs"]
 mod skipped;
-mod slow_links;
 mod streams;
 mod support;
-mod tcp_hops;
 mod upstream;
 
 /// Every test here starts the proxy, so the suite checks its one prerequisite before the test harness starts.

@@ -13,8 +13,6 @@
 //! `NODECTL_SIM_SEEDS=5000 cargo test --test sim` runs that many. A seed that has failed goes
 //! into `seeds.txt`: those run first, always. Read `world.rs` first.
 
-mod absence;
-mod bad_nodes;
 mod container;
 mod coverage;
 mod faults;
@@ -28,15 +26,13 @@ mod operator;
 mod outage;
 #[cfg(debug_assertions)]
 mod planted;
-mod priorities;
 mod rng;
 mod run;
-mod scale;
+mod scenarios;
 mod server;
 mod setup;
 mod trace;
 mod traffic;
-mod volumes;
 mod world;
 
 use coverage::Coverage;

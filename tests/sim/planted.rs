@@ -2,7 +2,7 @@
 //! it, within some seeds. Without the bug the same seeds are clean: `main.rs` runs them all.
 
 use crate::run::run;
-use crate::volumes::{DEFAULT_SEEDS, FIRST_SEED};
+use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};
 use nodectl::model::planted::{Bug, VolumeBug, plant, plant_volume_bug};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.

@@ -2,9 +2,9 @@
 //! and Redis run as ordinary apps with volumes, pulled from a registry.
 
 use crate::harness::{BINARY, HTTP, Node, get, missing, text, wait_for};
-use crate::s3::{self, S3};
 use crate::skipped::skipped;
 use crate::stage::{SOON, Stage, with_nodes};
+use crate::storage::s3::{self, S3};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! Deploys and previews from a real Gitea, whose webhooks arrive at the dashboard's host.
 
 use crate::harness::{BINARY, get_at, text, wait_for};
-use crate::https::{has_tools, wait_for_text};
 use crate::image;
 use crate::stage::{SOON, Stage, with_nodes};
+use crate::traffic::https::{has_tools, wait_for_text};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

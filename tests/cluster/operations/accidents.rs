@@ -2,8 +2,8 @@
 
 use super::lab::{assert_contains, shell, with_lab};
 use crate::harness::{signal, wait_for};
-use crate::leaders::sockets;
 use crate::load::{self, Clients};
+use crate::nodes::leaders::sockets;
 use crate::stage::{SOON, Stage, with_nodes_and};
 use nodectl::pki::Keyring;
 use std::path::Path;
@@ -62,7 +62,7 @@ fn history_is_linearizable_across_quick_leader_restarts_over_slow_links() {
             read_after_leader_restart(stage, |_| clients.wait_for_more(24));
         }
         clients.wait_for_more(24);
-        crate::linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
+        crate::nodes::linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
     });
 }
 

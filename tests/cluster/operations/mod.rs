@@ -1,12 +1,7 @@
 //! Operating a cluster on separate hosts: accidents, status, networks and backups.
 
 mod accidents;
-mod archives;
-mod backups;
-mod copies;
 mod database_identity;
-mod dumps;
-mod history;
 mod interruptions;
 mod joins;
 mod keys;
@@ -19,11 +14,10 @@ mod outages;
 mod peers;
 mod reachability;
 mod reboots;
-mod rehearsals;
+mod restores;
 mod rotation;
 mod sharing;
 mod small_server;
-mod status;
 mod stored;
 mod upkeep;
 mod volume_data;

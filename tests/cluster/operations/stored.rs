@@ -4,8 +4,8 @@ use super::interruptions::ENDLESS_COPY;
 use super::lab::assert_contains;
 use crate::containers::load;
 use crate::harness::{Node, on_own_network, signal, text};
+use crate::postgres::upkeep::{create, deploy_shop, from_shop, refusal, superuser, wait_for_output};
 use crate::postgres_image::{self, TAG};
-use crate::postgres_upkeep::{create, deploy_shop, from_shop, refusal, superuser, wait_for_output};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 

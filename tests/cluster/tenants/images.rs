@@ -1,10 +1,10 @@
 //! Images, build caches, tasks, the registry and git push stay within a tenant.
 
 use crate::harness::{BINARY, Node, on_own_network, text, wait_for};
-use crate::https::has_tools;
 use crate::image;
+use crate::nodes::witness::node;
 use crate::stage::SOON;
-use crate::witness::node;
+use crate::traffic::https::has_tools;
 use std::process::{Command, Stdio};
 
 /// `ann` owns tenant `a`, `ci` is limited to its app `shop`, and `bob` deploys in tenant `b`.

@@ -5,7 +5,7 @@
 
 use super::Invariant;
 use super::in_place::makes_room;
-use super::preemption::is_victim;
+use super::placement::preemption::is_victim;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
 use nodectl::model::app::{App, DeploymentStatus, Release, Stage, Strategy};

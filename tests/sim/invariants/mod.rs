@@ -1,12 +1,8 @@
 //! The invariants, one per file. Each sees every fact, keeps its own state, and describes a violation.
 
 mod assigned;
-mod avoided;
-mod capacity;
-mod closed_nodes;
 mod deadline;
 mod delay;
-mod doubles;
 mod drained;
 mod exclusive;
 mod floor;
@@ -17,7 +13,7 @@ mod observed;
 mod one_attempt;
 mod one_deployment;
 mod one_writer;
-mod preemption;
+mod placement;
 mod same_state;
 mod serving;
 mod successor;
@@ -39,12 +35,12 @@ pub trait Invariant {
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::<assigned::Assigned>::default(),
-        Box::<avoided::Avoided>::default(),
-        Box::<capacity::Capacity>::default(),
-        Box::<closed_nodes::ClosedNodes>::default(),
+        Box::<placement::avoided::Avoided>::default(),
+        Box::<placement::capacity::Capacity>::default(),
+        Box::<placement::closed_nodes::ClosedNodes>::default(),
         Box::<deadline::Deadline>::default(),
         Box::<delay::Delay>::default(),
-        Box::<doubles::Doubles>::default(),
+        Box::<placement::doubles::Doubles>::default(),
         Box::<drained::Drained>::default(),
         Box::<exclusive::Exclusive>::default(),
         Box::<floor::Floor>::default(),
@@ -55,7 +51,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<one_attempt::OneAttempt>::default(),
         Box::<one_deployment::OneDeployment>::default(),
         Box::<one_writer::OneWriter>::default(),
-        Box::<preemption::Preemption>::default(),
+        Box::<placement::preemption::Preemption>::default(),
         Box::<same_state::SameState>::default(),
         Box::<serving::Serving>::default(),
         Box::<successor::Successor>::default(),

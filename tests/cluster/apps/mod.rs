@@ -1,0 +1,16 @@
+//! Deploying, configuring, checking and scaling apps.
+
+mod autoscale;
+mod bombs;
+mod deploys;
+mod edits;
+mod health;
+mod jobs;
+mod previews;
+mod probes;
+mod scheduling;
+mod secret_variables;
+mod secrets;
+pub(super) mod tasks;
+mod uptests;
+mod wire;

@@ -1,0 +1,169 @@
+//! The morning after: requests, metrics and events outlast restarts, and `why --since` lists the incidents.
+
+use crate::harness::get_at;
+use crate::operations::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+/// The page `work` misbehaves as its query or the variable `MODE` says.
+const WORK: &str = r#"#!/bin/sh
+case "$MODE$QUERY_STRING" in
+    fail*) printf 'Status: 500\r\n' ;;
+    wait*) sleep 2 ;;
+    spin*) busybox timeout 4 sh -c 'while :; do :; done' ;;
+    grow*) text=x; while :; do text=$text$text; done ;;
+esac
+printf 'Content-Type: text/plain\r\n\r\ndone'
+"#;
+
+fn init(lab: &Lab) -> Host<'_> {
+    let command = ["httpd", "-f", "-p", "8080", "-h", "/www"];
+    crate::image::busybox_with_scripts(
+        &lab.path(""),
+        "shop:1",
+        &command,
+        &[("www/cgi-bin/work", WORK.into())],
+    );
+    lab.init("")
+}
+
+fn get(app: &str, path: &str) {
+    get_at("10.77.0.1:80", &format!("{app}.localhost"), path).expect("a response");
+}
+
+fn dashboard(host: &Host, page: &str) -> String {
+    host.shell(&format!(
+        "curl -s --unix-socket {}/api.sock 'http://localhost/ui/{page}'",
+        host.data().display()
+    ))
+}
+
+/// Cuts the power after a clean stop, which also ends the proxy and its memory of requests.
+fn reboot<'a>(lab: &'a Lab, mut host: Host<'a>) -> Host<'a> {
+    host.stop();
+    drop(host);
+    let mut host = lab.boot(1);
+    host.start("node run");
+    host
+}
+
+/// Provokes an incident, and waits until its request is archived. Returns the times around it.
+fn provoke(host: &Host, app: &str, query: &str) -> (Timestamp, Timestamp) {
+    let start = Timestamp::now();
+    get(app, &format!("/cgi-bin/work?{query}"));
+    host.wait_for(&format!("why {app} --since 1h"), "1 incident");
+    (start, Timestamp::now())
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn six_incidents_are_reported_after_a_reboot_and_a_quiet_app_has_none() {
+    with_lab(|lab| {
+        let host = init(lab);
+        for app in ["quiet", "released", "configured", "hungry"] {
+            host.deploy(app, "");
+        }
+        host.deploy("capped", "cpu_max = '100m'");
+        host.deploy("busy", "[[job]]\nname = 'report'\nschedule = '0 0 29 2 *'\ncommand = 'sleep 1'");
+        // A backup pauses only an instance that is writing.
+        let writer = "httpd -p 8080 -h /www; while :; do echo row; busybox usleep 2000; done >>/data/rows";
+        host.deploy("saved", &format!("volumes = ['data:/data']\ncommand = '{writer}'"));
+        (0..100).for_each(|_| get("quiet", "/"));
+
+        let mut staged = Vec::new();
+        let mut stage = |app: &'static str, query: &str, expected: [&'static str; 3]| {
+            staged.push((app, expected, provoke(&host, app, query)));
+        };
+        stage("hungry", "grow", ["crashed", "oom-kill", "out of memory"]);
+        host.deploy("released", "[env]\nMODE = 'fail'");
+        stage("released", "", ["failing", "deploy", "v2"]);
+        host.ok("config set -a configured MODE=wait --deploy");
+        stage("configured", "", ["slow", "setting", "MODE"]);
+        stage("capped", "spin", ["slow", "cpu-throttling", "CPU limit"]);
+        host.ok("job run -a busy report");
+        stage("busy", "wait", ["slow", "job", "report"]);
+        host.ok("backups set --store store");
+        host.wait_for("backups run saved/data", "paused");
+        stage("saved", "wait", ["slow", "backup-pause", "paused"]);
+        host.wait_for("why saved --since 1h", "GET /cgi-bin/work");
+        assert_contains(&host.ok("why quiet --since 1h"), "no incidents");
+
+        let host = reboot(lab, host);
+        for (app, [symptom, kind, words], (start, end)) in staged {
+            let report = host.json(&format!("why {app} --since 12h"));
+            let incident = &report["incidents"][0];
+            let time = |name: &str| incident["period"][name].as_str().unwrap().parse::<Timestamp>().unwrap();
+            // Periods are rounded to 15 seconds, by the time of the last tick.
+            assert!(
+                (start - SignedDuration::from_secs(30)..=end).contains(&time("from")),
+                "{start}: {report}"
+            );
+            assert_contains(&incident["symptoms"].to_string(), symptom);
+
+            let marks = incident["coincided"].as_array().unwrap();
+            let is_staged =
+                |mark: &Value| mark["kind"] == kind && mark["message"].to_string().contains(words);
+            assert!(marks.iter().any(is_staged), "{report}");
+            assert!(marks.iter().all(|mark| mark["kind"] == kind || mark["kind"] == "deploy"), "{report}");
+            assert!(app == "hungry" || incident["paths"][0]["path"] == "/cgi-bin/work", "{report}");
+        }
+
+        // The reboot itself may count as downtime.
+        let quiet = host.json("why quiet --since 12h");
+        assert_eq!(quiet["requests"], 100);
+        assert!(
+            quiet["incidents"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|it| it["symptoms"] == serde_json::json!(["down"])),
+            "{quiet}"
+        );
+
+        assert_contains(&host.ok("why hungry"), "OOM kill");
+        assert_contains(&host.ok("why released"), "1 of 1 request failed with a 5xx status");
+        wait_for_text("data-kind=\"oom-kill\"", || dashboard(&host, "apps/hungry?range=7d"));
+        wait_for_text("1 failed", || dashboard(&host, "apps/released?tab=incidents"));
+        wait_for_text("GET /cgi-bin/work?*", || dashboard(&host, "apps/busy?tab=requests"));
+        wait_for_text("Disk, peak", || dashboard(&host, "nodes/m1"));
+    });
+}
+
+#[test]
+fn history_follows_a_rename_and_a_later_app_of_the_name_has_none() {
+    with_lab(|lab| {
+        let host = init(lab);
+        host.deploy("shop", "");
+        provoke(&host, "shop", "fail=1&token=hunter2&aHVudGVy==");
+        host.wait_for("why shop --since 1h", "GET /cgi-bin/work: 1 failed");
+        assert_eq!(host.ok("logs shop --access --since 1h").lines().count(), 1);
+        host.ok("app rename shop store");
+
+        let host = reboot(lab, host);
+        let request = host.json("logs store --access --grep work");
+        assert_eq!(request["path"], "/cgi-bin/work?fail=*&token=*&*");
+        assert_eq!(request["release"], 1);
+        assert!(request["instance"].is_u64() && request["response_ms"].is_f64(), "{request}");
+        assert_contains(&host.ok("why store --since 1h"), "GET /cgi-bin/work: 1 failed");
+        assert_eq!(host.ok("events store --since 1h").matches(" deployed ").count(), 1);
+        assert!(!host.ok(&format!("events store --since {}", Timestamp::now())).contains(" deployed "));
+
+        host.ok("app rm store --yes");
+        host.deploy("shop", "");
+        assert_eq!(host.ok("logs shop --access --since 1h"), "");
+        assert_contains(&host.ok("why shop --since 1h"), "(requests: 0, 5xx: 0)");
+        assert!(!host.ok("events shop --since 1h").contains("renamed"));
+    });
+}
+
+#[test]
+fn new_server_answers_for_the_time_before_it_joined() {
+    with_lab(|lab| {
+        let first = init(lab);
+        first.deploy("shop", "");
+        provoke(&first, "shop", "fail");
+
+        let second = lab.join(2, &first, "");
+        second.wait_for("why shop --since 1h", "GET /cgi-bin/work: 1 failed");
+    });
+}

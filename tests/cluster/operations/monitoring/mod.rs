@@ -1,0 +1,5 @@
+//! Status, metrics and history.
+
+mod history;
+mod metrics;
+mod status;

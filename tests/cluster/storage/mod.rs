@@ -1,0 +1,10 @@
+//! Volumes, disks and restores.
+
+mod disasters;
+mod disks;
+mod exclusive;
+pub(super) mod s3;
+mod syncs;
+mod volume_rules;
+mod volume_safety;
+mod volumes;

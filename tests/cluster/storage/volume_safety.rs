@@ -1,0 +1,157 @@
+//! Missing volumes, the trash, and commands that would leave data behind.
+
+use crate::harness::{Node, on_own_network, text, wait_for};
+use crate::image;
+use crate::stage::{SOON, with_nodes};
+use std::path::Path;
+use std::process::Output;
+
+fn image_in(dir: &Path) -> String {
+    let archive = image::busybox(dir, "db:1", &["sh", "-c", "trap exit TERM; sleep 9999 & wait"]);
+    archive.to_str().expect("UTF-8").to_owned()
+}
+
+fn manifest(dir: &Path, volume: &str) -> String {
+    let path = dir.join("nodectl.toml");
+    let text = format!("app = 'db'\nimage = 'db:1'\n[process.db]\nvolumes = ['{volume}:/data']\n");
+    std::fs::write(&path, text).expect("written");
+    path.to_str().expect("UTF-8").to_owned()
+}
+
+fn stderr_of_success(output: Output) -> String {
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stderr)
+}
+
+fn stderr_of_failure(output: Output) -> String {
+    assert!(!output.status.success(), "{}", text(&output.stdout));
+    text(&output.stderr)
+}
+
+/// A node that runs the app `db`, with the file `rows` in its volume.
+fn node_with_data(dir: &Path) -> Node {
+    let node = Node::start();
+    node.ok(&["image", "load", &image_in(dir)]);
+    node.ok(&["deploy", "-f", &manifest(dir, "data")]);
+    node.ok(&["exec", "db/db.1", "--", "sh", "-c", "echo > /data/rows"]);
+    node
+}
+
+/// The files in the volume, once the instance runs.
+fn files(node: &Node) -> String {
+    wait_for("the instance to run", SOON, || {
+        let output = node.run(&["exec", "db/db.1", "--", "sh", "-c", "cd /data; echo *"]);
+        if output.status.success() {
+            Ok(text(&output.stdout).trim().to_owned())
+        } else {
+            Err(text(&output.stderr))
+        }
+    })
+}
+
+fn wait_for_missing(node: &Node) {
+    wait_for("the condition", SOON, || {
+        let explanation = text(&node.run(&["why", "db"]).stdout);
+        if explanation.contains("volume-missing: volume db/data.1") { Ok(()) } else { Err(explanation) }
+    });
+}
+
+#[test]
+fn missing_volume_stops_its_instance_until_it_returns_or_is_reset() {
+    on_own_network(|| {
+        let dir = tempfile::tempdir().expect("a folder");
+        let node = node_with_data(dir.path());
+        let (volumes, away) = (node.data.join("volumes"), node.data.join("away"));
+        assert!(stderr_of_failure(node.run(&["volume", "reset", "db/data.1"])).contains("is not missing"));
+
+        std::fs::rename(&volumes, &away).expect("moved");
+        std::fs::create_dir(&volumes).expect("an empty mount point");
+        wait_for_missing(&node);
+        assert!(stderr_of_failure(node.run(&["volume", "export", "db/data.1", "-"])).contains("is missing"));
+        std::fs::rename(&away, &volumes).expect("still empty");
+        assert_eq!(files(&node), "rows");
+
+        std::fs::remove_dir_all(volumes.join("default/db/data.1/data")).expect("removed");
+        wait_for_missing(&node);
+        node.ok(&["volume", "reset", "db/data.1"]);
+        assert_eq!(files(&node), "*");
+    });
+}
+
+#[test]
+fn deleted_volume_is_undeleted_until_it_is_purged() {
+    on_own_network(|| {
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut node = node_with_data(dir.path());
+        let deleted =
+            |node: &Node| node.json(&["volume", "ls", "--deleted"])["volumes"].as_array().map(Vec::len);
+
+        let warning = stderr_of_success(node.run(&["app", "rm", "db", "--volumes"]));
+        assert!(warning.contains("nodectl volume undelete db/data.1"), "{warning}");
+        node.kill();
+        node.start_again(&[]);
+        node.ok(&["deploy", "-f", &manifest(dir.path(), "data")]);
+        assert_eq!(files(&node), "*");
+
+        assert!(stderr_of_failure(node.run(&["volume", "undelete", "db/data.1"])).contains("--replace"));
+        node.ok(&["stop", "db"]);
+        node.ok(&["volume", "undelete", "db/data.1", "--replace"]);
+        node.ok(&["start", "db"]);
+        assert_eq!((files(&node).as_str(), deleted(&node)), ("rows", Some(1)));
+
+        node.ok(&["app", "rm", "db", "--volumes", "--purge"]);
+        assert_eq!(deleted(&node), Some(1));
+        node.ok(&["volume", "rm", "db/data.1", "--purge"]);
+        assert_eq!(deleted(&node), Some(0));
+        wait_for("the data to go", SOON, || {
+            let left = std::fs::read_dir(node.data.join("volumes/.trash")).expect("a trash").count();
+            if left == 0 && !node.data.join("volumes/default").exists() {
+                Ok(())
+            } else {
+                Err(left.to_string())
+            }
+        });
+    });
+}
+
+#[test]
+fn deploy_and_rollback_name_the_volume_that_they_unmount() {
+    on_own_network(|| {
+        let dir = tempfile::tempdir().expect("a folder");
+        let node = node_with_data(dir.path());
+
+        let deploy = stderr_of_success(node.run(&["deploy", "-f", &manifest(dir.path(), "renamed")]));
+        assert!(deploy.contains("does not mount volume db/data.1"), "{deploy}");
+
+        let rollback = stderr_of_success(node.run(&["rollback", "-a", "db"]));
+        assert!(
+            rollback.contains("does not mount volume db/renamed.1") && !rollback.contains("db/data.1"),
+            "{rollback}"
+        );
+        assert_eq!(files(&node), "rows");
+    });
+}
+
+#[test]
+fn leave_strands_a_volume_only_with_force() {
+    with_nodes(3, |stage| {
+        let dir = tempfile::tempdir().expect("a folder");
+        stage.ok_at("node-1", &["image", "load", &image_in(dir.path())]);
+        stage.ok_at("node-1", &["deploy", "-f", &manifest(dir.path(), "data")]);
+        let listed = stage.at("node-1", &["volume", "ls", "-o", "json"]).stdout;
+        let listed: serde_json::Value = serde_json::from_slice(&listed).expect("JSON");
+        let home = listed["volumes"][0]["node"].as_str().expect("a node");
+        let other = stage.names().into_iter().find(|name| name != home).expect("another");
+        // The volume has nowhere to go.
+        for name in stage.names().into_iter().filter(|name| name != home) {
+            stage.ok_at(&other, &["node", "cordon", &name]);
+        }
+
+        let refusal = stderr_of_failure(stage.at(&other, &["leave", "--node", home, "--yes"]));
+        assert!(refusal.contains("only copy of volume db/data.1"), "{refusal}");
+        assert!(!text(&stage.at(&other, &["node", "ls"]).stdout).contains("drain"));
+
+        let warning = stderr_of_success(stage.at(&other, &["leave", "--node", home, "--force"]));
+        assert!(warning.contains("volume db/data.1 is stranded"), "{warning}");
+    });
+}

@@ -1,0 +1,9 @@
+//! How requests reach apps: addresses, names, routes and TLS.
+
+mod acme;
+mod addresses;
+mod dns;
+pub(super) mod https;
+mod names;
+mod on_demand;
+mod routing;

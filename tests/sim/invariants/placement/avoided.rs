@@ -1,0 +1,65 @@
+//! An instance is placed on a quarantined node, or one where its process failed, only if no other
+//! node has room for it.
+
+use crate::invariants::{Invariant, placed, spec_of};
+use crate::world::{Fact, World};
+use nodectl::model::command::{Action, ChangeKind};
+use nodectl::model::ids::NodeId;
+
+#[derive(Default)]
+pub struct Avoided;
+
+impl Invariant for Avoided {
+    fn name(&self) -> &'static str {
+        "avoided"
+    }
+
+    fn check(&mut self, world: &World, fact: &Fact) -> Result<(), String> {
+        let Fact::Committed { index, before, after } = fact else { return Ok(()) };
+        let entry = &world.log.entries[*index as usize - 1];
+        let (Some(known), Action::Apply { changes, .. }) = (&entry.planned_from, &entry.command.action)
+        else {
+            return Ok(());
+        };
+
+        // The capacity in use on a node once the whole plan is carried out.
+        let used_on = |id: NodeId| {
+            let needs = changes.iter().filter_map(|change| match &change.kind {
+                ChangeKind::Place { app, process, release, node, .. } if *node == id => {
+                    Some(known.release(app, *release)?.spec.processes.get(process)?.need())
+                }
+                _ => None,
+            });
+            needs.fold(known.used_on(id), |used, need| used.saturating_add(need))
+        };
+
+        for instance in placed(before, after) {
+            // With `unique`, a node that has room may be no alternative.
+            if spec_of(after, instance).is_some_and(|spec| !spec.placement.max_per.is_empty()) {
+                continue;
+            }
+
+            // The plan was made between these two times, and an avoidance may expire in between.
+            let [earliest, latest] = [known.now, after.now]
+                .map(|now| known.suspects(now).avoided_by(&instance.app, &instance.process));
+            if !(earliest.contains_key(&instance.node) && latest.contains_key(&instance.node)) {
+                continue;
+            }
+
+            let better = known.nodes.values().find(|node| {
+                let has_capacity =
+                    node.capacity.saturating_sub(used_on(node.id)).covers(after.need_of(instance));
+                node.accepts_instances() && has_capacity && !earliest.contains_key(&node.id)
+            });
+            if let Some(node) = better {
+                return Err(format!(
+                    "{} went to an avoided node, though {} had room",
+                    instance.name(),
+                    node.name
+                ));
+            }
+        }
+
+        Ok(())
+    }
+}
