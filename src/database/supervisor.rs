@@ -3,7 +3,7 @@
 use crate::config::{self, Files};
 use crate::control::{self, Control};
 use crate::disk::Disk;
-use crate::layout::{Environment, Layout, read_secret, remove, replace_file, sync_dir};
+use crate::layout::{Environment, Layout, read_secret, remove, replace_file};
 use crate::link::Request;
 use crate::meter::Meter;
 use crate::parameters::{self, Context, Synced};
@@ -14,7 +14,7 @@ use crate::session::{self, within};
 use crate::status::{Job, JobKind, Sample, Shutdown, Status, Step, Survey, Timeline};
 use crate::stored::{Data, Stored};
 use crate::{Error, file_error, history, jobs, log, tls};
-use nodectl_base::clock;
+use nodectl_base::{clock, durable};
 use nodectl_model::database::manifest::REPLICATION_PASSWORD_FILE;
 use nodectl_model::database::protocol::{Directive, Role};
 use rustix::process::Signal;
@@ -284,8 +284,7 @@ impl Supervisor {
             fs::rename(&current, &aside).map_err(file_error("move", &current))?;
             log(format!("the previous data is kept in {}", aside.display()));
         }
-        fs::rename(&staging, &current).map_err(file_error("move", &staging))?;
-        sync_dir(&self.layout.volume)?;
+        durable::rename(&staging, &current).map_err(file_error("move", &staging))?;
 
         self.forget_above = None;
         self.store(Stored {

@@ -10,6 +10,7 @@ use super::types::{
     vote_from_wire, vote_to_wire,
 };
 use futures_util::{Stream, StreamExt};
+use nodectl_base::{background, durable};
 use nodectl_proto::v1;
 use nodectl_proto::v1::raft_server::{Raft, RaftServer};
 use openraft::error::{Fatal, RaftError};
@@ -229,8 +230,8 @@ async fn receive(
         return Err(malformed("the snapshot is not the one that was announced"));
     }
     file.sync_all().await.map_err(disk)?;
-    tokio::fs::rename(temporary, path).await.map_err(disk)?;
 
-    let dir = path.parent().unwrap_or(path);
-    tokio::fs::File::open(dir).await.map_err(disk)?.sync_all().await.map_err(disk)
+    let from = temporary.to_path_buf();
+    let to = path.to_path_buf();
+    background::blocking(move || durable::rename(from, to), std::io::Error::other).await.map_err(disk)
 }

@@ -3,7 +3,8 @@
 use super::super::error::{Doing, Error, Fault};
 use super::super::streams::Hashed;
 use super::super::writeback::Writeback;
-use super::{Pin, Store, sync_dir};
+use super::{Pin, Store};
+use nodectl_base::durable;
 use nodectl_model::ids::Digest;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -48,8 +49,7 @@ impl Store {
         let run = || -> Result<(), Fault> {
             let storing = || format!("store blob {digest}");
             File::open(path).doing(storing)?.sync_all().doing(storing)?;
-            fs::rename(path, self.blob_path(digest)).doing(storing)?;
-            sync_dir(&self.root().join("blobs/sha256"))
+            durable::rename(path, self.blob_path(digest)).doing(storing)
         };
         run().map(|()| pin).map_err(|fault| fault.into_error("the image store", self.root()))
     }

@@ -7,6 +7,7 @@
 //! the name so that it can be set on a full disk.
 
 use super::{Claim, RECORD, Volumes, folders, read_json, remove_all, write_json};
+use nodectl_base::durable;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::time::Timestamp;
 use std::fs::{self, File};
@@ -62,10 +63,9 @@ impl Volumes {
         let dir = self.folder(key);
         // The inode number makes the name unique within the trash.
         let number = fs::metadata(&dir)?.ino();
-        fs::rename(&dir, trash.join(format!("{kind}-{}-{number}{suffix}", now.unix_ms)))?;
+        durable::rename(&dir, trash.join(format!("{kind}-{}-{number}{suffix}", now.unix_ms)))?;
         let app = dir.parent().expect("it has an app");
         File::open(app)?.sync_all()?;
-        File::open(&trash)?.sync_all()?;
 
         // Remove the app and tenant directories if they are now empty.
         if fs::remove_dir(app).is_ok() {
@@ -137,8 +137,8 @@ impl Volumes {
 
         let app = directory.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(app)?;
-        fs::rename(&entry.dir, &directory)?;
-        for dir in [app, app.parent().expect("it has a tenant"), &self.root, &self.root.join(TRASH)] {
+        durable::rename(&entry.dir, &directory)?;
+        for dir in [app.parent().expect("it has a tenant"), &self.root, &self.root.join(TRASH)] {
             File::open(dir)?.sync_all()?;
         }
         Ok(())
@@ -173,8 +173,7 @@ impl Volumes {
         let dir = entry.dir.with_file_name(format!("{}{suffix}", name.trim_end_matches(PROTECTED)));
 
         if dir != entry.dir {
-            fs::rename(&entry.dir, &dir)?;
-            File::open(self.root.join(TRASH))?.sync_all()?;
+            durable::rename(&entry.dir, &dir)?;
         }
         Ok(TrashEntry { is_protected, dir, ..entry.clone() })
     }
@@ -199,8 +198,7 @@ impl Volumes {
 
         let trash = self.root.join(TRASH);
         let gone = trash.join(name.replacen(HELD, GONE, 1));
-        fs::rename(trash.join(name), &gone)?;
-        File::open(trash)?.sync_all()?;
+        durable::rename(trash.join(name), &gone)?;
         remove_all(&gone)
     }
 }
