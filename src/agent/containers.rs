@@ -23,9 +23,9 @@ use nodectl_base::background;
 pub use pause::VolumePause;
 #[doc(hidden)]
 pub use peers::Peers;
-#[doc(hidden)]
-pub use scratch::ScratchOutcome;
 pub(crate) use scratch::{Dump, Scratch};
+#[doc(hidden)]
+pub use scratch::{ScratchError, ScratchOutcome};
 pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};
@@ -502,7 +502,9 @@ impl Containers for Host {
         }
 
         self.await_lent_volumes(assignment).await?;
-        super::volumes::overrun::check_within_size(&self.volumes, assignment).await?;
+        super::volumes::overrun::check_within_size(&self.volumes, assignment)
+            .await
+            .map_err(|error| error.to_string())?;
         let (launch, mounting) = self.launch(assignment, attempt).await?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {

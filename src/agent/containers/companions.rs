@@ -1,6 +1,7 @@
 //! Runs the other services of a project beside the instance of a drill, which may need them to start.
 
-use super::{Scratch, ScratchOutcome};
+use super::{Scratch, ScratchError, ScratchOutcome};
+use nodectl_base::background::blocking;
 use nodectl_runtime::network::private;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ impl Scratch {
         mut self,
         mut others: Vec<Scratch>,
         cancel: &CancellationToken,
-    ) -> Result<ScratchOutcome, String> {
+    ) -> Result<ScratchOutcome, ScratchError> {
         if !others.is_empty() {
             self.connect(&mut others).await?;
         }
@@ -39,12 +40,11 @@ impl Scratch {
         tokio::join!(checked, futures_util::future::join_all(companions)).0
     }
 
-    async fn connect(&mut self, others: &mut [Scratch]) -> Result<(), String> {
+    async fn connect(&mut self, others: &mut [Scratch]) -> Result<(), ScratchError> {
         let count = others.len() + 1;
-        let ports = tokio::task::spawn_blocking(move || private::create(count))
+        let ports = blocking(move || private::create(count), std::io::Error::other)
             .await
-            .map_err(|error| error.to_string())?;
-        let ports = ports.map_err(|error| format!("could not create a private network: {error}"))?;
+            .map_err(|source| ScratchError::Io { operation: "create a private network", source })?;
 
         let mut all: Vec<&mut Scratch> = others.iter_mut().collect();
         all.insert(0, self);
@@ -65,7 +65,7 @@ impl Scratch {
         &self,
         health: &[AtomicBool],
         cancel: &CancellationToken,
-    ) -> Result<ScratchOutcome, String> {
+    ) -> Result<ScratchOutcome, ScratchError> {
         let mut healthy = await_healthy(health, health.len(), HEAD_START, cancel).await;
         loop {
             let outcome = self.host.run_scratch(self, None, cancel).await?;

@@ -75,6 +75,30 @@ impl ScratchOutcome {
     }
 }
 
+/// Why a scratch instance has no outcome. None of these says anything about the backup.
+#[derive(Debug, thiserror::Error)]
+pub enum ScratchError {
+    #[error("its process is not defined in its release")]
+    UndefinedProcess,
+    #[error("{0}")]
+    Prepare(String),
+    #[error("could not {operation}")]
+    Io { operation: &'static str, source: std::io::Error },
+    #[error("it was cancelled")]
+    Cancelled,
+    #[error("the node is stopping")]
+    NodeStopping,
+    #[error("the node stalled")]
+    NodeStalled,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("it was not healthy within {} (health.grace): {reason}", Span(self.grace))]
+struct Unhealthy {
+    grace: Duration,
+    reason: String,
+}
+
 impl Host {
     /// Starts the instance with its volumes, checks it and removes it. A companion has `is_healthy`, which is set once
     /// its check passes, and keeps running after that.
@@ -89,11 +113,11 @@ impl Host {
         scratch: &Scratch,
         is_healthy: Option<&AtomicBool>,
         cancel: &CancellationToken,
-    ) -> Result<ScratchOutcome, String> {
+    ) -> Result<ScratchOutcome, ScratchError> {
         let Scratch { name, assignment, volumes, dumps, secrets, port, peers, .. } = scratch;
         let began = Instant::now();
         let process = &with_secret_check(assignment, secrets)?;
-        let mut launch = self.prepare_task(assignment).await?;
+        let mut launch = self.prepare_task(assignment).await.map_err(ScratchError::Prepare)?;
         launch.mounts.extend(volumes.iter().cloned());
         launch.hosts.push((OWN_ADDRESS, launch.hostname.clone()));
         for (address, _) in launch.hosts.iter_mut().filter(|(address, _)| *address == OWN_ADDRESS) {
@@ -103,7 +127,7 @@ impl Host {
 
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
-            return Err("the node is stopping".into());
+            return Err(ScratchError::NodeStopping);
         }
         let launch = Launch {
             instance: InstanceId(clock::random_u64() | TASK_BIT),
@@ -131,10 +155,10 @@ impl Host {
         };
         let result = tokio::select! {
             biased;
-            () = cancel.cancelled() => Err("it was cancelled".to_owned()),
-            () = self.closing.cancelled() => Err("the node is stopping".to_owned()),
+            () = cancel.cancelled() => Err(ScratchError::Cancelled),
+            () = self.closing.cancelled() => Err(ScratchError::NodeStopping),
             exit = hold_lease(&container) => match exit {
-                nodectl_runtime::Exit::Unconfirmed => Err("the node stalled".to_owned()),
+                nodectl_runtime::Exit::Unconfirmed => Err(ScratchError::NodeStalled),
                 exit => Ok(ScratchOutcome::failed(format!("it did not keep running: {}", exit_of(exit)))),
             },
             outcome = checks => Ok(outcome),
@@ -162,7 +186,7 @@ impl Host {
         began: Instant,
     ) -> ScratchOutcome {
         if let Err(failure) = wait_until_healthy(container, process, address).await {
-            return ScratchOutcome::failed(failure);
+            return ScratchOutcome::failed(failure.to_string());
         }
         let mut outcome = ScratchOutcome { start_time: began.elapsed(), ..ScratchOutcome::default() };
         if process.health.check == Check::Tcp {
@@ -189,8 +213,8 @@ impl Host {
 }
 
 /// The process, with the secrets in the arguments of its health check.
-fn with_secret_check(assignment: &Assignment, secrets: &Given) -> Result<ProcessSpec, String> {
-    let mut process = assignment.process().ok_or("its process is not defined in its release")?.clone();
+fn with_secret_check(assignment: &Assignment, secrets: &Given) -> Result<ProcessSpec, ScratchError> {
+    let mut process = assignment.process().ok_or(ScratchError::UndefinedProcess)?.clone();
     if let Check::Command { command } = &mut process.health.check {
         *command = with_secrets(command, secrets);
     }
@@ -241,15 +265,16 @@ async fn wait_until_healthy(
     container: &Container,
     process: &ProcessSpec,
     address: Ipv4Addr,
-) -> Result<(), String> {
-    let (health, began) = (&process.health, Instant::now());
+) -> Result<(), Unhealthy> {
+    let health = &process.health;
+    let began = Instant::now();
     loop {
         let reason = match probe(container, process, address).await {
             Answer::Well | Answer::Degraded(_) => return Ok(()),
             Answer::Maintenance(reason) | Answer::Unwell(reason) | Answer::Failed(reason) => reason,
         };
         if began.elapsed() >= health.grace {
-            return Err(format!("it was not healthy within {} (health.grace): {reason}", Span(health.grace)));
+            return Err(Unhealthy { grace: health.grace, reason });
         }
 
         // Often at first, so that a quick start is timed well.

@@ -2,7 +2,7 @@
 
 use super::executor::to_run;
 use super::run::SentSecrets;
-use crate::containers::{Dump, Host, Scratch, ScratchOutcome};
+use crate::containers::{Dump, Host, Scratch, ScratchError, ScratchOutcome};
 use nodectl_model::app::volume::Source;
 use nodectl_model::task::Task;
 use nodectl_proto::v1;
@@ -26,7 +26,7 @@ pub async fn run_drill(
     dumps: BTreeMap<String, &'static str>,
     companions: Vec<v1::DrillCompanion>,
     cancel: CancellationToken,
-) -> Result<ScratchOutcome, String> {
+) -> Result<ScratchOutcome, ScratchError> {
     let main = prepare(containers.clone(), task, (drill, slot), &dumps, &BTreeMap::new())?;
     let mut others = Vec::new();
     for v1::DrillCompanion { process, volumes } in companions {
@@ -48,12 +48,12 @@ fn prepare(
     (drill, slot): (u32, u32),
     dumps: &BTreeMap<String, &'static str>,
     scratch_names: &BTreeMap<String, String>,
-) -> Result<Scratch, String> {
+) -> Result<Scratch, ScratchError> {
     let record = Task { id: task.id.clone(), ..Task::default() };
-    let mut run = to_run(task).map_err(|failure| failure.0)?;
+    let mut run = to_run(task).map_err(|failure| ScratchError::Prepare(failure.0))?;
 
     let spec = Arc::make_mut(&mut Arc::make_mut(&mut run.release).spec);
-    let process = spec.processes.get_mut(&run.process).ok_or("its process is not defined in its release")?;
+    let process = spec.processes.get_mut(&run.process).ok_or(ScratchError::UndefinedProcess)?;
     // A host path leads to production even when it is read-only, since it may hold a socket.
     process.mounts.retain(|mount| !matches!(mount.source, Source::Host { .. }));
     process.env.insert("NODECTL_DRILL".into(), "1".into());
@@ -66,10 +66,11 @@ fn prepare(
             containers
                 .volumes()
                 .share_scratch(drill, scratch_name)
-                .map_err(|error| format!("could not share a scratch volume: {error}"))?;
+                .map_err(|source| ScratchError::Io { operation: "share a scratch volume", source })?;
         }
         let folder = containers.volumes().scratch_folder(drill, scratch_name);
-        let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
+        let folder =
+            folder.map_err(|source| ScratchError::Io { operation: "create a scratch volume", source })?;
         let source = MountSource::Volume { folder };
         volumes.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
         restored_dumps.extend(dumps.get(name).map(|file| Dump {

@@ -15,6 +15,13 @@ use std::fmt;
 /// A disk is nearly full at this fraction of the threshold of pressure: 1.5 %, and at most 500 MB.
 const NEARLY_FULL_DIVISOR: u64 = 10;
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}; raise the size, free disk space, or stop the app and delete files with `nodectl run --volumes`"
+)]
+pub(crate) struct StartRefused(Overrun);
+
+#[derive(Debug)]
 struct Overrun {
     volume: VolumeKey,
     size_bytes: u64,
@@ -50,11 +57,12 @@ pub(super) async fn stop_largest(host: &Host, view: &Assignments) {
 }
 
 /// Refuses to start an instance that would go on filling the disk.
-pub(crate) async fn check_within_size(volumes: &Volumes, assignment: &Assignment) -> Result<(), String> {
+pub(crate) async fn check_within_size(
+    volumes: &Volumes,
+    assignment: &Assignment,
+) -> Result<(), StartRefused> {
     match find(volumes, assignment).await {
-        Some(overrun) => Err(format!(
-            "{overrun}; raise the size, free disk space, or stop the app and delete files with `nodectl run --volumes`"
-        )),
+        Some(overrun) => Err(StartRefused(overrun)),
         None => Ok(()),
     }
 }

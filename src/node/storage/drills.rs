@@ -120,7 +120,7 @@ impl Drills {
         });
 
         let outcome = outcome.await.map_err(|error| HostError::Failed(error.to_string()))?;
-        let outcome = outcome.map_err(HostError::Unable)?;
+        let outcome = outcome.map_err(|error| HostError::Unable(nodectl_base::errors::chain(&error)))?;
         Ok(v1::NodeDrillReply {
             failure: outcome.failure.unwrap_or_default(),
             output: outcome.output,

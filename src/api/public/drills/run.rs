@@ -1,7 +1,7 @@
 //! Places one drill, and has its node run it.
 
 use super::notes;
-use crate::{Api, MESSAGE_BYTES_MAX};
+use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use nodectl_agent::task::Run;
 use nodectl_controller::backups::Access;
 use nodectl_controller::drills::Driller;
@@ -45,7 +45,7 @@ impl Driller for Api {
         let is_disturbed =
             companions.iter().chain([target]).any(|it| self.has_job_on_repositories(&state, it));
         let drill = match result {
-            Err(message) => Drill { verdict: Verdict::NotRun, message, ..Drill::default() },
+            Err(fault) => Drill { verdict: Verdict::NotRun, message: fault.to_string(), ..Drill::default() },
             // A restore takes no lock, so a prune can delete a file that it was about to read.
             Ok((_, reply)) if reply.restore_ms == 0 && is_disturbed => {
                 let message = "another job changed the repository during the restore".into();
@@ -82,7 +82,7 @@ impl Api {
         state: &ClusterState,
         target: &DrillTarget,
         companions: &[DrillTarget],
-    ) -> Result<(String, v1::NodeDrillReply), String> {
+    ) -> Result<(String, v1::NodeDrillReply), Fault> {
         let memory_bytes: u64 =
             companions.iter().chain([target]).map(|it| it.spec().need().memory_bytes).sum();
         let work = Box::pin(self.drill_on_some_node(state, target, companions, memory_bytes));
@@ -102,9 +102,9 @@ impl Api {
         target: &DrillTarget,
         companions: &[DrillTarget],
         memory_bytes: u64,
-    ) -> Result<(String, v1::NodeDrillReply), String> {
+    ) -> Result<(String, v1::NodeDrillReply), Fault> {
         let request = self.drill_request(state, target, companions)?;
-        let image = self.host.image(&target.release.image).await.map_err(|error| error.to_string())?;
+        let image = self.host.image(&target.release.image).await?;
         let mut needs = Requirements {
             memory_bytes,
             placement: Some(target.spec().placement.clone()),
@@ -119,7 +119,7 @@ impl Api {
         while reasons.len() < ATTEMPTS_MAX {
             let node = match task::place(state, &needs) {
                 Ok(node) => node,
-                Err(reason) if reasons.is_empty() => return Err(reason),
+                Err(reason) if reasons.is_empty() => return Err(Fault::Unavailable(reason)),
                 Err(_) => break,
             };
 
@@ -135,7 +135,7 @@ impl Api {
             needs.unreachable.push(node);
         }
 
-        Err(reasons.join("; "))
+        Err(Fault::Unavailable(reasons.join("; ")))
     }
 
     /// Whether the leader has worked on one of the target's repositories since the state `before`.
@@ -153,9 +153,12 @@ impl Api {
         state: &ClusterState,
         target: &DrillTarget,
         companions: &[DrillTarget],
-    ) -> Result<v1::NodeDrillRequest, String> {
-        let vault = self.vault.as_ref().ok_or("this node cannot decrypt secrets")?;
-        let access = Access::open(state, vault).map_err(|failure| failure.message)?;
+    ) -> Result<v1::NodeDrillRequest, Fault> {
+        let vault = self
+            .vault
+            .as_ref()
+            .ok_or_else(|| Fault::Unavailable("this node cannot decrypt secrets".into()))?;
+        let access = Access::open(state, vault).map_err(|failure| Fault::Unavailable(failure.message))?;
         // Two apps may use the same name for different volumes.
         let scratch_name = |key: &VolumeKey| match target.volumes.iter().any(|(record, _)| record.key == *key)
         {
@@ -204,12 +207,12 @@ impl Api {
         node: NodeId,
         images: &[&Digest],
         request: v1::NodeDrillRequest,
-    ) -> Result<v1::NodeDrillReply, String> {
+    ) -> Result<v1::NodeDrillReply, Fault> {
         for image in images {
-            self.host.prefetch_image(image, node).await.map_err(|error| error.to_string())?;
+            self.host.prefetch_image(image, node).await?;
         }
         let Some(dialer) = self.dialer.as_ref().filter(|_| self.node != Some(node)) else {
-            return self.host.run_drill(request).await.map_err(|error| error.to_string());
+            return self.host.run_drill(request).await.map_err(Fault::from);
         };
 
         // There is no deadline, since the time depends on the volumes' size. Keepalive pings detect a dead node.
@@ -217,8 +220,8 @@ impl Api {
             NodeDrillsClient::new(dialer.channel(node)).max_encoding_message_size(MESSAGE_BYTES_MAX);
         peer.run(request).await.map(tonic::Response::into_inner).map_err(|status| {
             match std::error::Error::source(&status) {
-                Some(_) => "the connection to it was lost".to_owned(),
-                None => status.message().to_owned(),
+                Some(_) => Fault::Unavailable("the connection to it was lost".into()),
+                None => Fault::Unavailable(status.message().to_owned()),
             }
         })
     }

@@ -29,19 +29,19 @@ impl Api {
         app: &AppKey,
         description: String,
         memory_bytes: u64,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
+        work: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
         let quota = self.store.view().state.tenant(&app.tenant).quota;
         if quota.memory_bytes.or(quota.instances).is_none() {
             return work.await;
         }
 
-        let mut held =
-            self.reserve(app, description, memory_bytes).await.map_err(|fault| fault.to_string())?;
-        let result = held.session.cancel.run_until_cancelled(work).await.ok_or("it was cancelled")?;
+        let mut held = self.reserve(app, description, memory_bytes).await?;
+        let result = held.session.cancel.run_until_cancelled(work).await;
+        let result = result.ok_or_else(|| Fault::Unavailable("it was cancelled".into()))?;
         let outcome = match &result {
             Ok(_) => Outcome::new(State::Succeeded, ""),
-            Err(reason) => Outcome::new(State::Failed, reason),
+            Err(fault) => Outcome::new(State::Failed, fault.to_string()),
         };
 
         // The caller's next piece of work may need the room.

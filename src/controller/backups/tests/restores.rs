@@ -59,8 +59,13 @@ fn a_restore_that_would_leave_the_instance_without_a_place_is_refused() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();
     let node = cluster.home("data");
-    let (cordoned, draining) = (Some(true), None);
-    cluster.act(Action::SetNodeMode { node, cordoned, draining, drain_deadline: None, drain_parallel: None });
+    cluster.act(Action::SetNodeMode {
+        node,
+        cordoned: Some(true),
+        draining: None,
+        drain_deadline: None,
+        drain_parallel: None,
+    });
 
     assert!(cluster.plan_restore("data").unwrap_err().contains("cordoned"));
 }
