@@ -49,10 +49,6 @@ pub fn confine(root: &Path, relative: impl AsRef<Path>) -> io::Result<PathBuf> {
 
 /// Reads a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes))
@@ -61,11 +57,21 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("{} is larger than 1 MiB", path.display())));
     }
 
-    Ok(match &bytes[..] {
+    Ok(decode_text(&bytes))
+}
+
+/// Decodes as [`read_text`] does. Invalid sequences become U+FFFD.
+#[doc(hidden)]
+pub fn decode_text(bytes: &[u8]) -> String {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+
+    match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         bytes => String::from_utf8_lossy(bytes).into_owned(),
-    })
+    }
 }
 
 impl Context {
@@ -216,6 +222,13 @@ mod tests {
         assert_eq!(confine(&root, "../link").unwrap(), root.join("web"));
         assert_eq!(confine(&root, ".").unwrap(), root);
         assert!(confine(&root, "..").is_err());
+    }
+
+    #[test]
+    fn a_byte_order_mark_selects_utf16() {
+        assert_eq!(decode_text(b"\xff\xfew\x00\xe9\x00"), "wé");
+        assert_eq!(decode_text(b"\xfe\xff\x00w\x00\xe9"), "wé");
+        assert_eq!(decode_text(b"w\xc3\xa9"), "wé");
     }
 
     #[test]

@@ -10,6 +10,7 @@ const YAML_TOKENS_MAX: usize = 1000;
 
 /// Parses `name: command` lines. Names are converted to DNS labels.
 pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>> {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut processes = BTreeMap::new();
     for (line, number) in text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..) {
         if line.is_empty() || line.starts_with('#') || line == "---" {
@@ -56,6 +57,12 @@ mod tests {
         let parsed = parse("\u{feff}# app\r\nweb:gunicorn app:app \r\n\r\nSlow_Jobs : a && b").unwrap();
         assert_eq!(format!("{parsed:?}"), r#"{"slow-jobs": "a && b", "web": "gunicorn app:app"}"#);
         assert!(parse("web: a\nnpm start").unwrap_err().0.starts_with("Procfile:2: expected NAME"));
+    }
+
+    #[test]
+    fn a_carriage_return_ends_a_line() {
+        let parsed = parse("web: serve\rworker: work\r").unwrap();
+        assert_eq!(format!("{parsed:?}"), r#"{"web": "serve", "worker": "work"}"#);
     }
 
     #[test]

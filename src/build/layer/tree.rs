@@ -82,7 +82,7 @@ impl Tree {
         if node.metadata.len() > TEXT_BYTES_MAX {
             fail!("{path} is larger than 4 MiB");
         }
-        Ok(String::from_utf8_lossy(&fs::read(node.path)?).into_owned())
+        Ok(nodectl_project::source::decode_text(&fs::read(node.path)?))
     }
 
     /// Returns the paths that match a pattern, with links followed.
