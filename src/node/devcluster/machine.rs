@@ -22,6 +22,8 @@ pub const SWITCH: &str = "ndctl-stage";
 pub const PREFIX_LEN: u8 = 24;
 /// Processes that take longer to exit are stuck in the kernel.
 const END_WITHIN: Duration = Duration::from_secs(10);
+/// By then, a machine's shims are dead and cannot record the exits of their containers.
+const THAW_AFTER: Duration = Duration::from_secs(1);
 
 /// A machine's power state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,6 +249,10 @@ impl Machine {
     }
 
     async fn wait_until_off(&self, mut power: Power) -> anyhow::Result<()> {
+        // On cgroup v1, PID 1 waits for a paused container, whose pause helper has died with the machine.
+        if tokio::time::timeout(THAW_AFTER, closed(&mut power.ended)).await.is_err() {
+            sweep_cgroups(&self.data_dir)?;
+        }
         tokio::time::timeout(END_WITHIN, closed(&mut power.ended))
             .await
             .with_context(|| format!("processes of {} do not end", self.name))?;

@@ -168,6 +168,10 @@ impl CgroupPath {
             // SAFETY: plain integers; the pid was in our group a moment ago and is positive.
             unsafe { libc::kill(pid, libc::SIGKILL) };
         }
+        // On v1, a frozen process does not exit until it is thawed.
+        if self.layout == Layout::V1 && !kept.contains(&self.file("freezer", "")) {
+            self.thaw();
+        }
     }
 
     /// Kills the cgroup's processes and removes it from every hierarchy; idempotent.

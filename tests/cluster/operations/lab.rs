@@ -107,11 +107,25 @@ impl Drop for Lab {
     /// Control groups outlive a power cut, because the hosts share this kernel.
     fn drop(&mut self) {
         for data in fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
-            let identity = fs::read_to_string(data.path().join("identity")).unwrap_or_default();
-            if let Some(tag) = identity.lines().find_map(|line| line.strip_prefix("node ")?.get(..6)) {
-                remove_cgroups(Path::new("/sys/fs/cgroup"), &format!("nodectl-{tag}"));
+            if let Some(name) = cgroup_name(&data.path()) {
+                remove_cgroups(Path::new("/sys/fs/cgroup"), &name);
             }
         }
+    }
+}
+
+fn cgroup_name(data: &Path) -> Option<String> {
+    let identity = fs::read_to_string(data.join("identity")).ok()?;
+    let tag = identity.lines().find_map(|line| line.strip_prefix("node ")?.get(..6))?;
+    Some(format!("nodectl-{tag}"))
+}
+
+/// On cgroup v1, a paused container does not die until it is thawed.
+fn thaw_containers(data: &Path) {
+    let Some(name) = cgroup_name(data) else { return };
+    let groups = fs::read_dir(Path::new("/sys/fs/cgroup/freezer").join(name));
+    for group in groups.into_iter().flatten().flatten() {
+        let _ = fs::write(group.path().join("freezer.state"), "THAWED");
     }
 }
 
@@ -271,6 +285,9 @@ impl Drop for Host<'_> {
         let _ = Command::new("ip").args(["link", "del", &format!("v{}", self.number)]).output();
         signal(self.init, libc::SIGKILL);
         let _ = self.node.as_mut().map(Child::wait);
-        let _ = self.parent.wait();
+        while matches!(self.parent.try_wait(), Ok(None)) {
+            thaw_containers(&self.data());
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
     }
 }
