@@ -1,9 +1,9 @@
-//! Finds the ports that a container listens on, to explain a refused health check.
+//! Finds the ports that a container listens on, to check a port without connecting and to explain a refusal.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -27,6 +27,11 @@ impl Listeners {
     /// Whether other containers can connect to another port than `port`.
     pub(super) async fn has_other_port(&self, pid: i32, port: u16) -> bool {
         self.sockets(pid).await.iter().any(|socket| !socket.ip().is_loopback() && socket.port() != port)
+    }
+
+    /// Whether `port` is known to be open on every IPv4 address. A socket on `[::]` may accept only IPv6.
+    pub(super) async fn is_open(&self, pid: i32, port: u16) -> bool {
+        self.sockets(pid).await.contains(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
     }
 
     async fn sockets(&self, pid: i32) -> BTreeSet<SocketAddr> {
@@ -81,4 +86,21 @@ fn parse(line: &str) -> Option<SocketAddr> {
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
     };
     Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_port_on_every_ipv4_address_is_known_to_be_open() {
+        let sockets: [SocketAddr; 3] =
+            ["0.0.0.0:3306", "127.0.0.1:6379", "[::]:8080"].map(|text| text.parse().unwrap());
+        let never_stale = Instant::now() + Duration::from_secs(3600);
+        let listeners = Listeners(Mutex::new(Some((never_stale, BTreeSet::from(sockets)))));
+
+        for (port, is_open) in [(3306, true), (6379, false), (8080, false), (80, false)] {
+            assert_eq!(listeners.is_open(0, port).await, is_open, "port {port}");
+        }
+    }
 }

@@ -25,22 +25,27 @@ impl Host {
         };
         let answer = match (&health.check, address) {
             (Check::Command { command }, _) => {
-                let container = self.get(instance, attempt).map(|watched| watched.container);
-                let Some(container) = container.filter(|container| container.state() == State::Running)
-                else {
+                let watched = self.get(instance, attempt);
+                let Some(watched) = watched.filter(|it| it.container.state() == State::Running) else {
                     return Answer::Failed("it is not running".into());
                 };
                 let has_secret = command.iter().any(|word| word.starts_with("${secret:"));
                 let secrets = self.secrets.as_ref().filter(|_| has_secret);
                 let given = secrets.and_then(|secrets| secrets.of(instance)).unwrap_or_default();
                 let spec = ExecSpec { command: with_secrets(command, &given), ..ExecSpec::default() };
-                let answer = match check::command(&container, spec, timeout).await {
+                let answer = match check::command(&watched.container, spec, timeout).await {
                     answer if answer.is_timeout() => answer,
                     Answer::Failed(reason) => Answer::Failed(hide(vec![reason], &given).concat()),
                     answer => answer,
                 };
                 match address.filter(|_| health.target.port.is_some() && answer.serves()) {
-                    Some(address) => check::tcp(address, timeout).await,
+                    // MariaDB logs a warning for each connection that does not log in.
+                    Some(address) => {
+                        match watched.listeners.is_open(watched.container.pid(), address.port()).await {
+                            true => Ok(answer),
+                            false => check::tcp(address, timeout).await,
+                        }
+                    }
                     None => Ok(answer),
                 }
             }
