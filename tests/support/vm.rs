@@ -28,7 +28,7 @@ use initramfs::Initramfs;
 use tempfile::TempDir;
 
 /// Modules from Debian's package, provided as files for the kernel to load on demand.
-const AVAILABLE_MODULES: [&str; 34] = [
+const AVAILABLE_MODULES: [&str; 35] = [
     "overlay",
     "fuse",
     "veth",
@@ -45,6 +45,7 @@ const AVAILABLE_MODULES: [&str; 34] = [
     "nft_chain_nat",
     "nft_reject",
     "nft_reject_inet",
+    "nft_reject_ipv4",
     "nft_reject_bridge",
     "nft_meta_bridge",
     "nft_limit",

@@ -68,6 +68,17 @@ pub struct Steering {
     pub datagrams: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// The address of a database's role, and a member that does not have the role. Such connections are reset.
     pub deposed: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// The addresses of projects' services whose only instance is on this node but has no container. The proxy would
+    /// accept a connection before the service listens, and hide the caller's address for as long as it lasts.
+    pub absent: BTreeMap<Ipv4Addr, Absence>,
+}
+
+/// The answer to a new connection while its service has no container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// The SYN is dropped, so the caller repeats it.
+    Wait,
+    Refuse,
 }
 
 impl DirectRules {
@@ -122,7 +133,37 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
         }
     }
 
+    for (key, app) in &table.internal {
+        let Some(answer) = absence(table, key, app, containers) else { continue };
+        for (steering, caller) in paths.callers.values_mut().zip(containers.values()) {
+            if app.callers.check(&caller.identity, key).is_ok() {
+                steering.absent.insert(instances::address_of(app.number, SERVICE_INDEX), answer);
+            }
+        }
+    }
+
     paths
+}
+
+/// `None` unless the app's address in its project lacks only a container to be steered. A connection waits if it
+/// would have waited in the proxy.
+fn absence(table: &RoutingTable, key: &AppKey, app: &Internal, containers: &Containers) -> Option<Absence> {
+    let process = &app.project.as_ref()?.process;
+    let mut wanted = app.slots.values().filter(|slot| slot.is_wanted && slot.process == *process);
+    let (instance, node) = wanted.next()?.instance?;
+    let is_absent = wanted.next().is_none()
+        && table.node == Some(node)
+        && containers.values().all(|container| container.identity.instance != Some(instance));
+    if !is_absent || app.direct.as_ref()?.proxied.contains(process) {
+        return None;
+    }
+
+    match table.services.get(&ProcessKey { app: key.clone(), process: process.clone() }) {
+        Some(service) if service.on_demand || service.chosen.is_some() || !service.shares.is_empty() => None,
+        Some(service) if service.backends.iter().any(|backend| backend.instance != instance) => None,
+        Some(service) if service.expected || !service.backends.is_empty() => Some(Absence::Wait),
+        _ => Some(Absence::Refuse),
+    }
 }
 
 /// Whether the table shows feature level 5. A table without apps does not.

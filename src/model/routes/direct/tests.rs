@@ -60,8 +60,8 @@ impl Node {
     }
 
     fn plan(&self, previous: &Paths) -> Paths {
-        let app = self.containers[&DB].app().unwrap();
-        let mut table = RoutingTable::default();
+        let app = container("db", 7).app().unwrap();
+        let mut table = RoutingTable { node: Some(NodeId(1)), ..RoutingTable::default() };
         table.internal.insert(app.clone(), self.app.clone());
         table.services.insert(ProcessKey { app, process: process() }, self.service.clone());
         plan(&table, &self.containers, previous)
@@ -99,6 +99,35 @@ fn a_destination_is_steered_only_if_the_proxy_has_no_choice() {
             members.contains_key(&INSTANCE),
         ];
         assert_eq!(found, expected, "{name}");
+    }
+}
+
+#[test]
+fn a_local_service_without_a_container_does_not_go_to_the_proxy() {
+    let cases: [(&str, Change, Option<Absence>); 9] = [
+        ("starts", |_| {}, Some(Absence::Wait)),
+        ("keeps failing", |it| it.service.expected = false, Some(Absence::Refuse)),
+        ("has a container", |it| _ = it.containers.insert(DB, container("db", 7)), None),
+        ("another is ready", |it| it.service.backends.push(backend(8, BackendLocation::On(NodeId(2)))), None),
+        (
+            "on another node",
+            |it| {
+                Arc::make_mut(&mut it.app.slots).get_mut(&5).unwrap().instance =
+                    Some((InstanceId(7), NodeId(2)))
+            },
+            None,
+        ),
+        ("sleeps", |it| it.service.on_demand = true, None),
+        ("database", |it| it.service.chosen = Some(Vec::new()), None),
+        ("denied", |it| it.app.callers.declared_only = true, None),
+        ("level 4", |it| it.app.direct = None, None),
+    ];
+    for (name, change, expected) in cases {
+        let mut node = Node::new();
+        node.containers.remove(&DB);
+        node.service = Service { expected: true, ..Service::default() };
+        change(&mut node);
+        assert_eq!(node.steering().absent.get(&IN_PROJECT).copied(), expected, "{name}");
     }
 }
 

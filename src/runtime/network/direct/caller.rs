@@ -12,7 +12,7 @@ use crate::network::nft::{Base, Batch, Chain, Elements, Family, Hook, Map};
 use crate::network::rule::{RST, Rule, SYN, place_key};
 use crate::network::rules::IPV4_DESTINATION;
 use crate::network::subnet::Subnet;
-use nodectl_model::routes::direct::Steering;
+use nodectl_model::routes::direct::{Absence, Steering};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -26,6 +26,8 @@ const SERVICES: Map = Map { name: "services", key_types: PLACE, value_types: PLA
 const AWAITED: Map = Map { name: "awaited", key_types: PLACE, value_types: &[] };
 const MEMBERS: Map = Map { name: "members", key_types: &[Map::ADDRESS], value_types: &[Map::ADDRESS] };
 const DATAGRAMS: Map = Map { name: "datagrams", ..MEMBERS };
+const HELD: Map = Map { name: "held", key_types: &[Map::ADDRESS], value_types: &[] };
+const REFUSED: Map = Map { name: "refused", ..HELD };
 
 /// One container's tables. Drop it after an error, which ends its steering.
 #[derive(Debug)]
@@ -50,7 +52,8 @@ impl Caller {
     /// A container that `is_called` needs tables too. If tracking began in the middle of an incoming connection, that
     /// could look like an outgoing one, and be reset.
     pub fn steer(&mut self, new: &Steering, is_called: bool) -> io::Result<()> {
-        if self.written.as_ref().map_or(new.callees.is_empty() && !is_called, |old| old == new) {
+        let needs_tables = is_called || !new.callees.is_empty() || !new.absent.is_empty();
+        if self.written.as_ref().map_or(!needs_tables, |old| old == new) {
             return Ok(());
         }
         if self.written.is_none() {
@@ -62,6 +65,8 @@ impl Caller {
         batch.update(SERVICES, &services(&old), &services(new));
         batch.update(AWAITED, &awaited(&old), &awaited(new));
         batch.update(MEMBERS, &addresses(&old.members), &addresses(&new.members));
+        batch.update(HELD, &absent(&old, Absence::Wait), &absent(new, Absence::Wait));
+        batch.update(REFUSED, &absent(&old, Absence::Refuse), &absent(new, Absence::Refuse));
         batch.commit(&mut self.socket)?;
 
         let mut batch = Batch::new(Family::Ipv4, KEEP);
@@ -128,14 +133,17 @@ impl Caller {
 
         let mut steer = Batch::new(Family::Ipv4, STEER);
         steer.recreate_owned();
-        for map in [SERVICES, AWAITED, MEMBERS] {
+        for map in [SERVICES, AWAITED, MEMBERS, HELD, REFUSED] {
             steer.add_map(map);
         }
+        let tcp = || Rule::new().transport_is(Proto::Tcp.number());
         let translations = vec![
             // A connection that is older than the tables stays in the proxy.
             Rule::new().tcp_flags_are_not(SYN, SYN).accept(),
-            Rule::new().transport_is(Proto::Tcp.number()).lead_by_place(IPV4_DESTINATION, SERVICES.name),
+            tcp().lead_by_place(IPV4_DESTINATION, SERVICES.name),
             Rule::new().lead_by_address(IPV4_DESTINATION, MEMBERS.name),
+            tcp().address_in_set(IPV4_DESTINATION, HELD.name).drop(),
+            tcp().address_in_set(IPV4_DESTINATION, REFUSED.name).reset(),
         ];
         steer.add_chain(&nat(-100, translations));
 
@@ -155,6 +163,11 @@ fn services(steering: &Steering) -> Elements {
 
 fn awaited(steering: &Steering) -> Elements {
     steering.awaited.iter().map(|service| (place(service), Vec::new())).collect()
+}
+
+fn absent(steering: &Steering, answer: Absence) -> Elements {
+    let matching = steering.absent.iter().filter(|(_, absence)| **absence == answer);
+    matching.map(|(address, _)| (address.octets().to_vec(), Vec::new())).collect()
 }
 
 fn addresses(map: &BTreeMap<Ipv4Addr, Ipv4Addr>) -> Elements {

@@ -1,7 +1,7 @@
 //! The direct path from the first container to the second. A listener at the gateway stands for the proxy.
 
 use super::*;
-use nodectl_model::routes::direct::Steering;
+use nodectl_model::routes::direct::{Absence, Steering};
 use std::io::ErrorKind;
 
 const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(240, 209, 0, 7), 6000);
@@ -151,6 +151,30 @@ fn a_service_that_refuses_before_it_is_withdrawn_is_waited_for() {
 
     scene.steer(|steering| steering.services.clear());
     assert_carries(&[client.into(), accept(&proxy)]);
+}
+
+#[test]
+fn a_connection_that_waited_for_a_container_is_direct() {
+    let Some((scene, server, _proxy)) = scene() else { return };
+    let connect_during = |absence: Absence, timeout: Duration| {
+        scene.steer(|steering| {
+            *steering = Steering { absent: [(MEMBER, absence)].into(), ..Steering::default() }
+        });
+        let client = scene.containers[0]
+            .0
+            .run(|| socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None))
+            .unwrap();
+        let error = client.connect_timeout(&SocketAddrV4::new(MEMBER, 5432).into(), timeout).unwrap_err();
+        (client, error.kind())
+    };
+    assert_eq!(connect_during(Absence::Refuse, TIMEOUT).1, ErrorKind::ConnectionRefused);
+    let (client, pending) = connect_during(Absence::Wait, Duration::from_millis(100));
+    assert_eq!(pending, ErrorKind::TimedOut);
+
+    scene.steer(|_| {});
+    let far = accept(&server);
+    assert_eq!(far.peer_addr().unwrap().ip(), scene.address(0));
+    assert_carries(&[client.into(), far]);
 }
 
 #[test]
