@@ -63,7 +63,7 @@ impl Instances {
         context.network.sweep(&in_use).await?;
         for found in &adopted {
             if let Some(container) = containers.running(found.instance) {
-                context.direct.adopt(&container).await;
+                context.direct.adopt(&container);
             }
         }
         Ok(Self { runtime, containers, leases, adopted, exits })

@@ -11,17 +11,20 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Time for a stopping service to accept the connections that the kernel has already completed.
 const ACCEPT_TIME: Duration = Duration::from_millis(250);
+/// Without a quorum, the first table follows the timeout for the node's reports.
+const FIRST_TABLE_TIMEOUT: Duration = super::REPORTS_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 type Tables = watch::Receiver<Option<Arc<RoutingTable>>>;
 
 pub(crate) struct DirectPaths {
     network: Arc<Network>,
     tables: Tables,
+    first_table: FirstTable,
     /// By the runtime's key.
     attached: Mutex<BTreeMap<String, Attached>>,
     /// Locked during an update, so that updates stay in order.
@@ -43,11 +46,30 @@ struct Written {
     inputs: Option<(Arc<RoutingTable>, Containers)>,
 }
 
+/// Delays new containers until a starting node has a routing table. Before that they would have no internal names, no
+/// direct paths and no IPv6.
+#[derive(Default)]
+struct FirstTable(OnceCell<()>);
+
+impl FirstTable {
+    /// Times out only once, because a node whose state is behind its proxy's may publish no table for a long time.
+    async fn wait(&self, mut tables: Tables, limit: Duration) {
+        let arrival = || async move {
+            let published = async { tables.wait_for(Option::is_some).await.is_ok() };
+            if tokio::time::timeout(limit, published).await.is_err() {
+                tracing::warn!("starting containers before the first routing table");
+            }
+        };
+        self.0.get_or_init(arrival).await;
+    }
+}
+
 impl DirectPaths {
     pub fn new(network: Arc<Network>, tables: Tables) -> Self {
         Self {
             network,
             tables,
+            first_table: FirstTable::default(),
             attached: Mutex::default(),
             written: Default::default(),
             failed: Notify::new(),
@@ -63,17 +85,16 @@ impl DirectPaths {
 
     /// Returns once the container has its paths, because its first connections may last as long as it does.
     pub async fn identify(&self, key: &str, identity: Caller) {
-        if let Some(attached) = self.attached().get_mut(key) {
-            attached.container = Some(Container { identity, is_draining: false });
-        }
+        self.set_identity(key, identity);
+        self.first_table.wait(self.tables.clone(), FIRST_TABLE_TIMEOUT).await;
         self.update_or_retry_later().await;
     }
 
     /// Adds a container of the previous node process. Call it before the first table is published.
-    pub async fn adopt(&self, container: &nodectl_runtime::Container) {
+    pub fn adopt(&self, container: &nodectl_runtime::Container) {
         if let Some((address, namespace)) = container.address().zip(container.network_namespace()) {
             self.attach(container.key(), address, namespace);
-            self.identify(container.key(), container.identity()).await;
+            self.set_identity(container.key(), container.identity());
         }
     }
 
@@ -109,6 +130,12 @@ impl DirectPaths {
                 }
             }
         });
+    }
+
+    fn set_identity(&self, key: &str, identity: Caller) {
+        if let Some(attached) = self.attached().get_mut(key) {
+            attached.container = Some(Container { identity, is_draining: false });
+        }
     }
 
     fn mark_draining(&self, key: &str) -> Option<(Ipv4Addr, Container)> {
@@ -164,5 +191,30 @@ impl DirectPaths {
 
     fn attached(&self) -> MutexGuard<'_, BTreeMap<String, Attached>> {
         self.attached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[tokio::test]
+    async fn containers_wait_for_the_first_table() {
+        let (publisher, tables) = watch::channel(None);
+        let first = FirstTable::default();
+        let mut waiting = Box::pin(first.wait(tables, Duration::MAX));
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        publisher.send_replace(Some(Arc::default()));
+        assert!(waiting.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_missing_table_delays_containers_only_once() {
+        let (_publisher, tables) = watch::channel(None);
+        let first = FirstTable::default();
+        first.wait(tables.clone(), Duration::ZERO).await;
+        assert!(first.wait(tables, Duration::MAX).now_or_never().is_some());
     }
 }
