@@ -1,9 +1,13 @@
 //! Hosts as they really are: with names, IPv6, small MTUs, private DNS zones and systemd.
 
 use super::lab::{assert_contains, with_lab};
+use crate::harness::wait_for;
+use crate::stage::SOON;
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder};
 use domain::rdata::A;
+use socket2::{Domain, Socket, Type};
+use std::net::SocketAddr;
 
 /// The hosts' name server. It knows `db.corp.internal`, as host 1.
 fn serve_dns() {
@@ -71,6 +75,28 @@ fn nodes_that_advertise_ipv6_listen_on_it() {
         server.deploy("shop", "where = { zone = 'z2' }");
         server.page("shop", "/");
         assert_eq!(crate::harness::get_at("[fd77::1]:80", "shop.localhost", "/").unwrap().status, 200);
+    });
+}
+
+#[test]
+fn app_sees_the_address_of_a_public_tcp_client_on_any_node() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let _worker = lab.join(2, &server, "--worker");
+        server.deploy("mail", "where = { zone = 'z2' }\n[[tcp]]\ntarget_port = 8080\npublic_port = 2525");
+
+        // The first client's connection crosses a hop.
+        for (client, node) in [("10.77.0.201", "10.77.0.1:2525"), ("10.77.0.202", "10.77.0.2:2525")] {
+            super::lab::shell(&format!("ip addr add {client}/24 dev lab"));
+            let source = SocketAddr::new(client.parse().unwrap(), 0);
+            let destination: SocketAddr = node.parse().unwrap();
+            let _connection = wait_for("the public port", SOON, || {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+                socket.bind(&source.into()).unwrap();
+                socket.connect(&destination.into()).map(|()| socket).map_err(|error| error.to_string())
+            });
+            server.wait_for("exec mail/web.1 -- busybox netstat -tn", &format!("{client}:"));
+        }
     });
 }
 
