@@ -2,11 +2,10 @@
 //!
 //! A [`MountSource::Host`] inside a layer is opened through the container's overlay, not on the host. It therefore
 //! has mapped owners, and writes go to the container's writable layer and never to the shared image. The files of
-//! a release arrive this way.
+//! a release arrive this way. Those with secret content are mounted from a copy; see `placeholders`.
 
 use crate::host::sys;
 use crate::launch::{Mount, MountSource};
-use crate::rootfs::rootdir::Root;
 use crate::rootfs::users::Identity;
 use std::fs;
 use std::io;
@@ -20,21 +19,14 @@ pub(crate) fn path_in_root<'a>(mount: &'a Mount, layers: &[PathBuf]) -> Option<&
     layers.iter().find_map(|layer| path.strip_prefix(layer).ok())
 }
 
-/// Returns a detached mount of `path`. `id_base` is the host id of the container's root.
-pub(super) fn open(
-    root: &Root,
-    path: &Path,
-    mount: &Mount,
-    user: &Identity,
-    id_base: u32,
-) -> io::Result<OwnedFd> {
-    let opened = root.open_plain(path)?;
-    let opened_path = sys::fd_path(&opened);
+/// Returns a detached mount of an open file or directory. `id_base` is the host id of the container's root.
+pub(super) fn open(opened: &OwnedFd, mount: &Mount, user: &Identity, id_base: u32) -> io::Result<OwnedFd> {
+    let opened_path = sys::fd_path(opened);
 
     // A change of owner copies every file, so it is left out where the user can do without.
     let is_readable = fs::metadata(&opened_path)?.mode() & 0o004 != 0;
     if user.uid != 0 && !(mount.read_only && is_readable) {
-        set_owner(&opened, id_base + user.uid, id_base + user.gid)?;
+        set_owner(opened, id_base + user.uid, id_base + user.gid)?;
     }
 
     sys::open_tree(&opened_path)

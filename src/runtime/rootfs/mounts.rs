@@ -13,7 +13,7 @@ use crate::rootfs::layer_files::{self, path_in_root};
 use crate::rootfs::placeholders;
 use crate::rootfs::remove::remove_all;
 use crate::rootfs::rootdir::{Error, Root, io_error};
-use crate::rootfs::staging;
+use crate::rootfs::staging::{self, Stage};
 use crate::rootfs::sync;
 use crate::rootfs::users::{self, Identity};
 use crate::rootfs::volume_content;
@@ -273,13 +273,19 @@ impl Opened<'_> {
     }
 
     /// Opens a source that lies in the container's root. Call before other mounts hide it.
-    pub(crate) fn open_in_root(&mut self, root: &Root, user: &Identity, owner: u32) -> Result<(), Error> {
+    pub(crate) fn open_in_root(
+        &mut self,
+        root: &Root,
+        stage: &Stage,
+        user: &Identity,
+        owner: u32,
+    ) -> Result<(), Error> {
         let mount = self.mount;
         if let (MountSource::Host { .. }, Some(path)) = (&mount.source, self.in_root) {
             let open = || -> io::Result<OwnedFd> {
                 let files = root.open_plain(path)?;
-                placeholders::fill(&sys::fd_path(&files), &self.secrets)?;
-                layer_files::open(root, path, mount, user, owner)
+                let files = placeholders::open_filled(files, &self.secrets, &stage.path("filled"))?;
+                layer_files::open(&files, mount, user, owner)
             };
             let tree = open();
             self.source = Some(tree.map_err(io_error(format!("open the files for {}", mount.path)))?);

@@ -23,7 +23,7 @@ const PLACES: [&str; 3] = ["/run", "/mnt", "/tmp"];
 /// disk.
 pub(crate) const BASE_LAYER: &str = "layers/base";
 
-/// A tmpfs with `rootfs`, `etc`, `layers`, `bundle`, `state`, `cgroup` and `devices`.
+/// A tmpfs with `rootfs`, `etc`, `layers`, `bundle`, `state`, `cgroup`, `devices` and `filled`.
 pub(crate) struct Stage {
     mount: OwnedFd,
 }
@@ -47,6 +47,7 @@ impl Stage {
             ("state", 0o700),
             ("cgroup", 0o755),
             ("devices", 0o755),
+            ("filled", 0o700),
         ] {
             rustix::fs::mkdirat(&self.mount, name, Mode::from_raw_mode(mode))?;
         }

@@ -57,7 +57,7 @@ pub(super) fn make(
     for volume in &mut volumes {
         volume.fill(&root, &identity, order.id_base)?;
         notes.extend(volume.sync(&order.name, &identity)?);
-        volume.open_in_root(&root, &identity, owner)?;
+        volume.open_in_root(&root, stage, &identity, owner)?;
     }
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {
         root.ensure_dir(path)?;

@@ -17,9 +17,10 @@ pub(super) use import::is_converted;
 
 use crate::host::sys::fd_path;
 use crate::launch::MountedFile;
+use crate::rootfs::placeholders;
 use crate::rootfs::remove::remove_all;
-use crate::rootfs::{placeholders, staging, volume_content};
 use merge::{Action, History, Versions};
+use nodectl_base::durable;
 use nodectl_base::tree::Walk;
 use nodectl_model::app::files::CONFLICT_NOTE;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -107,18 +108,13 @@ impl Upload {
             return Ok(self);
         }
 
-        let parent = staging::tmpfs(&[("size", "64m")], rustix::mount::MountAttrFlags::MOUNT_ATTR_NODEV)?;
-        let path = fd_path(&parent).join(FILES);
         let metadata = fs::symlink_metadata(&self.place.path)?;
-        if metadata.is_dir() {
-            fs::create_dir(&path)?;
-            volume_content::copy(&File::open(&self.place.path)?.into(), &File::open(&path)?.into(), None)?;
-        } else if metadata.is_file() {
-            fs::copy(&self.place.path, &path)?;
-        } else {
+        let is_copyable = metadata.is_dir() || metadata.is_file();
+        if !is_copyable || placeholders::find(&self.place.path, secrets)?.is_empty() {
             return Ok(self);
         }
-        placeholders::fill(&path, secrets)?;
+        let parent = placeholders::filled_copy(&self.place.path, FILES, secrets)?;
+        let path = fd_path(&parent).join(FILES);
 
         // A changed secret is a new upload.
         let mut hasher = blake3::Hasher::new();
@@ -412,8 +408,7 @@ impl Run<'_> {
         fs::write(volume.join(STAGED), serde_json::to_vec(state)?)?;
 
         rustix::fs::syncfs(self.volume)?;
-        fs::rename(volume.join(STAGED), volume.join(STATE))?;
-        Ok(rustix::fs::fsync(self.volume)?)
+        durable::rename(volume.join(STAGED), volume.join(STATE))
     }
 }
 
