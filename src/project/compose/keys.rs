@@ -80,7 +80,10 @@ pub fn without_equivalent(key: &str, value: &Value) -> Outcome {
             Unsupported("every container has the default seccomp filter and no-new-privileges".into())
         }
         "userns_mode" => Changed("the container has its own user namespace; files keep their owners".into()),
-        "ulimits" if entries(value).all(|(name, _)| name == "nofile") => {
+        "ulimits" if entries(value).all(|(name, limit)| disables_core_dumps(name, limit)) => Kept,
+        "ulimits"
+            if entries(value).all(|(name, limit)| name == "nofile" || disables_core_dumps(name, limit)) =>
+        {
             Changed("the limit on open files is the node's maximum".into())
         }
         "ulimits" => Unsupported("the node's limits apply, with its maximum for open files".into()),
@@ -107,6 +110,11 @@ pub fn without_equivalent(key: &str, value: &Value) -> Outcome {
         _ if key.starts_with("deploy.") => Changed("only Swarm uses it".into()),
         _ => refused("not a key of the Compose specification"),
     }
+}
+
+/// The runtime does so in every container.
+fn disables_core_dumps(name: &str, limit: &Value) -> bool {
+    name == "core" && limit.get("hard").unwrap_or(limit) == "0"
 }
 
 fn added_capabilities(value: &Value) -> Outcome {

@@ -207,7 +207,7 @@ impl Service<'_> {
         let links = links.filter_map(|link| link.split_once(':')).filter(|(name, _)| *name == self.name);
         let others = [
             source["container_name"].as_str().unwrap_or(&container),
-            source["hostname"].as_str().unwrap_or(""),
+            source["hostname"].as_str().unwrap_or("").trim_end_matches('.'),
         ];
 
         let mut seen: BTreeSet<String> = project.services().map(|(name, _)| name.to_lowercase()).collect();

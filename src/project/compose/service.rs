@@ -141,7 +141,8 @@ impl Service<'_> {
             "command" | "entrypoint" => return self.set_command(key, value),
             // These come from variables that are not set, and mean the default to Docker.
             "user" | "working_dir" | "hostname" if text(value)?.trim_matches(':').is_empty() => {}
-            "user" | "working_dir" | "hostname" => process[key] = text(value)?.trim_end_matches(':').into(),
+            "hostname" => process[key] = text(value)?.trim_end_matches([':', '.']).into(),
+            "user" | "working_dir" => process[key] = text(value)?.trim_end_matches(':').into(),
             "init" | "read_only" => process[key] = is_true(value).into(),
             "scale" | "deploy.replicas" if self.app.is_one_shot && number(value)? != 1 => {
                 return Ok(Changed("a service that runs to completion runs once".into()));

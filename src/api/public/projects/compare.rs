@@ -64,6 +64,7 @@ impl Comparison {
             self.check_running(request, &project, summary);
         }
 
+        summary.warnings.extend(instance.clear_passwords(&project));
         let Instance { inputs, mut urls, ports, .. } = instance;
         summary.variables.extend(inputs.into_iter().map(|input| v1::ProjectVariable {
             name: input.name,

@@ -66,6 +66,11 @@ pub fn read(
             draft.generated.insert(name.clone());
         }
     }
+    for reference in draft.references.iter().filter(|reference| reference.operator.is_none()) {
+        if let Some(volume) = reference.name.strip_prefix("COOLIFY_VOLUME_") {
+            draft.variables.insert(reference.name.clone(), format!("volume-{}", volume.to_lowercase()));
+        }
+    }
 
     // The text after `?` is a default too, unless it reads as a message.
     for reference in &mut draft.references {

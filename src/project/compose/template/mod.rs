@@ -6,6 +6,8 @@
 //!   generate.rs
 //! ```
 
+mod adapt;
+mod audit;
 mod catalog;
 mod coolify;
 mod dokploy;
@@ -222,6 +224,10 @@ impl Request {
             hosts.substitute_all(&mut source.document);
             ports = ports::apply(&mut source, &draft.exposures, &self.record.published);
             urls = restrict::apply(&mut source, &draft.exposures, &hosts, self.record.uses_level_5);
+            adapt::mount_missing_files(&mut source);
+            if self.record.uses_level_5 {
+                adapt::raise_process_limits(&mut source);
+            }
         }
 
         self.override_environment(&mut source);

@@ -1,7 +1,7 @@
 //! Limits a template to its own project: it publishes only its hosts, and gets nothing of the node or the tenant.
 
 use super::hosts::{Exposure, Hosts};
-use crate::compose::Outcome::{self, Refused, Unsupported};
+use crate::compose::Outcome::{self, Changed, Refused, Unsupported};
 use crate::compose::app::push;
 use crate::compose::directory::is_file_name;
 use crate::compose::storage::is_system_path;
@@ -36,6 +36,13 @@ pub fn apply(
         if !take(service, "x-nodectl").is_null() {
             report("x-nodectl", Refused("a template cannot set manifest keys".into()));
         }
+        if let Some(mounts) = service.get_mut("volumes").and_then(Value::as_array_mut)
+            && let Some(index) = mounts.iter().position(is_resolver_file)
+        {
+            mounts.remove(index);
+            let detail = "the container has its own /etc/resolv.conf, which leads to the node's name servers";
+            report("volumes", Changed(detail.into()));
+        }
         for mount in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(outcome) = replace_host_path(mount, &written) {
                 report("volumes", outcome);
@@ -54,6 +61,12 @@ pub fn apply(
 
     source.keys.extend(reports.into_iter().map(|(key, outcome)| KeyReport::new(key, outcome)));
     urls
+}
+
+fn is_resolver_file(mount: &Value) -> bool {
+    mount["source"] == "/etc/resolv.conf"
+        && mount["target"] == mount["source"]
+        && is_true(&mount["read_only"])
 }
 
 /// A directory of the node that the template writes becomes a volume. The translation reports system paths.

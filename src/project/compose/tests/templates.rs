@@ -294,3 +294,68 @@ fn a_password_in_pre_stop_becomes_a_secret_or_is_reported() {
         assert!(!project.app("web").text().unwrap().contains("hunter2"), "{command}");
     }
 }
+
+/// A new project whose one service, `web`, has these keys.
+fn request_with_keys(keys: &str, settings: Option<&str>) -> Request {
+    let mut request = request(&format!("services: {{ web: {{ image: a, {keys} }} }}"), settings);
+    request.record.uses_level_5 = true;
+    request
+}
+
+#[test]
+fn the_audit_names_each_place_that_keeps_a_password() {
+    let settings = "variables.pw = '${password:32}'\nconfig.env = ['PW=${pw}']\nconfig.mounts = [{ filePath = 'in/a.conf', content = 'is ${pw}' }]";
+    for (keys, place) in [
+        ("command: [serve, $PW], environment: [A=$PW], healthcheck: { test: [CMD, ping, $PW] }", None),
+        ("volumes: ['../files/in:/etc/in:ro']", None),
+        ("working_dir: /$PW", Some("process.worker.working_dir")),
+        ("build: { context: ., args: [A=$PW] }", Some("build.args.A")),
+        ("build: ../files/in", Some("files/in/a.conf")),
+        ("volumes: ['../files/in:/data']", Some("files/in/a.conf")),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let instance = request_with_keys(keys, Some(settings)).instantiate(dir.path()).unwrap();
+        let project = instance.source.translate(Target::Cluster(&Deployed::default())).unwrap();
+
+        let expected = place.map(|place| format!("web stores a password unencrypted in {place}"));
+        assert_eq!(instance.clear_passwords(&project), Vec::from_iter(expected), "{keys}");
+    }
+}
+
+#[test]
+fn mounts_that_work_under_docker_are_converted() {
+    for (mount, volume) in [
+        ("./site.yml:/site.yml", Some("dir-site-yml:/site.yml")),
+        ("${COOLIFY_VOLUME_PAGES}:/pages", Some("volume-pages:/pages")),
+        ("/etc/resolv.conf:/etc/resolv.conf:ro", None),
+    ] {
+        let (project, _dir) = deploy(&request_with_keys(&format!("volumes: ['{mount}']"), None));
+        assert!(project.losses().is_empty(), "{:?}", project.keys);
+        assert_eq!(project.app("web").volumes(), Vec::from_iter(volume), "{mount}");
+    }
+}
+
+#[test]
+fn limits_and_a_hostname_with_a_final_dot_are_applied() {
+    let keys = "hostname: mail., ulimits: { nproc: 20000, core: { soft: 0, hard: 0 } }";
+    let (project, _dir) = deploy(&request_with_keys(keys, None));
+
+    assert!(project.losses().is_empty(), "{:?}", project.keys);
+    assert_eq!(project.process("web").pids_max, 20_000);
+    assert_eq!(project.table("web")["hostname"], "mail");
+}
+
+#[test]
+fn similar_settings_without_an_equivalent_are_still_reported() {
+    for (keys, loss) in [
+        ("ulimits: { nproc: 20000, memlock: -1 }", "web.ulimits"),
+        ("ulimits: { nproc: 10 }", "web.ulimits"),
+        ("ulimits: { core: -1 }", "web.ulimits"),
+        ("volumes: ['./notes.db:/notes.db']", "web.volumes[0]"),
+        ("volumes: ['./out:/out', './out/a.yml:/a.yml']", "web.volumes[1]"),
+        ("volumes: ['/etc/resolv.conf:/host.conf:ro']", "web.volumes"),
+    ] {
+        let (project, _dir) = deploy(&request_with_keys(keys, None));
+        assert_eq!(project.losses(), [loss], "{keys}");
+    }
+}
