@@ -20,6 +20,9 @@ pub(crate) struct Transaction {
 impl Transaction {
     /// Applies `action` to the copy, which checks it. A rejected action is not added.
     pub fn add(&mut self, action: Action) -> Result<Reply, Rejection> {
+        // Callers retry a conflict of the commit, which would hide this one.
+        crate::public::operations::guard::check_action(&self.before, &action)?;
+
         let command = Command::new(self.now, self.by.clone(), action);
         let index = self.after.index + 1;
         let reply = self.after.apply(index, &command).0.into_result()?;

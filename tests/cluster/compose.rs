@@ -22,6 +22,7 @@ services:
     image: box:1
     ports: ['80:8080']
     secrets: [token]
+    environment: ['GREETING=hello ${SHOP_VISITOR:-you}']
     volumes: ['shared:/shared:ro', './site.conf:/etc/site.conf:ro']
     depends_on: { prepare: { condition: service_completed_successfully } }
 volumes: { shared: }
@@ -70,6 +71,11 @@ fn a_project_deploys_in_order_and_a_second_deploy_changes_only_what_changed() {
         write(&node, "shop", "token.txt", "new");
         write(&node, "shop", "data/index.html", "not copied again");
         assert_eq!(deploy(&shop), ["unchanged", "completed", "deployed"]);
+        assert_eq!(seen("shop-web"), "shop shop shop new");
+
+        write(&node, "shop", "site.conf", "not uploaded");
+        node.ok(&["project", "set", "shop", "SHOP_VISITOR=Ann"]);
+        assert_eq!(node.ok(&["exec", "-a", "shop-web", "--", "sh", "-c", "echo $GREETING"]), "hello Ann\n");
         assert_eq!(seen("shop-web"), "shop shop shop new");
 
         node.ok(&["project", "rm", "shop", "--volumes"]);

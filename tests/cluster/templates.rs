@@ -138,13 +138,22 @@ const VAULT: &str = "services:
     command: [sh, -c, 'echo $$0 >/tmp/index.html; httpd -p 81 -h /tmp; exec httpd -f -p 80 -h /data', $PW]
     stop_grace_period: 1s
     environment: [PW=$PW, TITLE=a]
-    volumes: ['data:/data', '../files/a.conf:/a.conf:ro', '../files/b.conf:/b.conf']";
+    volumes:
+      - 'data:/data'
+      - ../files/a.conf:/a.conf:ro
+      - ../files/b.conf:/b.conf
+      - { type: bind, source: ../files/conf, target: /conf, x-nodectl: files }
+      - ../files/a.conf:/conf/inner:ro";
 
 const VAULT_SETTINGS: &str = "
 variables.pw = '${password}'
 config.env = ['PW=${pw}']
 config.domains = [{ serviceName = 'web', port = 80 }, { serviceName = 'web', port = 81 }]
-config.mounts = [{ filePath = 'a.conf', content = '${pw}' }, { filePath = 'b.conf', content = '${pw}' }]";
+config.mounts = [
+  { filePath = 'a.conf', content = '${pw}' },
+  { filePath = 'b.conf', content = '${pw}' },
+  { filePath = 'conf/c.conf', content = '${pw}' },
+]";
 
 #[test]
 fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
@@ -155,7 +164,12 @@ fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
         let inside = |script: &str| node.ok(&["exec", "-a", "vault-web", "--", "sh", "-c", script]);
         deploy(&node, &["vault"]);
         let password = inside("echo kept >/data/row; printf %s $PW");
-        assert_eq!(inside("cat /a.conf /b.conf"), password.repeat(2));
+        assert_eq!(inside("cat /a.conf /b.conf /conf/c.conf /conf/inner"), password.repeat(4));
+        let mounts = inside("cat /proc/mounts");
+        for mount in [" /a.conf tmpfs ro,", " /conf tmpfs rw,", " /conf/inner tmpfs ro,"] {
+            assert!(mounts.contains(mount), "no{mount} in {mounts}");
+        }
+        assert_eq!(inside("echo new >/conf/c.conf && cat /conf/c.conf"), "new\n");
         assert_eq!(get("vault-1.localhost", "/").unwrap().body_text().trim(), password);
         assert!(!node.ok(&["app", "export", "vault-web"]).contains(&password));
 
@@ -222,5 +236,21 @@ fn soak_an_update_is_undone_with_its_data_and_the_project_passes_its_drill() {
         node.ok(&["project", "rm", "blog", "--volumes"]);
         node.ok(&["project", "restore", "blog"]);
         assert_eq!(facts("blog-web"), before);
+
+        let web_state =
+            |project: &str| node.json(&["project", "show", project])["services"][1]["state"].clone();
+        node.ok(&["app", "stop", "blog-web"]);
+        node.ok(&["project", "restore", "blog"]);
+        assert_eq!(web_state("blog"), "stopped");
+        node.ok(&["project", "backup", "blog"]);
+        node.ok(&["project", "restore", "blog", "--to", "idle"]);
+        assert_eq!(web_state("idle"), "stopped");
+
+        fs::rename(&store, store.with_file_name("moved-store")).unwrap();
+        fs::write(&store, "not a directory").unwrap();
+        let update = node.run(&["project", "update", "blog"]);
+        assert!(!update.status.success(), "{update:?}");
+        deploy(&node, &["blog"]);
+        assert_eq!(inside("blog-web", "echo $VERSION"), "2\n");
     });
 }

@@ -13,6 +13,7 @@ mod host;
 mod images;
 mod instances;
 mod memory;
+mod projects;
 mod releases;
 mod retries;
 mod roles;

@@ -16,7 +16,10 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
     let project = context.field("project");
     let mut command = format!("{} {}", action.replace('-', " "), quote(project));
     let (verb, body) = match action {
-        "project-backup" => ("Back up", checkbox("stop", "Stop the project meanwhile (--stop)", false)),
+        "project-backup" => (
+            "Back up",
+            checkbox("stop", "Stop the project even if its volumes are on one node (--stop)", false),
+        ),
         "project-restore" => {
             command = format!("{command} --id {}", quote(context.field("id")));
             let body = html! {
@@ -46,7 +49,12 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Response<
     let tenant = String::new();
     let operation = match action {
         "project-backup" => {
-            let request = v1::BackUpProjectRequest { tenant, project, stop: is_checked(context, "stop") };
+            let request = v1::BackUpProjectRequest {
+                tenant,
+                project,
+                stop: is_checked(context, "stop"),
+                no_stop: false,
+            };
             context.client.write(rpc::project_backups::CREATE, request).await?
         }
         "project-restore" => {

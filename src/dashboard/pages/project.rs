@@ -49,7 +49,8 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
 
 fn settings(record: &v1::ProjectRecord) -> Markup {
     html! {
-        @if !record.is_stored { p class="dim" { "This project takes its values from its own Compose files." } }
+        @if !record.problem.is_empty() { p class="banner" { (record.problem) } }
+        @else if !record.is_stored { p class="dim" { "This project takes its values from its own Compose files." } }
         @if !record.template.is_empty() { p { "Template: " code { (record.template) } } }
         @if record.has_update { p class="banner" { "An update is available." } }
         @if !record.host.is_empty() { p { "Host: " (record.host) } }

@@ -82,7 +82,8 @@ impl ClusterState {
         expired.flat_map(|(path, _)| self.project_backup_removal(path)).collect()
     }
 
-    pub(crate) fn project_backup_images(&self) -> BTreeSet<Digest> {
+    #[doc(hidden)]
+    pub fn project_backup_images(&self) -> BTreeSet<Digest> {
         let backups = self.settings_under(INDEX).filter_map(|(_, it)| it.readable(&BACKUP));
         backups.flat_map(|backup| backup.digests).filter_map(|digest| Digest::new(&digest).ok()).collect()
     }

@@ -59,7 +59,7 @@ pub struct Operation {
     pub position: usize,
     /// The reason that the step has not finished yet.
     pub waiting: String,
-    /// The reason for the undo.
+    /// The reason for the undo, or for [`Status::Failed`].
     pub failure: String,
     /// The reason that it waits for a person.
     pub blocked: Option<String>,
@@ -80,6 +80,8 @@ pub enum Status {
     Done,
     Undone,
     Abandoned,
+    /// Every step has run and nothing is undone, but the result needs a repair.
+    Failed,
 }
 
 /// The caller that started an operation. The steps act with its rights.
@@ -157,6 +159,7 @@ impl Operation {
             Status::Done => "done",
             Status::Undone => "undone",
             Status::Abandoned => "abandoned",
+            Status::Failed => "failed",
         }
     }
 
@@ -164,6 +167,7 @@ impl Operation {
         match &self.blocked {
             None => self.failure.clone(),
             Some(cause) if self.failure.is_empty() => cause.clone(),
+            Some(cause) if self.status == Status::Running => format!("{}; {cause}", self.failure),
             Some(cause) => format!("{}; the undo has stopped: {cause}", self.failure),
         }
     }
@@ -243,6 +247,12 @@ impl Operation {
         self.go_to(0, now);
     }
 
+    /// The remaining steps run, and the operation then ends as failed. Unlike a blocked operation, it does not
+    /// conflict with the deploy or the restore that repairs its subject.
+    pub fn fail_at_end(&mut self, cause: &str) {
+        self.failure = shorten(cause, ERROR_BYTES_MAX);
+    }
+
     pub fn resume(&mut self) {
         self.blocked = None;
         self.rollouts.clear();
@@ -297,7 +307,12 @@ impl Operation {
         self.waiting.clear();
         self.earlier_rollouts = self.rollouts.len();
         if self.step().is_none() {
-            self.finish(if self.status == Status::Running { Status::Done } else { Status::Undone }, now);
+            let status = match self.status {
+                Status::Running if self.failure.is_empty() => Status::Done,
+                Status::Running => Status::Failed,
+                _ => Status::Undone,
+            };
+            self.finish(status, now);
         }
     }
 

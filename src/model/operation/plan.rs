@@ -132,6 +132,9 @@ pub struct ProjectData {
     pub services: BTreeMap<String, AppName>,
     /// The running apps that it stops.
     pub stopped: Vec<AppName>,
+    /// The apps that a restore does not start.
+    #[serde(default)]
+    pub kept_stopped: Vec<AppName>,
     /// The apps that a restore creates, and those that it removes because the backup lacks them.
     pub created: Vec<AppName>,
     pub removed: Vec<AppName>,

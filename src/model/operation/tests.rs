@@ -86,3 +86,19 @@ fn input_ends_with_the_operation_and_its_record_a_week_later() {
     let expired_on = |day: u64| state.expired_operations(Timestamp::from_unix_ms(day * 86_400_000)).len();
     assert_eq!([6, 8].map(expired_on), [0, 1]);
 }
+
+#[test]
+fn restore_with_an_unready_service_runs_its_last_step_and_ends_as_failed() {
+    let plan = ProjectData { is_restore: true, needs_urls: true, ..ProjectData::default() };
+    let plan = Plan::ProjectData(Box::new(plan));
+    let mut operation = Operation { steps: plan.steps(), plan, ..upgrade_at(4) };
+
+    operation.fail_at_end("web is not ready");
+    operation.advance(NOW);
+    assert_eq!(operation.step(), Some(Step::DeployServices));
+
+    operation.advance(NOW);
+    assert_eq!(operation.state_name(), "failed");
+    assert_eq!(operation.error(), "web is not ready");
+    assert_eq!(operation.finished_at, Some(NOW));
+}

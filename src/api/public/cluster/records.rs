@@ -47,9 +47,13 @@ impl v1::unreadable_records_server::UnreadableRecords for Api {
     ) -> Result<Response<v1::ListUnreadableRecordsReply>, Status> {
         let state = self.view(false).await?.state;
         let all = unreadable(&state, "");
-        let listed = all.iter().take(LISTED_MAX).filter_map(|record| to_wire(&state, record));
+        let of_projects = self.unreadable_project_records(&state)?;
+        let total = (all.len() + of_projects.len()) as u32;
+
+        let settings = all.iter().filter_map(|record| to_wire(&state, record));
+        let listed = settings.chain(of_projects.into_iter().map(|(_, record)| record)).take(LISTED_MAX);
         let records = listed.map(|record| v1::UnreadableRecord { value: None, ..record }).collect();
-        Ok(Response::new(v1::ListUnreadableRecordsReply { records, total: all.len() as u32 }))
+        Ok(Response::new(v1::ListUnreadableRecordsReply { records, total }))
     }
 
     async fn get(
@@ -57,7 +61,8 @@ impl v1::unreadable_records_server::UnreadableRecords for Api {
         request: Request<v1::UnreadableRecordRequest>,
     ) -> Result<Response<v1::UnreadableRecord>, Status> {
         let state = self.view(false).await?.state;
-        Ok(Response::new(find(&state, &request.get_ref().key)?))
+        let (record, _) = find(self, &state, &request.get_ref().key)?;
+        Ok(Response::new(record))
     }
 
     async fn remove(
@@ -65,9 +70,8 @@ impl v1::unreadable_records_server::UnreadableRecords for Api {
         request: Request<v1::UnreadableRecordRequest>,
     ) -> Result<Response<v1::UnreadableRecord>, Status> {
         let state = self.view(false).await?.state;
-        let record = find(&state, &request.get_ref().key)?;
+        let (record, action) = find(self, &state, &request.get_ref().key)?;
 
-        let action = Action::ChangeSettings(plan_removal(&state, &record.key));
         self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         tracing::warn!(key = record.key, "removed an unreadable record");
         Ok(Response::new(record))
@@ -90,9 +94,15 @@ pub(super) fn unreadable(state: &ClusterState, prefix: &str) -> Vec<Unreadable> 
     state.unreadable_records(&kept.concat(), prefix)
 }
 
-fn find(state: &ClusterState, key: &str) -> Result<v1::UnreadableRecord, Fault> {
-    let record = unreadable(state, key).into_iter().find(|record| record.key == key);
-    record.and_then(|record| to_wire(state, &record)).ok_or_else(|| {
+/// Also returns the action that removes the record.
+fn find(api: &Api, state: &ClusterState, key: &str) -> Result<(v1::UnreadableRecord, Action), Fault> {
+    let setting = unreadable(state, key).into_iter().find(|record| record.key == key);
+    if let Some(record) = setting.and_then(|record| to_wire(state, &record)) {
+        return Ok((record, Action::ChangeSettings(plan_removal(state, key))));
+    }
+
+    let of_project = api.unreadable_project_records(state)?.into_iter().find(|(_, record)| record.key == key);
+    of_project.map(|(id, record)| (record, Action::RemoveSecret { id })).ok_or_else(|| {
         Fault::NotFound(format!("there is no unreadable record {key:?}: see `nodectl cluster record ls`"))
     })
 }

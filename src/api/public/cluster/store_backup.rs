@@ -55,6 +55,13 @@ impl Api {
             }
         }
 
+        // No deploy replaces a lost image of an old backup, so a gap here would fail every backup until it expires.
+        for image in state.project_backup_images() {
+            if let Err(error) = self.link_image(&images, &image, directory.path()).await {
+                tracing::warn!(%image, %error, "the cluster's backup lacks an image of a project's backup");
+            }
+        }
+
         let with = |operation| v1::BackupJob { operation: Some(operation), ..job.clone() };
         let back_up = Operation::BackUpDirectory(v1::BackUpDirectoryJob {
             repository: layout::CLUSTER_REPOSITORY.into(),

@@ -5,6 +5,7 @@ mod database_password;
 mod database_restore;
 mod database_swap;
 mod database_upgrade;
+pub(crate) mod guard;
 mod node_leave;
 mod node_restart;
 mod project_data;
@@ -69,13 +70,6 @@ impl Performer for Api {
 pub(crate) fn check_idle(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     state.require_readable_operations(Some(&key.tenant))?;
     check_not_held_by(state.operation_on_app(key))
-}
-
-/// Refuses to start an app while only some of its project's volumes and releases may be restored.
-pub(crate) fn check_not_being_restored(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
-    check_not_held_by(state.operation_on_app(key).filter(|operation| {
-        matches!(operation.step(), Some(Step::CreateServices | Step::RestoreVolumes | Step::RestoreReleases))
-    }))
 }
 
 pub(crate) fn check_not_held_by(operation: Option<Operation>) -> Result<(), Fault> {

@@ -5,6 +5,7 @@ mod compare;
 mod prepare;
 pub(crate) mod record;
 mod run;
+mod values;
 
 use super::git::PushGate;
 use crate::{Fault, auth};
@@ -40,6 +41,9 @@ impl v1::projects_server::Projects for PushGate {
         &self,
         request: Request<v1::DeployProjectRequest>,
     ) -> Result<Response<v1::ProjectSummary>, Status> {
+        if let Some(change) = self.api.plan_values(request.get_ref()).await? {
+            return Ok(Response::new(change.summary));
+        }
         Ok(Response::new(self.api.prepare_project(request.get_ref()).await?.summary))
     }
 
@@ -48,6 +52,10 @@ impl v1::projects_server::Projects for PushGate {
         request: Request<v1::DeployProjectRequest>,
     ) -> Result<Response<Self::DeployStream>, Status> {
         let message = request.into_inner();
+        if let Some(change) = self.api.plan_values(&message).await? {
+            return Ok(Response::new(self.set_values(change, &message).await?));
+        }
+
         let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;
         let Prepared { key, request, summary, is_new, state } = self.api.prepare_project(&message).await?;
         if !summary.refusals.is_empty() {
@@ -83,6 +91,28 @@ impl v1::projects_server::Projects for PushGate {
 }
 
 impl PushGate {
+    async fn set_values(
+        &self,
+        change: values::ValueChange,
+        message: &v1::DeployProjectRequest,
+    ) -> Result<ReceiverStream<Result<v1::DeployProjectOutput, Status>>, Fault> {
+        let rollouts = if message.dry_run { Vec::new() } else { self.api.commit_values(change).await? };
+        let (output, chunks) = mpsc::channel(1);
+        if !message.detach {
+            let api = self.api.clone();
+            tokio::spawn(async move {
+                let result = tokio::select! {
+                    result = api.follow_values(&rollouts, &output) => result,
+                    () = output.closed() => Ok(()),
+                };
+                if let Err(fault) = result {
+                    let _ = output.send(Err(fault.into())).await;
+                }
+            });
+        }
+        Ok(ReceiverStream::new(chunks))
+    }
+
     /// Deploys a project from its record with the caller's rights, and discards the output.
     pub(crate) async fn deploy_record(&self, project: &AppKey) -> Result<(), Fault> {
         let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;

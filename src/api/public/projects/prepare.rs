@@ -68,6 +68,8 @@ impl Api {
             tls: tls_modes(&running),
             previous,
             backs_up_first: false,
+            is_backup_optional: !message.update,
+            keeps_stopped: wanted.is_empty() && !is_update,
         };
 
         // A tag may have moved although the text is the same.

@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
+const REMOVAL_EFFECT: &str = "the project keeps running, but `project set` and `update` fail until you restore \
+    a backup of it or deploy its Compose file";
+
 #[tonic::async_trait]
 impl v1::project_records_server::ProjectRecords for Api {
     async fn get(
@@ -23,7 +26,10 @@ impl v1::project_records_server::ProjectRecords for Api {
     ) -> Result<Response<v1::ProjectRecord>, Status> {
         let key = project_key(&request.get_ref().tenant, &request.get_ref().project)?;
         let state = self.view(false).await?.state;
-        let record = self.current_record(&state, &key)?.unwrap_or_default();
+        let (record, problem) = match self.current_record(&state, &key) {
+            Err(Fault::Conflict(problem)) => (Record::default(), problem),
+            found => (found?.unwrap_or_default(), String::new()),
+        };
 
         let mut overrides = Vec::new();
         for (service, release) in members(&state, &key) {
@@ -34,12 +40,15 @@ impl v1::project_records_server::ProjectRecords for Api {
             );
         }
         Ok(Response::new(v1::ProjectRecord {
-            is_stored: text_of(&record).is_some() || !record.template.is_empty(),
+            is_stored: text_of(&record).is_some()
+                || !record.template.is_empty()
+                || record.environment.is_some(),
             has_update: has_update(&state, &record),
             template: record.template,
             host: record.host,
             variables: record.variables.into_keys().collect(),
             overrides,
+            problem,
         }))
     }
 }
@@ -77,11 +86,41 @@ impl Api {
         let record = value.and_then(|value| serde_json::from_slice(value.expose()).ok());
         let unreadable = || {
             Fault::Conflict(format!(
-                "the secret {id}, which has the passwords of project {}, is unreadable",
-                project.app
+                "the secret {id}, which has the passwords of project {}, is unreadable: `nodectl project restore` \
+                 replaces it, and an administrator can inspect it with `nodectl cluster record show {}`",
+                project.app,
+                listed_key(id)
             ))
         };
         record.map(Some).ok_or_else(unreadable)
+    }
+
+    /// The unreadable records of all projects, for `cluster record`. Their values are secret.
+    pub(crate) fn unreadable_project_records(
+        &self,
+        state: &ClusterState,
+    ) -> Result<Vec<(SecretId, v1::UnreadableRecord)>, Fault> {
+        let owners = state.apps.keys().chain(state.volumes.keys().map(|volume| &volume.app));
+        let projects: BTreeSet<AppKey> = owners.filter_map(|key| project_of(state, key)).collect();
+        let mut found = Vec::new();
+        for project in &projects {
+            for id in [record_id(project)?, files_record_id(project)?] {
+                if !matches!(self.open_record(state, project, &id), Err(Fault::Conflict(_))) {
+                    continue;
+                }
+                let newest = state.secret(&id).and_then(|secret| secret.versions.values().next_back());
+                let record = v1::UnreadableRecord {
+                    key: listed_key(&id),
+                    problem: format!("the record of project {project} cannot be read"),
+                    updated_at_ms: newest.map_or(0, |version| version.at.unix_ms),
+                    value: None,
+                    has_secret: true,
+                    removal_effect: REMOVAL_EFFECT.to_owned(),
+                };
+                found.push((id, record));
+            }
+        }
+        Ok(found)
     }
 
     /// Fails if the record has changed since `state`.
@@ -218,7 +257,11 @@ pub(crate) fn files_record_id(project: &AppKey) -> Result<SecretId, Fault> {
     secret_id(project, &template::files_record_name(project.app.as_str()))
 }
 
-fn secret_id(project: &AppKey, name: &str) -> Result<SecretId, Fault> {
+fn listed_key(id: &SecretId) -> String {
+    format!("project/record/{}/{}", id.tenant, id.name)
+}
+
+pub(super) fn secret_id(project: &AppKey, name: &str) -> Result<SecretId, Fault> {
     let name = SecretName::new(name);
     Ok(SecretId {
         tenant: project.tenant.clone(),

@@ -248,7 +248,6 @@ impl v1::apps_server::Apps for Api {
         let (tenant, app) = (tenant(&request.get_ref().tenant)?, target::app_name(&request.get_ref().app)?);
         let key = AppKey { tenant, app };
         crate::auth::check_app(&key)?;
-        crate::public::operations::check_not_being_restored(&self.store.view().state, &key)?;
         let mut reply = self.change_app(request, |app| Action::SetStopped { app, stopped: false }).await?;
         // Until then, the proxy refuses the caller's next request instead of holding it.
         self.host.wait_for_routes(reply.get_ref().index).await;

@@ -130,7 +130,8 @@ impl Api {
 
         // Finding the image made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
-        crate::public::operations::check_not_being_restored(&state, &key)?;
+        // A project's deploy stores its secrets after the plan, so the plan must fail too.
+        crate::public::operations::guard::check_app(&state, &key)?;
         if matches!(deploy_source.by, By::Image { .. }) {
             let has_release = state.app(&key).and_then(|app| target::base_of(&state, app)).is_some();
             deploy_source.from = if has_release { SpecFrom::Release } else { deploy_source.from };

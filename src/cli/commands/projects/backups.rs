@@ -22,9 +22,12 @@ pub struct ProjectArguments {
 pub struct BackupArguments {
     #[command(flatten)]
     common: ProjectArguments,
-    /// Stop the project meanwhile, so that volumes on several nodes are of one moment too
+    /// Stop the project during the copy [default: if its volumes are on several nodes]
     #[arg(long)]
     stop: bool,
+    /// Keep it running; volumes on different nodes are then copied at different moments
+    #[arg(long, conflicts_with = "stop")]
+    no_stop: bool,
 }
 
 #[derive(Args, Debug)]
@@ -45,7 +48,13 @@ pub struct RestoreArguments {
 pub async fn back_up(args: BackupArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.common.output).surviving_reader();
     let project = label(args.common.project);
-    let id = create(&project, args.stop, client, &out).await?;
+    let message = v1::BackUpProjectRequest {
+        tenant: String::new(),
+        project: project.clone(),
+        stop: args.stop,
+        no_stop: args.no_stop,
+    };
+    let id = create(message, client, &out).await?;
     if out.is_json() {
         return out.json(&json!({ "project": project, "id": id }));
     }
@@ -53,10 +62,8 @@ pub async fn back_up(args: BackupArguments, client: &Client) -> anyhow::Result<(
 }
 
 /// Returns the backup's id.
-pub async fn create(project: &str, stop: bool, client: &Client, out: &Out) -> anyhow::Result<String> {
-    let message =
-        request(v1::BackUpProjectRequest { tenant: String::new(), project: project.to_owned(), stop });
-    let started = ProjectBackupsClient::new(client.channel().await?).create(message).await;
+pub async fn create(message: v1::BackUpProjectRequest, client: &Client, out: &Out) -> anyhow::Result<String> {
+    let started = ProjectBackupsClient::new(client.channel().await?).create(request(message)).await;
     follow(started.map_err(from_status)?.into_inner(), client, out).await
 }
 
@@ -72,7 +79,9 @@ pub async fn list(args: ProjectArguments, client: &Client) -> anyhow::Result<()>
     {
         let at = units::rfc3339(at_ms);
         views.push(json!({ "id": id, "at": at, "status": status, "images": images, "volumes": volumes }));
-        let names: Vec<&str> = images.iter().filter_map(|image| image.split('@').next()).collect();
+        let mut names: Vec<&str> = images.iter().filter_map(|image| image.split('@').next()).collect();
+        names.sort_unstable();
+        names.dedup();
         table.row(vec![id.into(), at.into(), status.into(), plain(&names.join(" ")).into()]);
     }
     if out.is_json() {

@@ -61,15 +61,19 @@ pub async fn run(
     }
     let Checked { mut project, mut steps, changed_secrets, stores_records } =
         check(&source, &args.what, &base, &client, &out).await?;
+    if stored.as_ref().is_some_and(|stored| stored.keeps_stopped) {
+        steps.iter_mut().for_each(|step| step.skip_if_stopped(&project.name));
+    }
 
     steps.iter().try_for_each(|step| step.show(&out, false))?;
     for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
         deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
-    if let Some(stored) = &stored {
-        Box::pin(record::begin(stored, &client, &out)).await?;
-    }
+    let undo_advice = match &stored {
+        Some(stored) => Box::pin(record::begin(stored, &client, &out)).await?,
+        None => None,
+    };
     secrets::store(&project, &changed_secrets, &client).await?;
     let record_name = match &stored {
         Some(stored) => Some(stored.record.secret_name(&project.name)),
@@ -97,6 +101,9 @@ pub async fn run(
         out.next(format!("nodectl project show {}", project.name));
     } else {
         out.note("the services that were deployed keep running; deploy again to continue");
+        if let Some(advice) = undo_advice {
+            out.note(advice);
+        }
     }
 
     Ok(code)

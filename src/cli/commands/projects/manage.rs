@@ -104,6 +104,9 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
             let (name, apps) = find(&projects, &name)?;
             let stored = record::get(name, &client).await?;
             status(&Out::new(args.output), name, apps, &reply.nodes, &stored)?;
+            if !stored.problem.is_empty() {
+                confirm::warn(&[stored.problem]);
+            }
         }
         ProjectVerb::Set(args) => Box::pin(record::set(args, &client)).await?,
         ProjectVerb::Update(args) => Box::pin(record::update(args, &client)).await?,

@@ -5,7 +5,6 @@ use super::{secrets, template};
 use crate::client::{Client, request};
 use crate::failure::{from_status, may_be_unsupported};
 use crate::output::{Out, OutputArguments, plain};
-use anyhow::Context;
 use clap::Args;
 use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Secret, Source};
@@ -126,21 +125,39 @@ pub fn show(out: &Out, project: &str, record: &v1::ProjectRecord) -> anyhow::Res
 }
 
 /// Comes between the plan and the first change, so that a refused deploy leaves the record as it was.
-pub async fn begin(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<()> {
-    if stored.backs_up_first {
-        out.note(format!("backing up {} before the update", stored.project));
-        let id = super::backups::create(&stored.project, false, client, out)
-            .await
-            .context("the backup failed, so nothing was updated; `project update --no-backup` skips it")?;
-        out.note(format!(
-            "to undo the update with its data: nodectl project restore {} --id {id}",
-            stored.project
-        ));
-    }
+/// Returns the advice on undoing the update, if it made a backup.
+pub async fn begin(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<Option<String>> {
+    let undo_advice = if stored.backs_up_first { back_up(stored, client, out).await? } else { None };
     if stored.previous.as_ref().is_some_and(|previous| *previous != stored.record) {
         store(&stored.project, &stored.record, client).await?;
     }
-    Ok(())
+    Ok(undo_advice)
+}
+
+async fn back_up(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<Option<String>> {
+    let project = &stored.project;
+    out.note(format!("backing up {project} before the update"));
+    let message = v1::BackUpProjectRequest {
+        project: project.clone(),
+        no_stop: stored.is_backup_optional,
+        ..Default::default()
+    };
+    match super::backups::create(message, client, out).await {
+        Ok(id) => {
+            let advice =
+                format!("to undo the update with its data: nodectl project restore {project} --id {id}");
+            out.note(&advice);
+            Ok(Some(advice))
+        }
+        Err(error) if stored.is_backup_optional => {
+            crate::confirm::warn(&[format!("the backup failed, so this update has none: {error:#}")]);
+            Ok(None)
+        }
+        Err(error) => {
+            Err(error
+                .context("the backup failed, so nothing was updated; `project update --no-backup` skips it"))
+        }
+    }
 }
 
 /// Stores the record of a deploy from files, and returns its secret's name. The deploy does not depend on it.

@@ -28,6 +28,7 @@ pub struct Step {
     pub was_up: bool,
     /// Its new instance runs, although it may not be ready.
     pub is_running: bool,
+    is_stopped: bool,
     request: DeployRequest,
     notes: Vec<String>,
 }
@@ -58,6 +59,7 @@ pub async fn plan_all(
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);
         step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));
+        step.is_stopped = status.and_then(|status| status.app.as_ref()).is_some_and(|app| app.stopped);
         step.action = match status.and_then(|status| status.app.as_ref()) {
             // As `docker compose up` does, this starts it.
             Some(app) if !app.stopped => choose_action(&step.plan, app, &step.request)?,
@@ -129,6 +131,7 @@ impl Step {
             state: State::Pending,
             was_up: false,
             is_running: false,
+            is_stopped: false,
             request,
             notes,
         })
@@ -145,6 +148,18 @@ impl Step {
             self.notes.push(format!("{} is deployed again: {reason}", self.app.name));
         }
         (self.action, self.state) = (Action::Deploy, State::Pending);
+    }
+
+    /// Leaves a stopped app alone, since a deploy would start it.
+    pub fn skip_if_stopped(&mut self, project: &str) {
+        if self.is_stopped {
+            self.action = Action::Keep;
+            self.state = State::Unchanged;
+            self.notes = vec![format!(
+                "warning: {} is stopped and keeps its values: run `nodectl project set {project}` after you start it",
+                self.app.name
+            )];
+        }
     }
 
     /// Shows the plan. The notes on defaults are left out, since the user wrote no manifest.

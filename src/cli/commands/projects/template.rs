@@ -86,6 +86,9 @@ pub struct TemplateOptions {
     /// Open a port of the template, as PUBLIC:PORT (repeatable)
     #[arg(long, value_name = "PORT", requires = "template", help_heading = super::HEADING)]
     publish: Vec<String>,
+    /// Do not back up the template's project before an update
+    #[arg(long, requires = "template", help_heading = super::HEADING)]
+    no_backup: bool,
 }
 
 pub async fn run(verb: TemplateVerb, client: Client) -> anyhow::Result<()> {
@@ -144,6 +147,7 @@ impl TemplateOptions {
             variables: crate::commands::apps::exec::environment(&what.env)?,
             host: self.host.clone().unwrap_or_default(),
             publish: self.publish.clone(),
+            no_backup: self.no_backup,
             pull: what.build.pull,
             reset_scale: what.reset_scale,
             discard_edits: what.discard_edits,

@@ -1,6 +1,6 @@
 //! The record of a project that is deployed from a directory or a commit. Each such deploy replaces it.
 
-use super::{Record, Request, parse_raw, record_name, references_in};
+use super::{Environment, Record, Request, parse_raw, record_name, references_in};
 use crate::compose::yaml::items;
 use crate::compose::{Source, names};
 use crate::dotenv;
@@ -25,11 +25,13 @@ pub fn files_record_name(project: &str) -> String {
 }
 
 impl Record {
-    /// It has the text and the values only if those alone give the same project. `scratch` is an empty directory.
+    /// It has the text only if that and the values alone give the same project. `scratch` is an empty directory.
     pub fn of_files(source: &Source, scratch: &Path) -> Self {
         let origin = if source.root.is_some() { Origin::Commit } else { Origin::Directory };
         let bare = Self { origin, ..Self::default() };
-        with_text(bare.clone(), source, scratch).unwrap_or(bare)
+        with_text(bare.clone(), source, scratch)
+            .or_else(|| with_environment(bare.clone(), source))
+            .unwrap_or(bare)
     }
 
     pub fn secret_name(&self, project: &str) -> String {
@@ -61,6 +63,17 @@ fn with_text(mut record: Record, source: &Source, scratch: &Path) -> Option<Reco
     (is_same && fits).then_some(request.record)
 }
 
+fn with_environment(mut record: Record, source: &Source) -> Option<Record> {
+    let environment = Environment::read(source)?;
+    let inputs = environment.inputs();
+    record.variables.clone_from(&source.variables);
+    record.variables.retain(|name, _| inputs.contains(name));
+    record.environment = Some(environment);
+
+    let fits = serde_json::to_vec(&record).ok()?.len() <= VALUE_BYTES_MAX;
+    fits.then_some(record)
+}
+
 fn needs_files(service: &Value) -> bool {
     !service["build"].is_null()
         || items(&service["volumes"]).iter().any(|mount| mount["type"] == "bind")
@@ -88,6 +101,22 @@ mod tests {
         let record = record_of(text);
         assert_eq!(record.compose, text);
         assert_eq!(Vec::from_iter(record.variables), [("TITLE".to_owned(), "Notes".to_owned())]);
+    }
+
+    #[test]
+    fn value_of_a_built_project_changes_only_the_variables_that_use_it() {
+        let mut record = record_of(
+            "services: { web: { build: { args: [TAG] }, environment: ['PAGE=$TITLE ${YEAR:-1}', A=$TITLE, B=$TAG] } }",
+        );
+        assert_eq!(Vec::from_iter(record.variables.keys()), ["TITLE"]);
+        record.variables.insert("YEAR".into(), "2".into());
+        let environment = record.environment.take().unwrap();
+        let set = |name: &str| environment.assignments(&[name.to_owned()], &record.variables);
+
+        let changed: Vec<_> = set("YEAR").unwrap().into_iter().map(|it| (it.variable, it.value)).collect();
+        assert_eq!(changed, [("PAGE".to_owned(), Some("Notes 2".to_owned()))]);
+        assert!(set("TAG").is_err_and(|error| error.to_string().contains("services.web.build")));
+        assert!(set("TYPO").is_err_and(|error| error.to_string().contains("no service uses ${TYPO}")));
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod audit;
 mod catalog;
 mod coolify;
 mod dokploy;
+mod environment;
 mod from_files;
 mod generate;
 mod hosts;
@@ -18,6 +19,7 @@ mod ports;
 mod restrict;
 
 pub use catalog::Catalog;
+pub use environment::{Assignment, Environment};
 pub use from_files::{Origin, files_record_name};
 pub use hosts::{Ingress, host_of};
 pub use ports::Port;
@@ -85,6 +87,9 @@ pub struct Record {
     /// The text as a client has stored it, in place of `files`.
     #[serde(default)]
     pub compose: String,
+    /// Set in place of the text, if that needs other files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub environment: Option<Environment>,
 }
 
 /// Everything that decides a project.
@@ -101,6 +106,12 @@ pub struct Request {
     /// The stored record. If there is one, the deploy replaces it with `record` once its plan is accepted.
     pub previous: Option<Record>,
     pub backs_up_first: bool,
+    /// The backup neither stops the project nor fails the deploy, as scripts for `deploy --template` expect.
+    #[serde(default)]
+    pub is_backup_optional: bool,
+    /// The deploy skips the stopped services, instead of starting them.
+    #[serde(default)]
+    pub keeps_stopped: bool,
 }
 
 pub struct Instance {

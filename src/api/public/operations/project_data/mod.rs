@@ -11,6 +11,7 @@ use crate::public::projects::record::{self, project_key};
 use crate::{Api, Fault, auth};
 use content::Content;
 use nodectl_controller::backups::retention::reached_manual_limit;
+use nodectl_controller::backups::series::is_up;
 use nodectl_model::ClusterState;
 use nodectl_model::backup::Subject;
 use nodectl_model::backup::project::{ProjectBackup, Volume};
@@ -18,6 +19,7 @@ use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Plan, ProjectData};
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -29,7 +31,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let project = project_key(&request.tenant, &request.project)?;
         let state = self.state_for_operations().await?;
         let content = Content::capture(self, &state, &project)?;
-        let plan = plan_backup(&state, &project, &content, request.stop, self.store.now().unix_ms)?;
+        let plan = plan_backup(&state, &project, &content, &request, self.store.now().unix_ms)?;
         self.start_project_operation(&project, plan, &content).await
     }
 
@@ -145,7 +147,7 @@ fn plan_backup(
     state: &ClusterState,
     project: &AppKey,
     content: &Content,
-    stops: bool,
+    request: &v1::BackUpProjectRequest,
     now_ms: u64,
 ) -> Result<ProjectData, Fault> {
     let off = || {
@@ -158,9 +160,9 @@ fn plan_backup(
     backup.expires_at_ms = now_ms.saturating_add(store.retention_ms);
     backup.is_consistent = true;
 
+    let mut nodes = BTreeSet::new();
     for (name, service) in &content.services {
         let release = &service.release;
-        plan.stopped.extend((stops && !service.is_stopped).then(|| release.app.app.clone()));
         let image = release.image_name.split('@').next().unwrap_or_default();
         backup.images.insert(name.clone(), format!("{image}@{}", release.image));
         backup.digests.extend(release.runtime_images().map(ToString::to_string));
@@ -179,6 +181,9 @@ fn plan_backup(
             if let Some(limit) = reached_manual_limit(&earlier, auth::is_administrator(), now_ms) {
                 return Err(Fault::Conflict(format!("{key} has {limit} manual backups, which is the limit")));
             }
+            let node = state.volumes.get(key).map(|volume| volume.node).filter(|node| is_up(state, *node));
+            let down = || Fault::Conflict(format!("the node of volume {key} is down: see `nodectl node ls`"));
+            nodes.insert(node.ok_or_else(down)?);
             backup.volumes.push(Volume {
                 service: name.clone(),
                 name: key.name.clone(),
@@ -188,7 +193,17 @@ fn plan_backup(
             });
         }
     }
+
+    if needs_stop(request, nodes.len()) {
+        let running = content.services.values().filter(|service| !service.is_stopped);
+        plan.stopped = running.map(|service| service.release.app.app.clone()).collect();
+    }
     Ok(plan)
+}
+
+/// A node pauses its own containers together, but not at the same moment as another node.
+fn needs_stop(request: &v1::BackUpProjectRequest, node_count: usize) -> bool {
+    request.stop || (node_count > 1 && !request.no_stop)
 }
 
 fn plan_restore(
@@ -207,6 +222,13 @@ fn plan_restore(
         }
         if plan.services.values().all(|app| app != name) {
             plan.removed.push(name.clone());
+        }
+    }
+
+    for service in content.services.values() {
+        let key = &service.release.app;
+        if state.app(key).map_or(service.is_stopped, |app| app.stopped) {
+            plan.kept_stopped.push(key.app.clone());
         }
     }
     plan
@@ -232,4 +254,18 @@ fn find_backup(state: &ClusterState, project: &AppKey, id: &str) -> Result<Proje
 
 fn missing_volume<'a>(state: &ClusterState, backup: &'a ProjectBackup) -> Option<&'a Volume> {
     backup.volumes.iter().find(|volume| state.source_of_backup(volume).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_stops_a_project_whose_volumes_are_on_several_nodes() {
+        let plain = v1::BackUpProjectRequest::default();
+        assert!(!needs_stop(&plain, 1));
+        assert!(needs_stop(&plain, 2));
+        assert!(needs_stop(&v1::BackUpProjectRequest { stop: true, ..plain.clone() }, 1));
+        assert!(!needs_stop(&v1::BackUpProjectRequest { no_stop: true, ..plain }, 2));
+    }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// Databases start first, since many apps exit without theirs. One may also wait for another service.
 const HEAD_START: Duration = Duration::from_secs(30);
-/// A blocked operation would keep the user from deploying a fix, so a longer start is only a warning.
+/// It is shorter than the step's timeout, since a blocked operation would keep the user from deploying a fix.
 const READY_WAIT: Duration = Duration::from_mins(5);
 
 pub(crate) async fn perform(
@@ -37,7 +37,7 @@ pub(crate) async fn perform(
         Step::RestoreVolumes => restore_volume(api, attempt, &mut plan).await,
         Step::CreateServices | Step::RestoreReleases => install(api, attempt, &project, &plan, step).await,
         Step::StartServices => start(api, attempt, &plan).await,
-        Step::DeployServices => give_urls(api, attempt, &project).await,
+        Step::DeployServices => give_urls(api, attempt, &project, &plan).await,
         Step::RemoveServices => remove(api, attempt, &plan.created).await,
         _ => unknown_step(step),
     };
@@ -79,7 +79,9 @@ async fn back_up(
         return store_backup(api, attempt, project, plan).await;
     }
 
-    plan.backup.is_consistent &= by_node.len() == 1 || !plan.stopped.is_empty();
+    let is_stopped =
+        attempt.operation.apps().iter().all(|key| attempt.state.app(key).is_none_or(|app| app.stopped));
+    plan.backup.is_consistent &= by_node.len() == 1 || is_stopped;
     for (node, subjects) in by_node {
         let id = format!("{}-{node}", attempt.operation.id);
         let Some(job) = Job::get(&attempt.state, &id) else {
@@ -229,10 +231,11 @@ async fn remove(api: &Api, attempt: &mut Attempt, apps: &[AppName]) -> Result<Pr
 
 async fn start(api: &Api, attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
     let is_restored = plan.is_restore && attempt.operation.status == Status::Running;
-    let names: Vec<AppName> =
-        if is_restored { plan.services.values().cloned().collect() } else { plan.stopped.clone() };
-    let mut unready: Vec<AppKey> = names.iter().map(|name| attempt.operation.app_key(name)).collect();
-    unready.retain(|app| !is_ready(&attempt.state, app));
+    for app in plan.kept_stopped.iter().filter(|_| is_restored) {
+        attempt.operation.note(format!("{app} stays stopped: `nodectl app start {app}` starts it"));
+    }
+    let names = if is_restored { apps_to_start(plan) } else { plan.stopped.clone() };
+    let mut unready = unready_apps(attempt, &names);
     let Some(first) = unready.first().cloned() else { return Ok(Progress::Done) };
 
     if attempt.elapsed() < HEAD_START && unready.iter().any(|app| is_backend(&attempt.state, app)) {
@@ -246,12 +249,20 @@ async fn start(api: &Api, attempt: &mut Attempt, plan: &ProjectData) -> Result<P
     if attempt.elapsed() < READY_WAIT {
         return waiting(format!("starting {first}"));
     }
-    attempt.operation.note(format!("warning: {first} is not ready: see `nodectl why {first}`"));
+    if is_restored {
+        record_outcome(attempt, plan, None);
+    } else {
+        attempt.operation.note(format!("warning: {first} is not ready: see `nodectl why {first}`"));
+    }
     Ok(Progress::Done)
 }
 
-/// The data is complete by now, and the remedy for a failure is another deploy, so that is only a warning.
-async fn give_urls(api: &Api, attempt: &mut Attempt, project: &AppKey) -> Result<Progress, Fault> {
+async fn give_urls(
+    api: &Api,
+    attempt: &mut Attempt,
+    project: &AppKey,
+    plan: &ProjectData,
+) -> Result<Progress, Fault> {
     let Some(gate) = api.push_gate.get().and_then(std::sync::Weak::upgrade) else {
         return waiting("the server is starting");
     };
@@ -259,14 +270,54 @@ async fn give_urls(api: &Api, attempt: &mut Attempt, project: &AppKey) -> Result
     attempt.announce(format!("giving {name} its own URLs")).await?;
 
     let result = attempt.unless_cancelled(Box::pin(gate.deploy_record(project))).await;
-    if let Err(fault) = result {
-        // After a change of leader, the next one repeats the step.
-        attempt.refresh().await?;
+    // After a change of leader, the next one repeats the step.
+    attempt.refresh().await?;
+    // The deploy may have repaired a service that did not start.
+    if result.is_err() || !attempt.operation.failure.is_empty() {
+        record_outcome(attempt, plan, result.err());
+    }
+    for app in &plan.kept_stopped {
         attempt.operation.note(format!(
-            "warning: {name} has the original's URLs until `nodectl project set {name}` succeeds: {fault}"
+            "warning: {app} has the original's URLs: run `nodectl project set {name}` after you start it"
         ));
     }
     Ok(Progress::Done)
+}
+
+fn record_outcome(attempt: &mut Attempt, plan: &ProjectData, url_error: Option<Fault>) {
+    let unready = unready_apps(attempt, &apps_to_start(plan));
+    let names: Vec<&str> = unready.iter().map(|key| key.app.as_str()).collect();
+    match describe_failure(&plan.name, &names, url_error) {
+        Some(cause) => attempt.operation.fail_at_end(&cause),
+        None => attempt.operation.failure.clear(),
+    }
+}
+
+fn describe_failure(project: &str, unready: &[&str], url_error: Option<Fault>) -> Option<String> {
+    let mut problems = Vec::new();
+    if let Some(first) = unready.first() {
+        problems.push(format!(
+            "{} did not become ready: see `nodectl why {first}`, then deploy a fix or restore another backup",
+            unready.join(", ")
+        ));
+    }
+    if let Some(error) = url_error {
+        problems.push(format!(
+            "it has the original's URLs until `nodectl project set {project}` succeeds ({error})"
+        ));
+    }
+    (!problems.is_empty()).then(|| {
+        format!("the data and releases of project {project} are restored, but {}", problems.join("; also, "))
+    })
+}
+
+fn apps_to_start(plan: &ProjectData) -> Vec<AppName> {
+    plan.services.values().filter(|app| !plan.kept_stopped.contains(app)).cloned().collect()
+}
+
+fn unready_apps(attempt: &Attempt, names: &[AppName]) -> Vec<AppKey> {
+    let keys = names.iter().map(|name| attempt.operation.app_key(name));
+    keys.filter(|app| !is_ready(&attempt.state, app)).collect()
 }
 
 fn is_backend(state: &ClusterState, key: &AppKey) -> bool {
@@ -287,4 +338,24 @@ fn is_ready(state: &ClusterState, key: &AppKey) -> bool {
             .filter(|it| it.is_ready() || (it.observed.has_exited() && it.observed.failures == 0))
             .count()
             >= wanted as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_restore_names_the_state_and_each_remedy() {
+        assert_eq!(describe_failure("copy", &[], None), None);
+
+        let text =
+            describe_failure("copy", &["copy-db", "copy-web"], Some(Fault::Invalid("no".into()))).unwrap();
+        for part in [
+            "are restored, but copy-db, copy-web did not",
+            "`nodectl why copy-db`",
+            "`nodectl project set copy`",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
 }

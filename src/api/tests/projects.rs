@@ -1,0 +1,78 @@
+//! Changes to a project during its restore, and the project's record.
+
+use super::World;
+use super::memory::Memory;
+use crate::Store;
+use crate::auth::Credential;
+use crate::public::operations::guard::GuardedStore;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, AppName, ReleaseNumber, TenantName};
+use nodectl_model::operation::{Author, Operation, Plan, ProjectData};
+use nodectl_model::tenant::rights::Rights;
+use nodectl_proto::v1;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+fn key(app: &str) -> AppKey {
+    AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() }
+}
+
+fn store_with_restore_at(position: usize) -> GuardedStore {
+    let store = Memory::default();
+    let plan = Plan::ProjectData(Box::new(ProjectData {
+        name: "shop".into(),
+        is_restore: true,
+        services: [("web".to_owned(), key("shop-web").app)].into(),
+        ..ProjectData::default()
+    }));
+    let author = Author { name: "ann".into(), credential: Credential::Local, rights: Rights::Administrator };
+    let mut operation =
+        Operation::new("ab".into(), Some(TenantName::default_tenant()), plan, author, 1, store.now());
+    operation.position = position;
+    store.apply("test", Action::ChangeSettings(operation.write(&store.state()))).unwrap();
+    GuardedStore(Arc::new(store))
+}
+
+#[tokio::test]
+async fn restore_refuses_changes_to_its_apps_until_they_start() {
+    for (position, app, expected) in
+        [(0, "shop-web", true), (3, "shop-web", true), (4, "shop-web", false), (2, "other", false)]
+    {
+        let store = store_with_restore_at(position);
+        let config = Action::SetConfig { key: ConfigKey::of_app(&key(app)), values: BTreeMap::new() };
+        for action in [
+            Action::Rollback { app: key(app), release: ReleaseNumber(1), force: true },
+            Action::Scale { app: key(app), counts: BTreeMap::new() },
+            Action::SetStopped { app: key(app), stopped: false },
+            Action::Transaction { reads: BTreeMap::new(), steps: vec![config] },
+        ] {
+            let result = store.propose("bob", action).await;
+            let is_held = result.is_err_and(|error| error.to_string().contains("project-restore of shop"));
+            assert_eq!(is_held, expected, "{app} at step {position}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn unreadable_record_is_named_and_can_be_removed() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_5);
+    world.deploy("app = 'notes-web'\nproject = { name = 'notes', names = ['web'] }").await.unwrap();
+    let damage = v1::SetSecretRequest {
+        name: "notes-template-f175b8".into(),
+        value: b"?".to_vec(),
+        ..Default::default()
+    };
+    v1::secrets_client::SecretsClient::new(world.channel.clone()).set(damage).await.unwrap();
+
+    let mut projects = v1::project_records_client::ProjectRecordsClient::new(world.channel.clone());
+    let request = v1::GetProjectRequest { tenant: String::new(), project: "notes".into() };
+    let problem = projects.get(request.clone()).await.unwrap().into_inner().problem;
+    let key = "project/record/default/notes-template-f175b8";
+    assert!(problem.contains(&format!("`nodectl cluster record show {key}`")), "{problem}");
+
+    let mut records = v1::unreadable_records_client::UnreadableRecordsClient::new(world.channel.clone());
+    records.remove(v1::UnreadableRecordRequest { key: key.into() }).await.unwrap();
+    assert_eq!(projects.get(request).await.unwrap().into_inner().problem, "");
+}
