@@ -43,6 +43,7 @@ MEASUREMENTS = {
     "tenants": "bench/tenants.py",
     "backup": "bench/backup.py",
     "volume_move": "bench/volume_move.py",
+    "standby": "bench/standby.py",
     "restore": "bench/restore.py",
     "logs": "bench/logs.py --megabytes 500",
     "database-failover": "bench/database_failover.py --rounds 3",

@@ -37,6 +37,36 @@ UPDATE pages SET data = randomblob(4000) WHERE id = (SELECT abs(random()) % max(
 IDS = itertools.count()
 
 
+def parse_sizes(description: str) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=description.splitlines()[0])
+    parser.add_argument("--megabytes", type=int, default=500)
+    parser.add_argument("--files", type=int, default=50_000)
+    return parser.parse_args()
+
+
+def deploy(nodes: Stage, manifest: str, home: str) -> None:
+    others = [name for name in nodes.names() if name != home]
+    Path(f"{nodes.data}/app.toml").write_text(manifest)
+    nodes.at("node-1", "image", "load", busybox_archive(f"{nodes.data}/image.tar"))
+    for name in others:
+        nodes.at("node-1", "node", "cordon", name)
+    nodes.at("node-1", "deploy", "-f", f"{nodes.data}/app.toml")
+    for name in others:
+        nodes.at("node-1", "node", "uncordon", name)
+
+
+def volume_on(nodes: Stage, name: str) -> Path:
+    return Path(f"{nodes.data}/nodes/{name}/volumes/default/shop/data.1/data")
+
+
+def commit(row: int) -> bytes:
+    connection = http.client.HTTPConnection("127.0.0.1", 8080, timeout=120)
+    connection.request("GET", f"/cgi-bin/commit?{row}", headers={"Host": "shop.localhost"})
+    body = connection.getresponse().read()
+    connection.close()
+    return body
+
+
 def fill(volume: Path, megabytes: int, files: int) -> None:
     for name in ("lib", "cgi-bin", *(f"small/{number}" for number in range(250))):
         (volume / name).mkdir(parents=True)
@@ -74,10 +104,7 @@ def under_load(nodes: Stage, work: Callable[[], object]) -> tuple[float, float]:
         while not rest.done():
             row = next(IDS)
             start = time.monotonic()
-            connection = http.client.HTTPConnection("127.0.0.1", 8080, timeout=120)
-            connection.request("GET", f"/cgi-bin/commit?{row}", headers={"Host": "shop.localhost"})
-            body = connection.getresponse().read()
-            connection.close()
+            body = commit(row)
             assert body == b"ok\n", body
             longest = max(longest, time.monotonic() - start)
             if row % 20 == 0:
@@ -87,21 +114,15 @@ def under_load(nodes: Stage, work: Callable[[], object]) -> tuple[float, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--megabytes", type=int, default=500)
-    parser.add_argument("--files", type=int, default=50_000)
-    options = parser.parse_args()
+    options = parse_sizes(__doc__)
     own_network()
     need("rsync", "sqlite3", "busybox")
 
     with stage(2) as nodes:
-        source, moved = (f"{nodes.data}/nodes/{name}/volumes/default/shop/data.1/data" for name in nodes.names())
-        Path(f"{nodes.data}/app.toml").write_text(MANIFEST)
-        nodes.at("node-1", "image", "load", busybox_archive(f"{nodes.data}/image.tar"))
-        nodes.at("node-1", "node", "cordon", "node-2")
-        nodes.at("node-1", "deploy", "-f", f"{nodes.data}/app.toml")
-        nodes.at("node-1", "node", "uncordon", "node-2")
-        fill(Path(source), options.megabytes, options.files)
+        deploy(nodes, MANIFEST, "node-1")
+        source = volume_on(nodes, "node-1")
+        moved = volume_on(nodes, "node-2")
+        fill(source, options.megabytes, options.files)
 
         def rsync() -> None:
             flags = ("-aHX", "--delete", "--inplace", "--no-whole-file", "--exclude=db-journal")

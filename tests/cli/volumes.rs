@@ -27,6 +27,8 @@ fn volume(slot: u32) -> VolumeView {
         usage: Some(VolumeUsage { bytes: 1_234_567, files: 42 }),
         usage_unknown: String::new(),
         project: String::new(),
+        standby_node: String::new(),
+        standby_at_ms: None,
     }
 }
 

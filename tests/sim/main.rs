@@ -31,6 +31,7 @@ mod run;
 mod scenarios;
 mod server;
 mod setup;
+mod standbys;
 mod trace;
 mod traffic;
 mod world;

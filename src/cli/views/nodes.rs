@@ -311,6 +311,8 @@ pub struct VolumeLoss {
     pub recovery_ms: Option<u64>,
     pub drilled_at: Option<String>,
     pub drill_failed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby_age_ms: Option<u64>,
 }
 
 impl VolumeLoss {
@@ -324,6 +326,7 @@ impl VolumeLoss {
             recovery_ms: loss.recovery_ms,
             drilled_at: loss.drilled_at_ms.map(crate::output::units::rfc3339),
             drill_failed: loss.has_failed_drill,
+            standby_age_ms: loss.standby_age_ms,
         }
     }
 }

@@ -32,6 +32,10 @@ pub struct Volume {
     pub files: Option<u64>,
     pub usage_unknown: Option<String>,
     pub created_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby_node: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby_at_ms: Option<u64>,
 }
 
 impl Volume {
@@ -55,6 +59,8 @@ impl Volume {
             used_bytes: view.usage.as_ref().map(|usage| usage.bytes),
             files: view.usage.as_ref().map(|usage| usage.files),
             usage_unknown: some(&view.usage_unknown),
+            standby_node: some(&view.standby_node),
+            standby_at_ms: view.standby_at_ms,
             created_at: units::rfc3339(record.created_at_ms),
         }
     }

@@ -172,9 +172,16 @@ pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Ar
 
 /// Starts the loop that advances stored operations. Those that a rehearsal has restored do not continue.
 pub fn spawn_operation_loop(tasks: &mut Tasks, store: Arc<dyn Store>, performer: Arc<dyn Performer>) {
+    spawn_standby_loop(tasks, store.clone(), performer.clone());
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_5).across_rewinds();
     let start = move |term| operations::run(store.clone(), performer.clone(), term);
     spawn_while_leader(tasks, "operations", Policy::Essential, leader.also_in_rehearsal(), start);
+}
+
+fn spawn_standby_loop(tasks: &mut Tasks, store: Arc<dyn Store>, performer: Arc<dyn Performer>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_5);
+    let start = move |_| operations::standbys::run(store.clone(), performer.clone());
+    spawn_while_leader(tasks, "volume standbys", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that runs the periodic restore drills.

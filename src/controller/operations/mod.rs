@@ -5,6 +5,7 @@
 
 mod attempt;
 mod drains;
+pub(crate) mod standbys;
 
 pub use attempt::Attempt;
 
@@ -12,8 +13,10 @@ use crate::fault::Fault;
 use crate::store::Store;
 use nodectl_base::{background, clock};
 use nodectl_model::ClusterState;
+use nodectl_model::app::standby::Standby;
 use nodectl_model::command::Action;
 use nodectl_model::operation::{Operation, Step};
+use nodectl_scheduler::standby::Step as StandbyStep;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +45,13 @@ pub trait Performer: Send + Sync + 'static {
     async fn perform(&self, attempt: &mut Attempt, step: Step) -> Result<Progress, Fault>;
     /// Whether the author could still start the operation.
     fn is_authorized(&self, state: &ClusterState, operation: &Operation) -> bool;
+    /// Has the nodes of a standby do their part of a step.
+    async fn perform_for_standby(
+        &self,
+        state: &ClusterState,
+        standby: &Standby,
+        step: &StandbyStep,
+    ) -> Result<(), Fault>;
 }
 
 pub(crate) async fn run(store: Arc<dyn Store>, performer: Arc<dyn Performer>, term: u64) {

@@ -360,6 +360,9 @@ fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
         Extent::Everywhere => put("everywhere", "true".into()),
     }
 
+    if let Some(standby) = placement.standby {
+        put("standby", standby.to_string());
+    }
     for (key, is_on) in [("all_zones", placement.all_zones), ("exclusive", placement.exclusive)] {
         if is_on {
             put(key, "true".into());

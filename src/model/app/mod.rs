@@ -30,6 +30,8 @@ mod scheduling;
 pub mod secret;
 mod shared_volumes;
 #[doc(hidden)]
+pub mod standby;
+#[doc(hidden)]
 pub mod trash;
 pub mod uptest;
 #[doc(hidden)]

@@ -111,6 +111,8 @@ pub enum VolumeChange {
     Restore(Vec<VolumeRecord>),
     /// Points volumes at their copies on another node: all of them, or none. The originals go to the trash.
     Move(Vec<StagedCopy>),
+    /// Like `Restore`, for the copies of a standby. Refused unless the volumes' node is still in this outage.
+    Promote { records: Vec<VolumeRecord>, outage: Timestamp },
 }
 
 /// Data that is staged on `record.node`. `record.modified` and `app_modified` are the versions from before the copy.

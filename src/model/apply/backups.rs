@@ -5,11 +5,13 @@
 
 use super::Effects;
 use super::trash::volume_event;
+use crate::app::placement::EXCLUSIVE_DEADLINE;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::cluster::node::NodeStatus;
 use crate::command::{Rejection, Reply};
 use crate::instance::Desired;
 use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::sync::Arc;
 
 impl ClusterState {
@@ -17,6 +19,7 @@ impl ClusterState {
         &mut self,
         fx: &mut Effects<'_>,
         records: &[VolumeRecord],
+        origin: &str,
     ) -> Result<Reply, Rejection> {
         records.iter().try_for_each(|record| self.check_restore(record))?;
 
@@ -24,13 +27,40 @@ impl ClusterState {
             if let Some(old) = self.volumes.get(&record.key).cloned() {
                 self.add_replaced_to_trash(fx, &old);
             }
-            self.release_volume(fx, &record.key);
+            self.release_volume(fx, &record.key, origin);
             let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
             self.volumes.insert(record.key.clone(), new);
 
             fx.touched.nodes.insert(record.node);
             fx.touch(&record.key.app);
-            volume_event(fx, record, "restored from a backup");
+            volume_event(fx, record, &format!("restored from {origin}"));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// A node that has returned, however briefly, may have writes that the decision did not count.
+    pub(super) fn promote_volumes(
+        &mut self,
+        fx: &mut Effects<'_>,
+        records: &[VolumeRecord],
+        outage: Timestamp,
+    ) -> Result<Reply, Rejection> {
+        for VolumeRecord { key, .. } in records {
+            if self.volumes.get(key).and_then(|old| self.outage_of(old.node)) != Some(outage) {
+                return Err(Rejection::Conflict(format!(
+                    "volume {key} or its node changed during the failover"
+                )));
+            }
+        }
+
+        let mut users = self.users_of_any(records.iter().map(|record| &record.key));
+        users.retain(|user| self.spec_of(user).is_some_and(|spec| spec.placement.exclusive));
+        let leased: Vec<_> = users.into_iter().map(|user| user.process_key()).collect();
+        self.restore_volumes(fx, records, "its standby")?;
+
+        // Cluster time can jump past the end of a lease. The leader times a fence on its monotonic clock.
+        for process in leased {
+            self.fences.insert(process, fx.command.at.saturating_add(EXCLUSIVE_DEADLINE));
         }
         Ok(Reply::Done)
     }
@@ -53,9 +83,9 @@ impl ClusterState {
 
     /// Stops the instances that use the volume. One whose node is down cannot confirm that, so it is forgotten:
     /// it can never mount the restored copy, and its node stops it on return.
-    fn release_volume(&mut self, fx: &mut Effects<'_>, key: &VolumeKey) {
+    fn release_volume(&mut self, fx: &mut Effects<'_>, key: &VolumeKey, origin: &str) {
         let users: Vec<_> = self.users_of(key).into_iter().cloned().collect();
-        let reason = format!("volume {key} was restored from a backup");
+        let reason = format!("volume {key} was restored from {origin}");
 
         for user in users {
             if self.nodes.get(&user.node).is_none_or(|node| node.status != NodeStatus::Up) {

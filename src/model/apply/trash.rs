@@ -96,7 +96,8 @@ impl ClusterState {
             VolumeChange::PurgeDeleted(selection) => self.purge_deleted(fx, selection),
             VolumeChange::PurgeApp(app) => self.purge_app(fx, app),
             VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
-            VolumeChange::Restore(records) => self.restore_volumes(fx, records),
+            VolumeChange::Restore(records) => self.restore_volumes(fx, records, "a backup"),
+            VolumeChange::Promote { records, outage } => self.promote_volumes(fx, records, *outage),
             VolumeChange::Move(copies) => self.bind_copies(fx, copies),
             VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
             VolumeChange::Overwrite { record, app_modified } => {

@@ -112,7 +112,9 @@ fn app_losing_data(change: &VolumeChange) -> Option<&AppKey> {
         | VolumeChange::Reset(selection)
         | VolumeChange::Undelete { selection, .. } => Some(&selection.app),
         VolumeChange::Overwrite { record, .. } => Some(&record.key.app),
-        VolumeChange::Restore(records) => records.first().map(|record| &record.key.app),
+        VolumeChange::Restore(records) | VolumeChange::Promote { records, .. } => {
+            records.first().map(|record| &record.key.app)
+        }
         VolumeChange::Move(copies) => copies.first().map(|copy| &copy.record.key.app),
     }
 }

@@ -14,7 +14,7 @@ use std::fmt::Write;
 
 /// The settings in which the cluster records its own activity. Every other setting counts, so that a new
 /// feature is backed up without being listed.
-const ROUTINE_SETTINGS: [&str; 21] = [
+const ROUTINE_SETTINGS: [&str; 22] = [
     "acme/on-demand/",
     "acme/order/",
     "acme/renewal/",
@@ -31,6 +31,7 @@ const ROUTINE_SETTINGS: [&str; 21] = [
     "node-failures/",
     "rehearsal/",
     "scheduler/preempted/",
+    "standby/",
     "task/",
     "tenancy/volume-size/",
     "uptest/",

@@ -47,6 +47,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("alert/silence/", Owner::AppInField("app")),
     ("ingress/cert/", Owner::AppInField("app")),
     ("logs/sink/", Owner::AppInField("app")),
+    (app::standby::PREFIX, Owner::AppInField("app")),
     ("task/", Owner::AppInField("owner")),
     ("ingress/ssh-key/tenant/", Owner::TenantWithAppInField("app")),
     ("acme/on-demand/", Owner::Tenant),

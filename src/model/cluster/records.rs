@@ -71,6 +71,7 @@ records! {
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
         pub STACK: stack::Stack = stack::RECORDS;
+        pub STANDBY: crate::app::standby::Standby = crate::app::standby::PREFIX;
         pub TASK: task::Task = task::KEY_PREFIX;
         pub TENANT: tenant::Tenant = tenant::PREFIX;
     }

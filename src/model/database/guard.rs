@@ -87,7 +87,7 @@ impl ClusterState {
             | VolumeChange::Reset(selection)
             | VolumeChange::Undelete { selection, .. } => self.check_not_member_data(&selection.app),
             VolumeChange::Overwrite { record, .. } => self.check_not_member_data(&record.key.app),
-            VolumeChange::Restore(records) => {
+            VolumeChange::Restore(records) | VolumeChange::Promote { records, .. } => {
                 records.iter().try_for_each(|record| self.check_not_member_data(&record.key.app))
             }
         }

@@ -321,7 +321,9 @@ pub(crate) fn growing_app(action: &Action) -> Option<&AppKey> {
         Action::Maintain(Maintenance::ChangeVolumes(change)) => match change {
             VolumeChange::Undelete { selection, .. } => Some(&selection.app),
             VolumeChange::Overwrite { record, .. } => Some(&record.key.app),
-            VolumeChange::Restore(records) => records.first().map(|record| &record.key.app),
+            VolumeChange::Restore(records) | VolumeChange::Promote { records, .. } => {
+                records.first().map(|record| &record.key.app)
+            }
             _ => None,
         },
         _ => None,

@@ -2,6 +2,7 @@
 
 use crate::serve::local_host::LocalHost;
 use crate::state::source::StateSource;
+use crate::storage::moves::standby::{self, Standbys};
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_runtime::volumes::Volumes;
@@ -17,11 +18,12 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
     let (volumes, source) = (host.containers.volumes().clone(), host.state_source.clone());
     let moves = host.moves.clone();
+    let standbys = host.standbys.clone();
     let work = async move {
         let mut first_seen = BTreeMap::new();
         loop {
             moves.close_idle();
-            if let Err(error) = sweep(&volumes, &source, &mut first_seen).await {
+            if let Err(error) = sweep(&volumes, &standbys, &source, &mut first_seen).await {
                 tracing::warn!("could not delete abandoned copies of volumes: {error:#}");
             }
             tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -32,11 +34,23 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
 
 async fn sweep(
     volumes: &Volumes,
+    standbys: &Standbys,
     source: &StateSource,
     first_seen: &mut BTreeMap<PathBuf, Instant>,
 ) -> anyhow::Result<()> {
     let sweeper = volumes.clone();
-    let complete = tokio::task::spawn_blocking(move || sweeper.sweep_staged(&[])).await??;
+    let standbys = standbys.clone();
+    let list = move || -> std::io::Result<Vec<PathBuf>> {
+        standbys.release_space(&sweeper);
+        let mut complete = Vec::new();
+        for copy in sweeper.sweep_staged(&[])? {
+            if !standby::is_promoted(&sweeper, &copy)? {
+                complete.push(copy);
+            }
+        }
+        Ok(complete)
+    };
+    let complete = tokio::task::spawn_blocking(list).await??;
     if volumes.is_receiving() {
         first_seen.clear();
     }

@@ -42,6 +42,7 @@ pub struct LocalHost {
     pub containers: containers::Host,
     pub drills: crate::storage::drills::Drills,
     pub moves: crate::storage::moves::Moves,
+    pub standbys: crate::storage::moves::standby::Standbys,
     pub images: nodectl_images::Store,
     pub node: NodeId,
     pub state_source: StateSource,
@@ -331,6 +332,9 @@ impl Host for LocalHost {
         _node: NodeId,
         request: VolumeCopyRequest,
     ) -> Result<VolumeCopyReply, HostError> {
+        if request.standby.is_some() {
+            return self.standbys.handle(self.containers.clone(), request).await;
+        }
         self.moves.handle(self.containers.volumes().clone(), request).await
     }
 

@@ -41,6 +41,7 @@ pub(crate) fn create_host(
 
     LocalHost {
         drills: crate::storage::drills::Drills::new(containers.clone()),
+        standbys: Default::default(),
         moves: Default::default(),
         containers,
         images: images.local.clone(),

@@ -6,6 +6,7 @@ use nodectl_model::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_POOL, Extent, Packing, Pattern, Placement, Pools, Preference,
     RESCHEDULE_DELAY, Test,
 };
+use nodectl_model::app::standby::StandbySpec;
 use nodectl_model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
 use nodectl_model::ids::{AppName, ProcessName};
 use std::time::Duration;
@@ -36,6 +37,11 @@ impl From<&Placement> for v1::Placement {
             all_zones: p.all_zones,
             exclusive: p.exclusive,
             reschedule_ms: p.sets_reschedule().then(|| millis(p.reschedule)),
+            standby: p.standby.map(|it| v1::StandbySpec {
+                every_ms: millis(it.every),
+                max_loss_ms: it.max_loss.map(millis),
+                max_pause_ms: millis(it.max_pause),
+            }),
         }
     }
 }
@@ -62,6 +68,11 @@ impl TryFrom<v1::Placement> for Placement {
             exclusive: p.exclusive,
             reschedule: p.reschedule_ms.map_or(RESCHEDULE_DELAY, Duration::from_millis),
             pins_default_reschedule: p.reschedule_ms == Some(millis(RESCHEDULE_DELAY)),
+            standby: p.standby.map(|it| StandbySpec {
+                every: Duration::from_millis(it.every_ms),
+                max_loss: it.max_loss_ms.map(Duration::from_millis),
+                max_pause: Duration::from_millis(it.max_pause_ms),
+            }),
         })
     }
 }

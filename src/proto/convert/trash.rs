@@ -67,6 +67,10 @@ impl From<&VolumeChange> for v1::VolumeChange {
             VolumeChange::Move(copies) => {
                 Wire::MoveVolumes(v1::MoveVolumes { copies: copies.iter().map(Into::into).collect() })
             }
+            VolumeChange::Promote { records, outage } => Wire::Promote(v1::PromoteVolumes {
+                records: records.iter().map(Into::into).collect(),
+                outage_ms: outage.unix_ms,
+            }),
             VolumeChange::Restore(records) => {
                 Wire::Restore(v1::RestoreVolumes { records: records.iter().map(Into::into).collect() })
             }
@@ -91,6 +95,10 @@ impl TryFrom<v1::VolumeChange> for VolumeChange {
             }
             Wire::Reset(selection) => Self::Reset(selection.try_into()?),
             Wire::MoveVolumes(moved) => Self::Move(list(moved.copies, "move_volumes.copies")?),
+            Wire::Promote(promote) => Self::Promote {
+                records: list(promote.records, "promote.records")?,
+                outage: timestamp(promote.outage_ms),
+            },
             Wire::Restore(restore) => Self::Restore(list(restore.records, "restore.records")?),
             Wire::Overwrite(bind) => Self::Overwrite {
                 record: required(bind.record, "overwrite.record")?,

@@ -146,6 +146,14 @@ impl Volumes {
         self.complete(&incoming.area, &incoming.path, record)
     }
 
+    /// Makes a directory on the volumes' file system the durable, staged content of `record`. Can be repeated.
+    #[doc(hidden)]
+    pub fn stage_directory(&self, directory: &Path, record: &VolumeRecord) -> io::Result<()> {
+        record.former_records().try_for_each(|former| self.move_staged(&former, record))?;
+        let (area, _staging_lock) = self.open_staging_area(&record.key)?;
+        if self.is_staged(record) { area.sync_all() } else { self.complete(&area, directory, record) }
+    }
+
     /// Deletes the copy, sealed or not. The cluster must never commit `record`.
     #[doc(hidden)]
     pub fn discard_incoming(&self, record: &VolumeRecord) -> io::Result<()> {
@@ -162,8 +170,7 @@ impl Volumes {
 
     fn complete(&self, area: &File, partial: &Path, record: &VolumeRecord) -> io::Result<()> {
         rustix::fs::syncfs(area)?;
-        fs::rename(partial, self.staged(record))?;
-        area.sync_all()
+        durable::rename(partial, self.staged(record))
     }
 
     /// Deletes the volume's resumable copies that have no writer.
@@ -230,9 +237,8 @@ impl Volumes {
         if !self.is_staged(former) {
             return Ok(());
         }
-        let (area, _staging_lock) = self.open_staging_area(&record.key)?;
-        fs::rename(self.staged(former), self.staged(record))?;
-        area.sync_all()
+        let (_area, _staging_lock) = self.open_staging_area(&record.key)?;
+        durable::rename(self.staged(former), self.staged(record))
     }
 
     /// Moves staged content, if any, into the volume's prepared directory, and deletes earlier attempts.

@@ -18,6 +18,8 @@ mod restores;
 mod rotation;
 mod sharing;
 mod small_server;
+mod standby_soak;
+mod standbys;
 mod stored;
 mod upkeep;
 mod volume_data;

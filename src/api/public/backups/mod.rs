@@ -8,6 +8,7 @@ mod requests;
 mod select;
 mod show;
 mod source;
+mod standbys;
 mod store;
 
 pub(crate) use show::{explain, overview};
@@ -96,6 +97,9 @@ impl v1::backups_server::Backups for Api {
         let request = request.into_inner();
         let selector = Selector::read(&request.tenant, &request.volume, true)?;
         self.await_catalogues().await?;
+        if let Some(reply) = self.restore_with_standbys(&selector, &request).await? {
+            return Ok(Response::new(reply));
+        }
         let catalogues = self.read_source(&request.source, &selector).await?;
         let queued = self
             .queue_backup_work(request.dry_run, &|state| {

@@ -22,6 +22,9 @@ pub(crate) fn volume_losses(
 
         let (key, backup) = (&record.key, state.latest_backup(&record.key));
         let drills = backup.as_ref().and_then(|_| drills_of(state, record)).unwrap_or_default();
+        let standby = state.standby_of(record).filter(|it| {
+            state.nodes.get(&it.node).is_some_and(|node| node.down_since.is_none() && !is_lost(node))
+        });
 
         Some(v1::SimulatedVolumeLoss {
             volume: format!("{}/{}.{}", key.app.qualified(), key.name, key.slot),
@@ -32,6 +35,9 @@ pub(crate) fn volume_losses(
             recovery_ms: drills.passed.as_ref().map(|drill| drill.recovery_ms()),
             drilled_at_ms: drills.passed.as_ref().map(|drill| drill.finished_at_ms),
             has_failed_drill: drills.failed.is_some(),
+            standby_age_ms: standby
+                .and_then(|it| it.sealed)
+                .map(|sealed| now.unix_ms.saturating_sub(sealed.at.unix_ms)),
         })
     });
     losses.collect()

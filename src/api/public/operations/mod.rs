@@ -13,6 +13,7 @@ mod project_rollout;
 mod roll_out;
 mod service;
 pub(crate) mod show;
+mod standby;
 mod start;
 mod volume_copy;
 pub(crate) mod volume_move;
@@ -25,11 +26,13 @@ use crate::{Api, Fault};
 use futures_util::FutureExt;
 use nodectl_controller::operations::{Attempt, Performer, Progress};
 use nodectl_model::ClusterState;
+use nodectl_model::app::standby::Standby;
 use nodectl_model::database::Database;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::operation::{Operation, Plan, Step};
 use nodectl_model::tenant::rights::{Rights, Role};
 use nodectl_pki::mesh::Caller;
+use nodectl_scheduler::standby::Step as StandbyStep;
 use std::sync::Arc;
 
 #[tonic::async_trait]
@@ -46,6 +49,15 @@ impl Performer for Api {
             Plan::VolumeMove(plan) => volume_move::perform(self, attempt, plan, step).boxed(),
         };
         auth::scope(call, Some(self.store.clone()), work).await
+    }
+
+    async fn perform_for_standby(
+        &self,
+        state: &ClusterState,
+        standby: &Standby,
+        step: &StandbyStep,
+    ) -> Result<(), Fault> {
+        standby::perform(self, state, standby, step).await
     }
 
     fn is_authorized(&self, state: &ClusterState, operation: &Operation) -> bool {

@@ -23,6 +23,7 @@ pub(super) struct Round {
     copy: VolumeRecord,
     wanted_offsets: Vec<u64>,
     pacer: Pacer,
+    standby: Option<v1::VolumeStandby>,
 }
 
 impl Round {
@@ -32,11 +33,22 @@ impl Round {
         copy: VolumeRecord,
         is_final: bool,
     ) -> Result<Self, Fault> {
+        Self::start_for(api, original, copy, is_final, None).await
+    }
+
+    /// In the round of a standby, `is_complete` marks the end of each volume.
+    pub async fn start_for(
+        api: &Api,
+        original: VolumeRecord,
+        copy: VolumeRecord,
+        is_final: bool,
+        standby: Option<v1::VolumeStandby>,
+    ) -> Result<Self, Fault> {
         let id = u64::from_le_bytes(clock::random_bytes::<8>()).max(1);
-        let reply = request(api, &copy, id, Action::StartReceiving(true)).await?;
+        let reply = request_for(api, &copy, id, Action::StartReceiving(true), standby.as_ref()).await?;
         if !reply.is_sealed {
             let start = v1::VolumeCopyStart { base_round: reply.completed_round, is_final };
-            request(api, &original, id, Action::StartSending(start)).await?;
+            request_for(api, &original, id, Action::StartSending(start), standby.as_ref()).await?;
         }
         Ok(Self {
             is_complete: reply.is_sealed,
@@ -45,6 +57,7 @@ impl Round {
             copy,
             wanted_offsets: Vec::new(),
             pacer: Pacer::new(),
+            standby,
         })
     }
 
@@ -53,19 +66,23 @@ impl Round {
         let began = Instant::now();
         let wanted_offsets = std::mem::take(&mut self.wanted_offsets);
         let read = v1::VolumeCopyRead { bytes_max: self.pacer.batch_bytes, wanted_offsets };
-        let batch = request(api, &self.original, self.id, Action::Read(read)).await?.batch;
+        let batch =
+            request_for(api, &self.original, self.id, Action::Read(read), self.standby.as_ref()).await?.batch;
         let batch = batch.ok_or_else(|| Fault::Internal("the volume's node sent no batch".into()))?;
 
         let bytes = batch.encoded_len() as u64;
         let is_last = batch.is_last;
-        self.wanted_offsets = request(api, &self.copy, self.id, Action::Write(batch)).await?.wanted_offsets;
+        self.wanted_offsets =
+            request_for(api, &self.copy, self.id, Action::Write(batch), self.standby.as_ref())
+                .await?
+                .wanted_offsets;
         self.is_complete = is_last;
         self.pacer.observe(bytes, began.elapsed());
         Ok(bytes)
     }
 
     pub async fn seal(&self, api: &Api) -> Result<(), Fault> {
-        request(api, &self.copy, self.id, Action::Seal(true)).await.map(drop)
+        request_for(api, &self.copy, self.id, Action::Seal(true), self.standby.as_ref()).await.map(drop)
     }
 }
 
@@ -76,7 +93,22 @@ pub(super) async fn request(
     round: u64,
     action: Action,
 ) -> Result<v1::VolumeCopyReply, Fault> {
-    let message = v1::VolumeCopyRequest { volume: Some(record.into()), round, action: Some(action) };
+    request_for(api, record, round, action, None).await
+}
+
+pub(super) async fn request_for(
+    api: &Api,
+    record: &VolumeRecord,
+    round: u64,
+    action: Action,
+    standby: Option<&v1::VolumeStandby>,
+) -> Result<v1::VolumeCopyReply, Fault> {
+    let message = v1::VolumeCopyRequest {
+        volume: Some(record.into()),
+        round,
+        action: Some(action),
+        standby: standby.cloned(),
+    };
     let result = tokio::time::timeout(REQUEST_TIMEOUT, api.host.copy_volume(record.node, message)).await;
 
     let describe = |problem: &str| {

@@ -182,7 +182,12 @@ pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeVi
         Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => None,
     });
 
+    let standby = state.standby_of(record);
+    let standby_node = standby.as_ref().and_then(|standby| state.nodes.get(&standby.node));
+
     v1::VolumeView {
+        standby_node: standby_node.map(|node| node.name.to_string()).unwrap_or_default(),
+        standby_at_ms: standby.and_then(|standby| standby.sealed).map(|sealed| sealed.at.unix_ms),
         record: Some(record.into()),
         node: node.map(|node| node.name.to_string()).unwrap_or_default(),
         zone: node.map(|node| node.zone.to_string()).unwrap_or_default(),

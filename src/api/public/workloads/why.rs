@@ -27,6 +27,7 @@ impl Api {
         let may_see = |app: &AppKey| auth::sees_app(app);
         lines.extend(scheduling(&view.state, &subject, self.store.now().max(view.state.now), &may_see));
         lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));
+        lines.extend(explain_standbys(&view.state, &subject));
         lines.extend(crate::public::tenants::quota::explain(&view.state, &subject));
         lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
 
@@ -50,6 +51,16 @@ impl Api {
             state.app(key).filter(|app| !app.removing).and_then(|app| target::release_of(state, app));
         release.map(|release| self.ingress_report(state).problems(key, &release.spec)).unwrap_or_default()
     }
+}
+
+fn explain_standbys(state: &ClusterState, subject: &Subject) -> Vec<String> {
+    let key = match subject {
+        Subject::App(key) => key,
+        Subject::Process(process) => &process.app,
+        Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
+    };
+    let groups = nodectl_scheduler::standby::groups(state, key);
+    groups.iter().flat_map(|group| nodectl_scheduler::standby::explain(state, group)).collect()
 }
 
 /// Resolves the subject. If an app and a node share the name, the app wins, as the more common query.

@@ -95,12 +95,15 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
         });
     }
 
-    let mut table = Table::new(&["VOLUME", "NODE", "ZONE", "USED BY", "PATH", "RESERVED", "AGE"]);
+    let has_standbys = reply.volumes.iter().any(|view| !view.standby_node.is_empty());
+    let mut headers = vec!["VOLUME", "NODE", "ZONE", "USED BY", "PATH", "RESERVED", "AGE"];
+    headers.extend(has_standbys.then_some("STANDBY"));
+    let mut table = Table::new(&headers);
     for view in &reply.volumes {
         let volume = views::Volume::new(view);
         let reserved = view.reserved_bytes.map(units::bytes).unwrap_or_default();
         let age = units::age(view.record.as_ref().map_or(0, |record| record.created_at_ms));
-        table.row(vec![
+        let mut cells = vec![
             Cell::toned(volume.volume, Tone::Bold),
             node(view),
             view.zone.clone().into(),
@@ -108,10 +111,20 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
             view.path.clone().into(),
             reserved.into(),
             age.into(),
-        ]);
+        ];
+        cells.extend(has_standbys.then(|| standby(view)));
+        table.row(cells);
     }
 
     out.table(&table)
+}
+
+fn standby(view: &VolumeView) -> Cell {
+    match (view.standby_node.as_str(), view.standby_at_ms) {
+        ("", _) => String::new().into(),
+        (node, None) => format!("{node} (copying)").into(),
+        (node, Some(at_ms)) => format!("{node} ({} old)", units::age(at_ms)).into(),
+    }
 }
 
 fn node(view: &VolumeView) -> Cell {

@@ -291,6 +291,12 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
 
 fn describe_loss(loss: &SimulatedVolumeLoss) -> String {
     let volume = &loss.volume;
+    if let Some(age_ms) =
+        loss.standby_age_ms.filter(|age| loss.backup_age_ms.is_none_or(|backup| *age <= backup))
+    {
+        let age = units::short_duration(std::time::Duration::from_millis(age_ms));
+        return format!("data loss: {volume} would lose its last {age} of changes (standby)");
+    }
     let Some(age_ms) = loss.backup_age_ms else {
         return format!("data loss: {volume} has no backup and would lose everything");
     };

@@ -8,6 +8,7 @@ mod cluster;
 mod databases;
 mod operations;
 mod services;
+mod standbys;
 
 pub(super) use certificates::Certificates;
 
@@ -74,6 +75,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     backups::evaluate(inputs, &outages, &mut found);
     databases::evaluate(inputs, &outages, &mut found);
     operations::evaluate(inputs, &mut found);
+    standbys::evaluate(inputs, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
     checks::drills(inputs, &mut found);
@@ -108,6 +110,8 @@ pub fn rule_names() -> impl Iterator<Item = &'static str> {
         DATABASE_DISK,
         DATABASE_WRAPAROUND,
         OPERATION_BLOCKED,
+        standbys::LATE,
+        standbys::PROMOTED,
         ZONE_DOWN,
         CERTIFICATE_EXPIRY,
     ];
@@ -147,6 +151,10 @@ pub fn fix(alert: &Alert) -> String {
         OPERATION_BLOCKED => {
             "correct the cause that `nodectl operation show ID` gives, then run `nodectl operation resume ID`"
                 .into()
+        }
+        standbys::LATE => format!("correct the cause that `nodectl why {app}` shows"),
+        standbys::PROMOTED => {
+            "if the former node returns, `nodectl volume ls --deleted` lists its data".into()
         }
         ZONE_DOWN => {
             "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()

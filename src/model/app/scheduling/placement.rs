@@ -53,6 +53,8 @@ pub struct Placement {
     /// The manifest sets `reschedule` to the default value, which then holds for a node that is gone too.
     #[doc(hidden)]
     pub pins_default_reschedule: bool,
+    #[doc(hidden)]
+    pub standby: Option<crate::app::standby::StandbySpec>,
 }
 
 impl Placement {
@@ -78,6 +80,7 @@ impl Default for Placement {
             exclusive: false,
             reschedule: RESCHEDULE_DELAY,
             pins_default_reschedule: false,
+            standby: None,
         }
     }
 }

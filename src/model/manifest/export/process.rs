@@ -271,6 +271,11 @@ fn write_placement(placement: &Placement, table: &mut Table) {
     table.put_unless("all_zones", placement.all_zones, false);
     table.put_unless("exclusive", placement.exclusive, false);
     table.put_some("reschedule", placement.sets_reschedule().then_some(placement.reschedule));
+    if let Some(standby) = placement.standby {
+        let mut keys = Table::default().with("every", standby.every).with("max_pause", standby.max_pause);
+        keys.put_some("max_loss", standby.max_loss);
+        table.put("standby", keys);
+    }
 }
 
 fn preference(preference: &Preference) -> (&str, Table) {

@@ -37,6 +37,7 @@ mod shell;
 pub(super) mod signal;
 #[doc(hidden)]
 pub mod site;
+mod standby;
 pub(super) mod volumes;
 
 #[doc(hidden)]
@@ -153,6 +154,7 @@ pub(super) const TOP_KEYS: Keys = Keys {
                 "exclusive",
                 "pool",
                 "reschedule",
+                "standby",
                 "secrets",
             ],
             "[process.web]",

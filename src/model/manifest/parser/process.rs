@@ -54,6 +54,7 @@ pub(crate) const PROCESS_KEYS: Keys = Keys {
             "exclusive",
             "all_zones",
             "reschedule",
+            "standby",
             "volumes",
             "secrets",
             "uptests",
@@ -219,6 +220,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         );
     }
 
+    super::standby::check_volumes(section, &spec);
     super::files::check_against_mounts(section, &spec);
     super::rollout::uptest::read(section, &mut spec);
     super::scheduling::autoscale::read(name, section, &mut spec, &mut defaults);

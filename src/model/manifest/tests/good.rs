@@ -484,6 +484,7 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
         exclusive: false,
         reschedule: Duration::from_secs(30),
         pins_default_reschedule: false,
+        standby: None,
     };
 
     let mut read = web.clone();

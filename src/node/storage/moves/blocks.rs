@@ -12,13 +12,26 @@ pub(super) const HASH_BYTES: usize = 16;
 /// The part of a file that one batch compares. Its hashes take as much space as one block.
 pub(super) const WINDOW_BYTES: u64 = 16 << 20;
 
-/// Reads the block at `offset`, up to `end`. Zeros take the place of data that the file has lost meanwhile.
+/// Reads the block at `offset`, up to `end`.
 pub(super) fn read(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut block = vec![0; end.saturating_sub(offset).min(BLOCK_BYTES) as usize];
-    match file.read_exact_at(&mut block, offset) {
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-        _ => Ok(block),
+    fill(file, &mut block, offset)?;
+    Ok(block)
+}
+
+/// Zeros take the place of data that the file has lost meanwhile.
+pub(super) fn fill(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
     }
+    buffer[filled..].fill(0);
+    Ok(())
 }
 
 pub(super) fn offsets(start: u64, end: u64) -> impl Iterator<Item = u64> {

@@ -5,8 +5,10 @@
 //! next round compares every entry again.
 
 mod blocks;
+mod pages;
 mod receive;
 mod send;
+pub(crate) mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +39,10 @@ pub struct Moves(Arc<Mutex<Sessions>>);
 enum Error {
     #[error("the copy was interrupted")]
     UnknownRound,
+    #[error("the instance could not be paused: {0}")]
+    CannotPause(String),
+    #[error("the round needs a pause of {needed:.1?}: raise max_pause in the process's standby")]
+    PauseMissed { needed: Duration },
     #[error(transparent)]
     Volume(#[from] HostError),
     #[error(transparent)]
@@ -61,7 +67,7 @@ impl Moves {
         volumes: Volumes,
         request: VolumeCopyRequest,
     ) -> Result<VolumeCopyReply, HostError> {
-        let VolumeCopyRequest { volume, round, action } = request;
+        let VolumeCopyRequest { volume, round, action, .. } = request;
         let record = VolumeRecord::try_from(volume.unwrap_or_default())
             .map_err(|error| HostError::Invalid(error.to_string()))?;
         let action = action.ok_or_else(|| HostError::Invalid("the request has no known action".into()))?;
@@ -72,11 +78,7 @@ impl Moves {
             session.handle(&volumes, &record, round, action)
         };
         let result = tokio::task::spawn_blocking(work).await;
-        match result.unwrap_or_else(|panic| Err(Error::Io(panic.into()))) {
-            Ok(reply) => Ok(reply),
-            Err(error @ Error::UnknownRound) => Err(HostError::Unable(error.to_string())),
-            Err(error) => Ok(VolumeCopyReply { failure: error.to_string(), ..Default::default() }),
-        }
+        to_reply(result)
     }
 
     pub(crate) fn close_idle(&self) {
@@ -120,6 +122,7 @@ impl Session {
                     reply.completed_round = 0;
                 }
             }
+            Action::Promote(_) => return Err(HostError::Invalid("only a standby is promoted".into()).into()),
             Action::Close(_) => *self = Self::default(),
             Action::Discard(_) => {
                 *self = Self::default();
@@ -158,6 +161,18 @@ impl Session {
     fn start_round(&mut self, round: u64) -> Option<u64> {
         let previous = std::mem::replace(&mut self.round, round);
         std::mem::take(&mut self.is_round_complete).then_some(previous)
+    }
+}
+
+fn to_reply(
+    result: Result<Result<VolumeCopyReply, Error>, tokio::task::JoinError>,
+) -> Result<VolumeCopyReply, HostError> {
+    match result.unwrap_or_else(|panic| Err(Error::Io(panic.into()))) {
+        Ok(reply) => Ok(reply),
+        Err(error @ (Error::UnknownRound | Error::CannotPause(_))) => {
+            Err(HostError::Unable(error.to_string()))
+        }
+        Err(error) => Ok(VolumeCopyReply { failure: error.to_string(), ..Default::default() }),
     }
 }
 

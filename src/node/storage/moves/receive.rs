@@ -3,6 +3,7 @@
 //! An app chooses the names and the symbolic links, so every path is resolved by [`Location::find`].
 
 use super::blocks::{self, HASH_BYTES, WINDOW_BYTES};
+use super::pages::ChangedFiles;
 use nodectl_base::tree::{Reserve, Stamp, Walk, is_copied_attribute, open_at};
 use nodectl_proto::v1::volume_copy_change::Kind;
 use nodectl_proto::v1::{VolumeCopyBatch, VolumeCopyEntry, VolumeCopyRange};
@@ -24,6 +25,10 @@ const UNSYNCED_BYTES_MAX: usize = 32 << 20;
 const ATTRIBUTE_NAMES_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct Receiver {
+    /// Off while an app is paused for a copy that need not be durable.
+    pub(super) syncs: bool,
+    /// If set, it records every change to the content of a file.
+    pub(super) changed: Option<ChangedFiles>,
     root: Arc<File>,
     reserve: Reserve,
     /// In a round that lists every entry: the copy's earlier paths that the list has not reached.
@@ -34,6 +39,8 @@ pub(super) struct Receiver {
 
 struct OpenFile {
     file: File,
+    /// From before this update.
+    original: Stamp,
     location: Location,
     entry: VolumeCopyEntry,
 }
@@ -41,7 +48,15 @@ struct OpenFile {
 impl Receiver {
     pub(super) fn new(root: &Path, reserve: Reserve) -> io::Result<Self> {
         let root = Arc::new(File::open(root)?);
-        Ok(Self { root, reserve, unlisted: VecDeque::new(), file: None, unsynced_bytes: 0 })
+        Ok(Self {
+            syncs: true,
+            changed: None,
+            root,
+            reserve,
+            unlisted: VecDeque::new(),
+            file: None,
+            unsynced_bytes: 0,
+        })
     }
 
     /// Returns the offsets of the blocks that the open file needs.
@@ -59,11 +74,12 @@ impl Receiver {
                 Kind::Remove(path) => self.remove(as_path(&path))?,
                 Kind::Data(range) => {
                     self.reserve.check(range.content.len() as u64, 0)?;
+                    self.forget_from(range.offset);
                     self.open_file()?.write_all_at(&range.content, range.offset)?;
                     self.unsynced_bytes += range.content.len();
                 }
                 Kind::Hashes(range) => wanted_offsets = differing_blocks(self.open_file()?, &range)?,
-                Kind::Hole(range) => punch_hole(self.open_file()?, &range)?,
+                Kind::Hole(range) => self.punch_hole(&range)?,
                 Kind::CloseFile(_) => {
                     let open = self.file.take().ok_or_else(|| invalid("the end of no file"))?;
                     set_metadata(&open.location.path, &open.entry)?;
@@ -74,11 +90,38 @@ impl Receiver {
         if batch.is_last {
             std::mem::take(&mut self.unlisted).iter().try_for_each(|path| self.remove(path))?;
         }
-        if batch.is_last || self.unsynced_bytes > UNSYNCED_BYTES_MAX {
+        if self.syncs && (batch.is_last || self.unsynced_bytes > UNSYNCED_BYTES_MAX) {
             rustix::fs::syncfs(&*self.root)?;
             self.unsynced_bytes = 0;
         }
         Ok(wanted_offsets)
+    }
+
+    /// Updates a range of the open file from a local one, which is several times as fast as comparing hashes.
+    pub(super) fn copy_from(&mut self, source: &File, range: &VolumeCopyRange) -> io::Result<()> {
+        let open = self.file.as_ref().ok_or_else(|| invalid("content without a file"))?;
+        let changed = self.changed.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        let pages = changed.entry(open.original.inode).or_default();
+        let end = range.offset + range.length;
+        self.unsynced_bytes += pages.copy(source, &open.file, range.offset..end, &self.reserve)?;
+        Ok(())
+    }
+
+    /// Records that any of the open file's content from `offset` on may have changed.
+    fn forget_from(&mut self, offset: u64) {
+        if let (Some(changed), Some(open)) = (&mut self.changed, &self.file) {
+            changed.entry(open.original.inode).or_default().forget_from(offset);
+        }
+    }
+
+    fn punch_hole(&mut self, range: &VolumeCopyRange) -> io::Result<()> {
+        let end = range.offset.saturating_add(range.length);
+        if blocks::next_with_data(self.open_file()?, range.offset, end)? < end {
+            self.forget_from(range.offset);
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(self.open_file()?, flags, range.offset, range.length)?;
+        }
+        Ok(())
     }
 
     fn open_file(&self) -> io::Result<&File> {
@@ -98,6 +141,10 @@ impl Receiver {
         self.reserve.check(entry.path.len() as u64, 1)?;
         let created = self.create(entry);
         self.file = created.map_err(|error| io::Error::new(error.kind(), format!("{path:?}: {error}")))?;
+        if let Some(open) = &self.file {
+            let kept_bytes = open.original.size.min(open.entry.size);
+            self.forget_from(kept_bytes);
+        }
         Ok(())
     }
 
@@ -110,7 +157,7 @@ impl Receiver {
         let is_reused = fs::symlink_metadata(path).is_ok_and(|old| match kind {
             _ if is_hard_link => false,
             FileType::Directory => old.is_dir(),
-            FileType::RegularFile => old.is_file() && (old.nlink() == 1 || entry.is_same_inode),
+            FileType::RegularFile => is_reusable(&old, &entry),
             _ => false,
         });
 
@@ -137,8 +184,9 @@ impl Receiver {
             return set_metadata(path, &entry).map(|()| None);
         }
         let file = File::options().read(true).write(true).open(path)?;
+        let original = Stamp::of(&file)?;
         file.set_len(entry.size)?;
-        Ok(Some(OpenFile { file, location, entry }))
+        Ok(Some(OpenFile { file, original, location, entry }))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -187,7 +235,21 @@ impl Location {
     }
 }
 
-fn differing_blocks(file: &File, range: &VolumeCopyRange) -> io::Result<Vec<u64>> {
+/// Opens the file of the copy that a [`Receiver`] would update in place for `entry`, if there is one.
+pub(super) fn open_reusable(root: &File, entry: &VolumeCopyEntry) -> io::Result<Option<File>> {
+    let location = match Location::find(root, as_path(&entry.path)) {
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+        location => location?,
+    };
+    let is_reused = fs::symlink_metadata(&location.path).is_ok_and(|old| is_reusable(&old, entry));
+    is_reused.then(|| File::open(&location.path)).transpose()
+}
+
+fn is_reusable(old: &fs::Metadata, entry: &VolumeCopyEntry) -> bool {
+    old.is_file() && (old.nlink() == 1 || entry.is_same_inode)
+}
+
+pub(super) fn differing_blocks(file: &File, range: &VolumeCopyRange) -> io::Result<Vec<u64>> {
     let end = range.offset.saturating_add(range.length.min(WINDOW_BYTES));
     let own = blocks::hashes(file, range.offset, end)?;
     if own.len() != range.content.len() {
@@ -197,15 +259,6 @@ fn differing_blocks(file: &File, range: &VolumeCopyRange) -> io::Result<Vec<u64>
     let pairs = own.chunks(HASH_BYTES).zip(range.content.chunks(HASH_BYTES));
     let differing = blocks::offsets(range.offset, end).zip(pairs).filter(|(_, (own, source))| own != source);
     Ok(differing.map(|(offset, _)| offset).collect())
-}
-
-fn punch_hole(file: &File, range: &VolumeCopyRange) -> io::Result<()> {
-    let end = range.offset.saturating_add(range.length);
-    if blocks::next_with_data(file, range.offset, end)? < end {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::fs::fallocate(file, flags, range.offset, range.length)?;
-    }
-    Ok(())
 }
 
 /// The owner comes first, because a change of it clears capabilities and the setuid bit.

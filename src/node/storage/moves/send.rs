@@ -1,6 +1,7 @@
 //! The source's side of one round: lists the changes to a tree, which an app may be writing to.
 
 use super::blocks::{self, WINDOW_BYTES};
+use super::pages::{ChangedFiles, ChangedPages, PAGE_BYTES};
 use bytes::Bytes;
 use nodectl_base::tree::settle::{Cutoff, stamps_mapped_writes};
 use nodectl_base::tree::{Entry, Found, Stamp, Walk};
@@ -21,6 +22,10 @@ use std::sync::Arc;
 const COMPARED_BYTES_MIN: u64 = 128 << 10;
 
 pub(super) struct Sender {
+    /// Leaves the hashes empty, because the destination reads [`Sender::open_file`] itself.
+    pub(super) is_local: bool,
+    /// The changes since the previous round, where they are known.
+    pub(super) changed: ChangedFiles,
     walk: Walk,
     /// `None` if no later round may rely on the stamps of this one.
     cutoff: Option<Cutoff>,
@@ -51,6 +56,7 @@ struct OpenFile {
     /// The end of the part that has been compared.
     position: u64,
     wanted_offsets: VecDeque<u64>,
+    changed_pages: VecDeque<u64>,
 }
 
 impl Sender {
@@ -62,6 +68,8 @@ impl Sender {
         }
 
         Ok(Self {
+            is_local: false,
+            changed: ChangedFiles::new(),
             flushed_device: Stamp::of(&root)?.device,
             walk: Walk::new(&Arc::new(root)),
             cutoff,
@@ -95,13 +103,17 @@ impl Sender {
         Ok(VolumeCopyBatch { changes, starts_listing, is_last: true })
     }
 
+    pub(super) fn open_file(&self) -> Option<&File> {
+        self.file.as_ref().map(|open| &open.file)
+    }
+
     fn next_change(&mut self) -> io::Result<Option<Kind>> {
         loop {
             if let Some(change) = self.pending.pop_front() {
                 return Ok(Some(change));
             }
             if let Some(file) = &mut self.file {
-                let change = file.next_change()?;
+                let change = file.next_change(self.is_local)?;
                 if matches!(change, Kind::CloseFile(_)) {
                     self.file = None;
                 }
@@ -145,7 +157,16 @@ impl Sender {
 
         let entry = found.entry;
         let is_same_inode = old.is_some_and(|old| inode(&old.stamp) == inode(&entry.stamp));
-        self.pending.push_back(Kind::Entry(to_wire(&entry, hard_link_target.as_deref(), is_same_inode)));
+        let mut wire = to_wire(&entry, hard_link_target.as_deref(), is_same_inode);
+        if let Some(pages) = self.changed.remove(&entry.stamp.inode)
+            && let Some(file) = &mut self.file
+            && is_same_inode
+            && file.size >= COMPARED_BYTES_MIN
+        {
+            file.skip_unchanged(&pages);
+            wire.is_patch = true;
+        }
+        self.pending.push_back(Kind::Entry(wire));
 
         let is_settled = entry.stamp.device == self.flushed_device
             && self.cutoff.is_some_and(|cutoff| cutoff.follows(&entry.stamp));
@@ -164,10 +185,25 @@ impl Sender {
 impl OpenFile {
     fn new(file: File, size: u64) -> Self {
         let position = if size < COMPARED_BYTES_MIN { size } else { 0 };
-        Self { file, size, position, wanted_offsets: blocks::offsets(0, position).collect() }
+        Self {
+            file,
+            size,
+            position,
+            wanted_offsets: blocks::offsets(0, position).collect(),
+            changed_pages: VecDeque::new(),
+        }
     }
 
-    fn next_change(&mut self) -> io::Result<Kind> {
+    fn skip_unchanged(&mut self, pages: &ChangedPages) {
+        self.position = pages.tracked_bytes.min(self.size);
+        self.changed_pages = pages.offsets.range(..self.position).copied().collect();
+    }
+
+    fn next_change(&mut self, is_local: bool) -> io::Result<Kind> {
+        if let Some(offset) = self.changed_pages.pop_front() {
+            let end = self.size.min(offset + PAGE_BYTES);
+            return Ok(Kind::Data(range(offset, end, blocks::read(&self.file, offset, end)?)));
+        }
         if let Some(offset) = self.wanted_offsets.pop_front() {
             let block = blocks::read(&self.file, offset, self.size)?;
             return Ok(Kind::Data(range(offset, offset + block.len() as u64, block)));
@@ -183,7 +219,8 @@ impl OpenFile {
         }
 
         self.position = self.size.min(start + WINDOW_BYTES);
-        Ok(Kind::Hashes(range(start, self.position, blocks::hashes(&self.file, start, self.position)?)))
+        let hashes = if is_local { Vec::new() } else { blocks::hashes(&self.file, start, self.position)? };
+        Ok(Kind::Hashes(range(start, self.position, hashes)))
     }
 }
 
@@ -221,5 +258,6 @@ fn to_wire(entry: &Entry, hard_link_target: Option<&Path>, is_same_inode: bool) 
         symlink_target: entry.link_target.as_deref().map_or_else(Bytes::new, path_bytes),
         hard_link_target: hard_link_target.map_or_else(Bytes::new, path_bytes),
         is_same_inode,
+        is_patch: false,
     }
 }

@@ -61,6 +61,7 @@ pub(in crate::manifest::parser) fn read_once(
         "per_zone",
         "everywhere",
         "exclusive",
+        "standby",
         "port",
         "health",
         "liveness",

@@ -1,0 +1,146 @@
+//! The part of `backups restore --lost` that promotes the standbys which are newer than the backups.
+
+use super::requests;
+use super::select::Selector;
+use crate::public::cluster::nodes;
+use crate::{Api, Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::standby::{Phase, Standby};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::Subject;
+use nodectl_model::command::Action;
+use nodectl_proto::v1;
+use nodectl_scheduler::standby::{is_promotable, missing_volume};
+use std::time::Duration;
+
+/// Below a client's timeout.
+const PROMOTION_WAIT: Duration = Duration::from_secs(15);
+
+impl Api {
+    /// Restores the lost volumes without a standby from their backups. `None` if no standby suits the request.
+    pub(super) async fn restore_with_standbys(
+        &self,
+        selector: &Selector,
+        request: &v1::RestoreBackupRequest,
+    ) -> Result<Option<v1::BackupOperations>, Fault> {
+        let state = self.view(false).await?.state;
+        let lost = lost_volumes(&state, selector, request);
+        let is_chosen = |it: &Standby| lost.iter().any(|record| it.is_of(record)) && is_best_copy(&state, it);
+        let chosen: Vec<Standby> = state.volume_standbys().filter(is_chosen).collect();
+        if chosen.is_empty() {
+            return Ok(None);
+        }
+
+        chosen.iter().try_for_each(|standby| check_complete(&state, standby))?;
+
+        let effect = if request.dry_run { "would replace" } else { "has replaced" };
+        let note = |standby: &Standby| {
+            let copy = standby.describe(&state);
+            format!("{copy}, and {effect} the lost data: make sure that the lost node is off")
+        };
+        let mut reply =
+            v1::BackupOperations { operations: Vec::new(), notes: chosen.iter().map(note).collect() };
+        if !request.dry_run {
+            self.promote_standbys(&state, &chosen).await?;
+        }
+
+        let covered: Vec<VolumeRecord> = chosen.iter().flat_map(|it| it.originals(&state)).collect();
+        if lost.iter().all(|record| covered.contains(record)) {
+            return Ok(Some(reply));
+        }
+        let plan_others = |state: &ClusterState| {
+            let mut state = state.clone();
+            for record in &covered {
+                state.volumes.remove(&record.key);
+            }
+            requests::restore(&state, selector, request)
+        };
+        match self.queue_backup_work(request.dry_run, &plan_others).await {
+            Ok(queued) => {
+                reply.operations = queued.operations;
+                reply.notes.extend(queued.notes);
+            }
+            Err(error) if request.dry_run => {
+                reply.notes.push(format!("the other volumes stay lost: {error}"))
+            }
+            Err(error) => {
+                return Err(Fault::Conflict(format!(
+                    "only the volumes with a standby were restored: {error}"
+                )));
+            }
+        }
+        Ok(Some(reply))
+    }
+
+    async fn promote_standbys(&self, state: &ClusterState, chosen: &[Standby]) -> Result<(), Fault> {
+        let approve =
+            |it: &Standby| Standby { approved_outage: state.outage_of(it.source), ..it.clone() }.write(state);
+        let action = Action::ChangeSettings(chosen.iter().map(approve).collect());
+        self.store.propose(&self.by(), action).await?;
+
+        let mut changes = self.store.watch();
+        let deadline = tokio::time::Instant::now() + PROMOTION_WAIT;
+        while let Ok(Some(view)) = tokio::time::timeout_at(deadline, changes.changed()).await {
+            if chosen.iter().all(|standby| is_promoted(&view.state, standby.id)) {
+                return Ok(());
+            }
+        }
+        Err(Fault::Conflict(
+            "the failover has not finished, and continues while the node is down: see `nodectl why APP`, or add \
+             --at to restore a backup instead"
+                .into(),
+        ))
+    }
+}
+
+/// Empty if the request asks for a particular backup, store or destination.
+fn lost_volumes(
+    state: &ClusterState,
+    selector: &Selector,
+    request: &v1::RestoreBackupRequest,
+) -> Vec<VolumeRecord> {
+    let is_plain = request.at_ms.is_none()
+        && [&request.backup_id, &request.to, &request.node, &request.source]
+            .iter()
+            .all(|text| text.is_empty());
+    if !is_plain || !auth::is_administrator() {
+        return Vec::new();
+    }
+
+    let is_selected = |record: &VolumeRecord| match request.lost_node.as_str() {
+        "" => request.lost,
+        name => nodes::find(state, name).is_ok_and(|node| node.id == record.node),
+    };
+    let lost = state.volumes.values().filter(|record| {
+        state.outage_of(record.node).is_some()
+            && is_selected(record)
+            && state.postgres(&record.key.app).is_none()
+            && selector.contains(&Subject::Volume(record.key.clone()))
+    });
+    lost.map(|record| VolumeRecord::clone(record)).collect()
+}
+
+/// An instance cannot start with one of its volumes left on the lost node.
+fn check_complete(state: &ClusterState, standby: &Standby) -> Result<(), Fault> {
+    let Some(missing) = missing_volume(state, standby) else { return Ok(()) };
+    Err(Fault::Conflict(format!(
+        "nothing was restored, because the standby of {} lacks the newer volume {}: deploy the app without that \
+         volume and try again, add --at to use only backups, or restore the other apps with --app",
+        standby.name(),
+        missing.key
+    )))
+}
+
+/// The backups are better only if every volume has a newer one that is not torn.
+fn is_best_copy(state: &ClusterState, standby: &Standby) -> bool {
+    let Some(sealed) = standby.sealed.filter(|_| is_promotable(state, standby)) else { return false };
+    standby.originals(state).iter().any(|record| {
+        state
+            .latest_backup(&record.key)
+            .is_none_or(|backup| backup.is_torn() || backup.at_ms <= sealed.at.unix_ms)
+    })
+}
+
+fn is_promoted(state: &ClusterState, id: u64) -> bool {
+    state.volume_standbys().any(|standby| standby.id == id && matches!(standby.phase, Phase::Promoted { .. }))
+}
