@@ -7,7 +7,7 @@ another one.
 
 The places take turns, and each figure is the median of the rounds.
 
-  cargo build --release && bench/database_speed.py [--binary FILE] [--rounds 3] [--seconds 5] [--scale 10]"""
+  cargo build --release && bench/database_speed.py [--binary FILE] [--rounds 3] [--seconds 5] [--scale 10] [--requests 200000]"""
 
 import argparse
 import contextlib
@@ -72,8 +72,8 @@ def redis(prefix: list[str]) -> Iterator[None]:
             server.terminate()
 
 
-def redis_gets(prefix: list[str], address: str) -> float:
-    output = run(*prefix, "redis-benchmark", "-h", address, "-t", "get", "-c", "8", "-n", "200000", "--csv")
+def redis_gets(prefix: list[str], address: str, requests: int) -> float:
+    output = run(*prefix, "redis-benchmark", "-h", address, "-t", "get", "-c", "8", "-n", str(requests), "--csv")
     return float(re.findall(r'"GET","([\d.]+)"', output)[0])
 
 
@@ -82,11 +82,20 @@ def pgbench(client: tuple[list[str], str], *arguments: str) -> str:
     return run(*prefix, str(POSTGRES / "pgbench"), *arguments, url)
 
 
+def transactions_per_second(client: tuple[list[str], str], load: str, seconds: int) -> float:
+    output = pgbench(client, LOADS[load], "--no-vacuum", "--client=8", "--jobs=2", f"--time={seconds}")
+    rate = re.search(r"tps = ([\d.]+)", output)
+    if not rate:
+        raise SystemExit(f"{output}pgbench finished no transaction in {seconds} s, which include its logins: raise --seconds")
+    return float(rate[1])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="of each pgbench run; a round has six")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale; 10 is 150 MB")
+    parser.add_argument("--requests", type=int, default=200_000, help="of each Redis run; a round has three")
     options = parser.parse_args()
     own_network()
     need("busybox", "iptables", "redis-server", "redis-benchmark", str(POSTGRES / "postgres"))
@@ -109,11 +118,10 @@ def main() -> None:
             pgbench(places[place], "--initialize", f"--scale={options.scale}")
 
         for _, load, place in itertools.product(range(options.rounds), LOADS, places):
-            output = pgbench(places[place], LOADS[load], "--no-vacuum", "--client=8", "--jobs=2", f"--time={options.seconds}")
-            results.setdefault((load, place), []).append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
+            results.setdefault((load, place), []).append(transactions_per_second(places[place], load, options.seconds))
         for _, place in itertools.product(range(options.rounds), places):
             address = "172.17.0.2" if place == "bridge" else cache
-            results.setdefault(("Redis GET", place), []).append(redis_gets(places[place][0], address))
+            results.setdefault(("Redis GET", place), []).append(redis_gets(places[place][0], address, options.requests))
 
     print(machine())
     print(run(str(POSTGRES / "postgres"), "--version").strip())
