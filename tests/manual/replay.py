@@ -32,10 +32,12 @@ VARYING = re.compile(
     r"""nodectl1-\S+ | SHA256:\S+ | ^token\ \w+: | \b[0-9a-f]{6,}\b     # keys and ids
     | (\b\d+\ )?\bnode-\d                                             # a node, or a trash id and its node
     | \.\d:(?=\ node-\d\ ->)                                          # the slot that a rebalance moves
+    | \.\d(?=\ cannot\ run)                                           # the slot that has no node
     | \b\d{4}-\d\d-\d\dT? | \d\d:\d\d:[\d.]+Z                         # dates and times
     | \b\d+(\.\d+){2,3}                                               # versions and addresses
     | /\d+(?=\ \d+\ M?B/)                                             # the machine's cores
-    | \b(\d+(\.\d+)?\ ?(ms|min|[smhd]|[kMGT]?B|%)(?![a-z])\ ?)+       # durations, sizes and shares
+    | \b(\d+(\.\d+)?\ ?(?![0-9a-f]{6})                                # a number, unless an id follows,
+        (ms|min|[smhd]|[kMGT]?B|%)(?![a-z])\ ?)+                      # with a unit of time, size or share
     """,
     re.VERBOSE,
 )

@@ -76,7 +76,7 @@ pub struct NodeDrainArguments {
     /// Stop instances that have not moved after this long [default: never]
     #[arg(long, value_name = "DURATION")]
     pub deadline: Option<String>,
-    /// Number of instances to move at a time [default: a fraction of them]
+    /// Number of instances to move at a time [default: 10]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub parallel: Option<u32>,
     #[command(flatten)]
@@ -99,7 +99,7 @@ pub struct LeaveArguments {
     /// Node to remove [default: the local node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// Leave even if the node has the only copy of a volume; the instances that use one are stopped
+    /// Leave even if a volume cannot move; it stays on the machine, and its instances are stopped
     #[arg(long)]
     pub force: bool,
     /// Do not ask for confirmation
