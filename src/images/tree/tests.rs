@@ -22,6 +22,9 @@ fn unpacked(archive: &[u8]) -> io::Result<tempfile::TempDir> {
 
 #[test]
 fn every_sparse_format_of_gnu_tar_keeps_content_and_holes() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let source = tempfile::tempdir().unwrap();
     let name = "disk".repeat(40);
     let file = File::create(source.path().join(&name)).unwrap();
@@ -44,6 +47,9 @@ fn every_sparse_format_of_gnu_tar_keeps_content_and_holes() {
 
 #[test]
 fn links_pipes_modes_times_and_extended_attributes_are_kept() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let source = tempfile::tempdir().unwrap();
     run("mkdir dir; echo x >dir/file; ln dir/file hard; ln -s ./dir//file soft; mkfifo pipe", source.path());
     for name in ["dir", "dir/file"] {
@@ -68,6 +74,9 @@ fn links_pipes_modes_times_and_extended_attributes_are_kept() {
 
 #[test]
 fn later_entry_replaces_an_earlier_one() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let bytes = archive("echo old >a; tar -cf t a; echo new >a; tar -rf t a a; cat t");
 
     assert_eq!(std::fs::read(unpacked(&bytes).unwrap().path().join("a")).unwrap(), b"new\n");
@@ -75,6 +84,9 @@ fn later_entry_replaces_an_earlier_one() {
 
 #[test]
 fn truncated_archive_is_refused() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let bytes = archive("seq 500 >a; mkdir b; tar -b1 -cf - .");
 
     assert!(unpacked(&bytes).is_ok());
@@ -85,6 +97,9 @@ fn truncated_archive_is_refused() {
 
 #[test]
 fn archive_that_cannot_be_reproduced_is_refused() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let cases = [
         ("touch a b; tar -cf - a; tar -cf - b", "follows the end"),
         ("tar -cf - -C /dev null", "is a device"),
@@ -99,6 +114,9 @@ fn archive_that_cannot_be_reproduced_is_refused() {
 
 #[test]
 fn archive_cannot_write_through_its_own_links() {
+    if !crate::skipped::has_programs(&["tar"]) {
+        return;
+    }
     let outside = tempfile::tempdir().unwrap();
     let script = format!(
         "ln -s {} link; touch file; tar --transform=s,^file,link/below/file, -cf - link file",

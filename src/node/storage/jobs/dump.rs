@@ -139,6 +139,9 @@ mod tests {
 
     #[test]
     fn program_that_fails_before_a_pipe_fails_the_command_in_every_shell() {
+        if !crate::skipped::has_programs(&["bash"]) {
+            return;
+        }
         for shell in [&["/bin/sh", "-c"][..], &["bash", "-ec"], &["env", "A=1", "sh", "-e", "-c"]] {
             let script = |words: &[&str]| run(&[shell, words].concat());
             assert_eq!(script(&["no-such-dumper | cat"]), (false, String::new()), "{shell:?}");

@@ -139,6 +139,9 @@ for line in sys.stdin: mapping[0] += 1; print(flush=True)";
 
 #[test]
 fn holes_stay_and_removed_attributes_go() {
+    if !crate::skipped::has_programs(&["cmp"]) {
+        return;
+    }
     let mut trees = Trees::new();
     let source = trees.directory.path().join("source/disk");
     let copy = trees.directory.path().join("copy/disk");

@@ -207,6 +207,9 @@ fn promotion_needs_the_recorded_round_and_refuses_later_ones() {
 
 #[test]
 fn mirror_sends_only_changed_pages_and_follows_files_that_shrink_or_are_replaced() {
+    if !crate::skipped::has_programs(&["fallocate"]) {
+        return;
+    }
     let fixture = Fixture::new();
     fixture.promote(1).unwrap();
     let records = [record("data")];
