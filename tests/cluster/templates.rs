@@ -142,7 +142,7 @@ const VAULT: &str = "services:
       - 'data:/data'
       - ../files/a.conf:/a.conf:ro
       - ../files/b.conf:/b.conf
-      - { type: bind, source: ../files/conf, target: /conf, x-nodectl: files }
+      - ../files/conf:/conf:ro
       - ../files/a.conf:/conf/inner:ro";
 
 const VAULT_SETTINGS: &str = "
@@ -166,10 +166,10 @@ fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
         let password = inside("echo kept >/data/row; printf %s $PW");
         assert_eq!(inside("cat /a.conf /b.conf /conf/c.conf /conf/inner"), password.repeat(4));
         let mounts = inside("cat /proc/mounts");
-        for mount in [" /a.conf tmpfs ro,", " /conf tmpfs rw,", " /conf/inner tmpfs ro,"] {
+        for mount in [" /a.conf tmpfs ro,", " /conf tmpfs ro,", " /conf/inner tmpfs ro,"] {
             assert!(mounts.contains(mount), "no{mount} in {mounts}");
         }
-        assert_eq!(inside("echo new >/conf/c.conf && cat /conf/c.conf"), "new\n");
+        assert_eq!(inside("echo new >/b.conf && cat /b.conf"), "new\n");
         assert_eq!(get("vault-1.localhost", "/").unwrap().body_text().trim(), password);
         assert!(!node.ok(&["app", "export", "vault-web"]).contains(&password));
 
