@@ -65,6 +65,9 @@ while true; do
     echo "$number" >&6
     read -r reply <&7
     [ "$reply" != failed ]
+    # The test cuts the power by shutting the file system down, which this script outlives. A sync that overlaps the
+    # shutdown can report success for a dropped write, but a later open fails.
+    : </more/mapped
     echo "$run wrote $number $reply" >>/journal/log
     sleep 0.1
 done
