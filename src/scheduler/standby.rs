@@ -11,6 +11,7 @@ use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_model::time::Timestamp;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A standby's node may be down for this long before another takes its place: time for a reboot.
@@ -54,13 +55,15 @@ pub fn groups(state: &ClusterState, key: &AppKey) -> Vec<Group> {
 
     for (name, process) in &release.spec.processes {
         let Some(spec) = process.placement.standby else { continue };
-        let first_name = process.volumes().next();
-        for first in state.volumes_of(key).filter(|record| Some(record.key.name.as_str()) == first_name) {
-            let keys = process.volume_keys(key, first.key.slot);
+        // A volume that a deploy adds has no record until its instance is placed.
+        let mounted =
+            state.volumes_of(key).filter(|record| process.volumes().any(|it| it == record.key.name));
+        for slot in mounted.map(|record| record.key.slot).collect::<BTreeSet<u32>>() {
+            let keys = process.volume_keys(key, slot);
             let records = keys.iter().filter_map(|key| state.volumes.get(key));
             let volumes: Vec<VolumeRecord> = records.map(|record| VolumeRecord::clone(record)).collect();
-            if volumes.iter().all(|record| record.node == first.node) {
-                let should_run = !app.stopped && first.key.slot <= app.count(name, process).max(1);
+            if volumes.first().is_some_and(|first| volumes.iter().all(|record| record.node == first.node)) {
+                let should_run = !app.stopped && slot <= app.count(name, process).max(1);
                 groups.push(Group { volumes, spec, reschedule: process.placement.reschedule, should_run });
             }
         }
@@ -150,9 +153,17 @@ pub fn promotion(
 
 /// Whether a person could promote the standby once its source is down.
 pub fn is_promotable(state: &ClusterState, standby: &Standby) -> bool {
-    has_newest_round(state, standby)
-        && state.outage_of(standby.node).is_none()
-        && standby.originals(state).len() == standby.volumes.len()
+    state.outage_of(standby.node).is_none() && newest_copies(state, standby).len() == standby.volumes.len()
+}
+
+/// The volumes that are unavailable on their own node, and whose newest standby is on `node`.
+pub fn last_copies_on(state: &ClusterState, node: NodeId) -> Vec<VolumeRecord> {
+    let is_unavailable = |record: &VolumeRecord| {
+        state.outage_of(record.node).is_some()
+            || state.instances_of(&record.key.app).any(|instance| record.is_reported_missing(instance))
+    };
+    let standbys = state.volume_standbys().filter(|standby| standby.node == node);
+    standbys.flat_map(|standby| newest_copies(state, &standby)).filter(is_unavailable).collect()
 }
 
 /// A volume that the instance needs, but that was added after the standby was created.
@@ -239,9 +250,7 @@ fn plan_round(state: &ClusterState, standby: &Standby, now: Timestamp) -> Option
     if standby.is_superseded {
         // The source is up, but its data may be missing.
         let is_needed =
-            groups(state, &standby.app_key()).iter().flat_map(|group| &group.volumes).any(|record| {
-                state.standby_of(record).is_some_and(|it| it.id == standby.id && it.sealed.is_some())
-            });
+            newest_copies(state, standby).iter().any(|record| !is_standby_withdrawn(state, record));
         return (!is_needed).then(|| enter(standby, Phase::Retired));
     }
 
@@ -281,12 +290,24 @@ fn choose_node(state: &ClusterState, group: &Group) -> Option<NodeId> {
         .map(|node| node.id)
 }
 
-fn has_newest_round(state: &ClusterState, standby: &Standby) -> bool {
-    standby.sealed.is_some()
-        && standby
-            .originals(state)
-            .iter()
-            .any(|record| state.standby_of(record).is_some_and(|it| it.id == standby.id))
+/// The volumes of which the standby has the newest round.
+fn newest_copies(state: &ClusterState, standby: &Standby) -> Vec<VolumeRecord> {
+    let mut records = standby.originals(state);
+    records.retain(|record| {
+        state.standby_of(record).is_some_and(|it| it.id == standby.id && it.sealed.is_some())
+    });
+    records
+}
+
+/// Only a deploy that has finished withdraws a standby. One that fails does not, and nor does the app's removal,
+/// which keeps the volumes.
+fn is_standby_withdrawn(state: &ClusterState, record: &VolumeRecord) -> bool {
+    let key = &record.key;
+    let Some(app) = state.app(&key.app).filter(|app| app.serving.is_some() && !app.removing) else {
+        return false;
+    };
+    let mut processes = state.current_releases(app).flat_map(|release| release.spec.processes.values());
+    !processes.any(|it| it.placement.standby.is_some() && it.mounts_volume(&key.app, key.slot, key))
 }
 
 fn group_of(state: &ClusterState, standby: &Standby) -> Option<Group> {

@@ -12,8 +12,8 @@ use nodectl::model::ids::{InstanceId, NodeId};
 use nodectl::model::project::confirmed;
 use nodectl::model::resources::Resources;
 use nodectl::model::time::Timestamp;
-use nodectl::scheduler::standby::{Step, missing_volume, plan_new, plan_step, promotion};
-use nodectl::scheduler::testing::World;
+use nodectl::scheduler::standby::{Step, is_promotable, missing_volume, plan_new, plan_step, promotion};
+use nodectl::scheduler::testing::{World, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -74,6 +74,22 @@ impl Run {
 
     fn standby(&self) -> Standby {
         self.world.state.standby_of(&self.volumes()[0]).unwrap()
+    }
+
+    fn deploy(&mut self, manifest: &str) {
+        let spec = nodectl::model::manifest::parse("nodectl.toml", manifest).unwrap().spec;
+        self.world.deploy("shop", spec, false).into_result().unwrap();
+    }
+
+    /// No instance starts or stops meanwhile, as during a release command.
+    fn run_only_standbys_for(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.world.advance(TICK);
+            self.run_standbys();
+            for action in std::mem::take(&mut self.pending).into_values() {
+                self.world.act(action);
+            }
+        }
     }
 
     fn set(&mut self, node: NodeId, status: NodeStatus) {
@@ -279,4 +295,58 @@ fn approved_standby_is_not_promoted_without_all_volumes_of_its_instance() {
     standby.volumes.remove("wal");
     assert_eq!(missing_volume(state, &standby).unwrap().key.name, "wal");
     assert!(plan_step(state, &standby, run.world.now).is_none());
+}
+
+#[test]
+fn standby_is_deleted_only_once_a_release_without_it_serves() {
+    let mut run = Run::new(1);
+    let id = run.standby().id;
+    run.deploy("app = 'shop'\n[process.db]\nvolumes = ['data:/data', 'wal:/wal']\nexclusive = true");
+    run.run_only_standbys_for(10);
+    assert!(run.copies.contains_key(&id));
+
+    run.run_for(30);
+    assert!(run.copies.is_empty());
+}
+
+#[test]
+fn standby_of_a_removed_app_lasts_as_long_as_its_volumes() {
+    for (removes_volumes, copies) in [(false, 1), (true, 0)] {
+        let mut run = Run::new(1);
+        run.world
+            .act(Action::RemoveApp { app: key("shop"), volumes: removes_volumes })
+            .into_result()
+            .unwrap();
+        for _ in 0..10 {
+            run.run_containers();
+        }
+        assert!(run.world.state.app(&key("shop")).is_none());
+        run.run_only_standbys_for(10);
+        assert_eq!(run.copies.len(), copies);
+    }
+}
+
+#[test]
+fn rounds_continue_until_an_added_volume_exists() {
+    let mut run = Run::new(1);
+    let before = run.standby();
+    run.deploy(&MANIFEST.replace("['data:", "['cache:/cache', 'data:"));
+    run.run_only_standbys_for(10);
+
+    let after = run.standby();
+    assert_eq!(after.id, before.id);
+    assert!(after.sealed.unwrap().at > before.sealed.unwrap().at);
+}
+
+#[test]
+fn standby_is_not_promotable_if_one_of_its_volumes_has_a_newer_copy() {
+    let mut run = Run::new(1);
+    let older = run.standby();
+    let sealed = SealedRound { at: run.world.now, index: run.world.state.index + 1 };
+    let mut newer = Standby { id: older.id ^ 1, sealed: Some(sealed), ..older.clone() };
+    newer.volumes.remove("wal");
+    run.world.act(Action::ChangeSettings(vec![newer.write(&run.world.state)]));
+
+    assert!(is_promotable(&run.world.state, &newer));
+    assert!(!is_promotable(&run.world.state, &older));
 }

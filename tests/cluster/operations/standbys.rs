@@ -55,3 +55,56 @@ fn standby_replaces_a_lost_node_whose_data_is_kept() {
         server.wait_for("alert ls -o json", "may lack the writes from");
     });
 }
+
+#[test]
+fn standby_with_the_last_copy_is_neither_passed_over_nor_removed() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.ok("node cordon m1");
+        server.ok("backups set --store store");
+        let source = lab.join(2, &server, "--worker");
+        server.deploy("db", "volumes = ['data:/data']\nstandby = { every = '1s', max_pause = '5s' }");
+        server.ok("backups run");
+        let standby = lab.join(3, &server, "--worker");
+        server.ok("exec db/web.1 -- sh -c 'echo after-the-backup >/data/rows'");
+        assert_eq!(wait_for_round(&server)["standby_node"], "m3");
+
+        drop(source);
+        drop(standby);
+        server.wait_for("node ls", "m2 down");
+        server.wait_for("node ls", "m3 down");
+        server.ok("node uncordon m1");
+        assert_contains(&server.fails("backups restore --lost --yes"), "its node is down");
+
+        let mut standby = lab.boot(3);
+        standby.start("node run");
+        server.wait_for("node ls", "m3 up");
+        assert_contains(&server.fails("node leave --node m3"), "m3 has its standby");
+        server.ok("backups restore --lost --yes");
+        server.wait_for("exec db/web.1 -- cat /data/rows", "after-the-backup");
+    });
+}
+
+#[test]
+fn newer_backup_wins_over_a_standby_although_a_volume_has_no_backups() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let source = lab.join(2, &server, "--worker");
+        server.ok("node cordon m1");
+        server.deploy(
+            "db",
+            "volumes = ['data:/data', { name = 'cache', path = '/cache', backup = false }]
+             standby = { every = '1h', max_pause = '5s' }",
+        );
+        server.ok("node uncordon m1");
+        wait_for_volume(&server, "the first round", |volume| volume["standby_at_ms"].is_u64());
+        server.ok("exec db/web.1 -- sh -c 'echo after-the-round >/data/rows'");
+        server.ok("backups set --store store");
+        server.ok("backups run");
+
+        drop(source);
+        server.wait_for("node ls", "m2 down");
+        server.ok("backups restore --lost --yes");
+        server.wait_for("exec db/web.1 -- cat /data/rows", "after-the-round");
+    });
+}

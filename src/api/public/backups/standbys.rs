@@ -11,6 +11,7 @@ use nodectl_model::backup::Subject;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_scheduler::standby::{is_promotable, missing_volume};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Below a client's timeout.
@@ -25,13 +26,18 @@ impl Api {
     ) -> Result<Option<v1::BackupOperations>, Fault> {
         let state = self.view(false).await?.state;
         let lost = lost_volumes(&state, selector, request);
-        let is_chosen = |it: &Standby| lost.iter().any(|record| it.is_of(record)) && is_best_copy(&state, it);
+        let newest: BTreeSet<u64> =
+            lost.iter().filter_map(|it| state.standby_of(it)).map(|it| it.id).collect();
+        let is_chosen = |it: &Standby| newest.contains(&it.id) && is_best_copy(&state, it);
         let chosen: Vec<Standby> = state.volume_standbys().filter(is_chosen).collect();
         if chosen.is_empty() {
             return Ok(None);
         }
 
-        chosen.iter().try_for_each(|standby| check_complete(&state, standby))?;
+        for standby in &chosen {
+            check_promotable(&state, standby)?;
+            check_complete(&state, standby)?;
+        }
 
         let effect = if request.dry_run { "would replace" } else { "has replaced" };
         let note = |standby: &Standby| {
@@ -40,6 +46,7 @@ impl Api {
         };
         let mut reply =
             v1::BackupOperations { operations: Vec::new(), notes: chosen.iter().map(note).collect() };
+        reply.notes.extend(chosen.iter().flat_map(|standby| describe_newer_backups(&state, standby)));
         if !request.dry_run {
             self.promote_standbys(&state, &chosen).await?;
         }
@@ -120,6 +127,22 @@ fn lost_volumes(
     lost.map(|record| VolumeRecord::clone(record)).collect()
 }
 
+/// A restore from the backups would delete the standby, although it has newer data.
+fn check_promotable(state: &ClusterState, standby: &Standby) -> Result<(), Fault> {
+    if is_promotable(state, standby) {
+        return Ok(());
+    }
+    let obstacle = match state.outage_of(standby.node) {
+        Some(_) => "its node is down: start that node and try again",
+        None => "one of its volumes has a newer copy or was replaced: start the lost node",
+    };
+    Err(Fault::Conflict(format!(
+        "nothing was restored, because {}, but {obstacle}, add `--at now` to use only backups, or restore the \
+         other apps with --app",
+        standby.describe(state)
+    )))
+}
+
 /// An instance cannot start with one of its volumes left on the lost node.
 fn check_complete(state: &ClusterState, standby: &Standby) -> Result<(), Fault> {
     let Some(missing) = missing_volume(state, standby) else { return Ok(()) };
@@ -131,14 +154,33 @@ fn check_complete(state: &ClusterState, standby: &Standby) -> Result<(), Fault> 
     )))
 }
 
-/// The backups are better only if every volume has a newer one that is not torn.
+/// The backups are better only if every volume that takes part in them has a newer one.
 fn is_best_copy(state: &ClusterState, standby: &Standby) -> bool {
-    let Some(sealed) = standby.sealed.filter(|_| is_promotable(state, standby)) else { return false };
-    standby.originals(state).iter().any(|record| {
-        state
-            .latest_backup(&record.key)
-            .is_none_or(|backup| backup.is_torn() || backup.at_ms <= sealed.at.unix_ms)
-    })
+    let mut records = standby.originals(state);
+    records.retain(|record| !is_opted_out(state, record));
+    standby.sealed.is_some()
+        && (records.is_empty() || !records.iter().all(|record| has_newer_backup(state, standby, record)))
+}
+
+fn describe_newer_backups(state: &ClusterState, standby: &Standby) -> Vec<String> {
+    let describe = |VolumeRecord { key, .. }: VolumeRecord| {
+        format!(
+            "{key} has a backup that is newer than its standby: `nodectl backups restore {key}` restores it"
+        )
+    };
+    let records = standby.originals(state).into_iter();
+    records.filter(|record| has_newer_backup(state, standby, record)).map(describe).collect()
+}
+
+/// A torn backup does not count.
+fn has_newer_backup(state: &ClusterState, standby: &Standby, record: &VolumeRecord) -> bool {
+    let copies = state.latest_backup(&record.key).zip(standby.sealed);
+    copies.is_some_and(|(backup, sealed)| !backup.is_torn() && backup.at_ms > sealed.at.unix_ms)
+}
+
+fn is_opted_out(state: &ClusterState, record: &VolumeRecord) -> bool {
+    let subject = Subject::Volume(record.key.clone());
+    state.backup_store().is_some_and(|store| state.backup_policy(&store, &subject).spec.is_opted_out)
 }
 
 fn is_promoted(state: &ClusterState, id: u64) -> bool {

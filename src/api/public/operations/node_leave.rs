@@ -2,6 +2,7 @@
 
 use super::{unknown_step, waiting};
 use crate::public::cluster::nodes;
+use crate::public::workloads::storage::volume_warnings;
 use crate::{Api, Fault};
 use nodectl_controller::databases::relocation;
 use nodectl_controller::membership::{voters_wanted, voters_wanted_in};
@@ -15,6 +16,7 @@ use nodectl_model::ingress::serving::LINGER_MS_MAX;
 use nodectl_model::operation::{NodeLeave, Plan, Step};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
+use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::time::Duration;
@@ -98,6 +100,10 @@ fn volume_groups<'a>(state: &'a ClusterState, plan: &NodeLeave) -> Vec<Group<'a>
 /// Refuses to strand a volume: each must move with one of the plan's databases, or with one of `groups`.
 fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Fault> {
     if let Some(obstacle) = groups.iter().find_map(Group::obstacle).filter(|_| !plan.strands_volumes) {
+        return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
+    }
+    if let Some(record) = last_copies_on(state, plan.node).first().filter(|_| !plan.strands_volumes) {
+        let obstacle = volume_warnings::last_copy(&plan.name, record);
         return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
     }
 

@@ -15,6 +15,7 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
+use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::sync::Arc;
@@ -148,12 +149,15 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
     ) -> Result<Response<v1::NodeVolumesReply>, Status> {
         let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.get_ref().node)?;
-        let volumes = state.volumes_on(node.id).map(|record| shown(&state, record)).collect();
+        let last_copies = last_copies_on(&state, node.id);
+        let records = state.volumes_on(node.id).map(|record| &**record).chain(&last_copies);
+        let volumes = records.map(|record| shown(&state, record)).collect();
         let unmovable_instances = u32::try_from(unmovable_instances(&state, node.id)).unwrap_or(u32::MAX);
         let databases = crate::public::cluster::database_losses::on_node(&state, node.id);
 
         let mut groups = groups_on(&state, node);
-        let obstacles = groups.iter().filter_map(Group::obstacle).collect();
+        let mut obstacles: Vec<String> = groups.iter().filter_map(Group::obstacle).collect();
+        obstacles.extend(last_copies.iter().map(|record| volume_warnings::last_copy(&node.name, record)));
         groups.retain(|group| group.obstacle().is_none());
         let mut movable_volumes = Vec::new();
         for (position, record) in (0_u32..).zip(state.volumes_on(node.id)) {

@@ -6,6 +6,7 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
 use nodectl_proto::UNMOUNT_WARNING;
+use nodectl_scheduler::standby::last_copies_on;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -78,7 +79,7 @@ pub(crate) fn purged<'a>(records: impl IntoIterator<Item = &'a Arc<VolumeRecord>
 /// For `join --replace`, which removes the node `name`.
 pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
     let replaced = state.nodes.values().filter(|node| node.name == *name);
-    let warning = |record: &Arc<VolumeRecord>| {
+    let warning = |record: Arc<VolumeRecord>| {
         let key = &record.key;
         format!(
             "replacing {name} strands volume {}/{}.{}: its only copy is in the old node's data directory; see `nodectl help volume adopt`",
@@ -88,7 +89,19 @@ pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
         )
     };
 
-    replaced.flat_map(|node| state.volumes_on(node.id)).map(warning).collect()
+    let only_copies = replaced.flat_map(|node| {
+        state.volumes_on(node.id).cloned().chain(last_copies_on(state, node.id).into_iter().map(Arc::new))
+    });
+    only_copies.map(warning).collect()
+}
+
+/// For a volume of [`last_copies_on`] the node `name`.
+pub(crate) fn last_copy(name: &NodeName, record: &VolumeRecord) -> String {
+    format!(
+        "volume {} is unavailable on its own node, and {name} has its standby: fail over first, with `nodectl \
+         backups restore --lost`",
+        record.key
+    )
 }
 
 /// For a volume that came back on another node than its instance's other volumes.
