@@ -2,6 +2,7 @@
 
 use crate::containers::load;
 use crate::harness::{Node, on_own_network, text, wait_for};
+use crate::templates::turn_on_backups;
 use serde_json::{Value, json};
 use std::fs;
 use std::process::Output;
@@ -82,6 +83,39 @@ fn a_project_deploys_in_order_and_a_second_deploy_changes_only_what_changed() {
         let projects = node.json(&["project", "ls"]);
         assert_eq!(projects["projects"].as_array().unwrap().len(), 1);
         assert_eq!(node.json(&["project", "status", "wiki"])["state"], "running");
+    });
+}
+
+#[test]
+fn backup_and_restore_repeat_no_completed_task_and_a_copy_shares_no_host_path() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        turn_on_backups(&node);
+        let rows = write(&node, "host", "rows", "");
+        let host = std::path::Path::new(&rows).parent().unwrap().to_str().unwrap();
+        fs::set_permissions(&rows, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
+        fs::write(node.data.join("allowed-host-paths"), host).unwrap();
+        let services = format!(
+            "services:
+              web: {{ image: 'box:1', expose: [8080], volumes: ['data:/data'] }}
+              import: {{ image: 'box:1', command: sh -c 'echo row >>/host/rows', volumes: ['{host}:/host'] }}
+            \nvolumes: {{ data: }}"
+        );
+        node.ok(&["deploy", "-f", &write(&node, "shop", "compose.yaml", &services)]);
+        wait_for("the import", 60, || {
+            let status = node.ok(&["project", "show", "shop"]);
+            if status.contains("completed") { Ok(()) } else { Err(status) }
+        });
+
+        let backup = node.run(&["project", "backup", "shop", "--stop"]);
+        node.ok(&["project", "restore", "shop"]);
+        assert_eq!(fs::read_to_string(&rows).unwrap(), "row\n");
+        assert!(text(&backup.stderr).contains(&format!("lacks the host path {host}")), "{backup:?}");
+
+        let copy = node.run(&["project", "restore", "shop", "--to", "copy"]);
+        assert!(text(&copy.stderr).contains("would write to the original's host path"), "{copy:?}");
+        assert_eq!(node.json(&["project", "ls"])["projects"].as_array().unwrap().len(), 1);
     });
 }
 

@@ -1,7 +1,7 @@
 //! Templates and Compose text, which a server deploys.
 
 use crate::containers::load;
-use crate::harness::{Node, get, on_own_network, text};
+use crate::harness::{Node, get, on_own_network, text, wait_for};
 use serde_json::{Value, json};
 use std::fs;
 
@@ -188,6 +188,67 @@ fn setting_a_value_changes_only_that_after_the_catalogue_has_moved_on() {
     });
 }
 
+const NOTES: &str = "services:
+  web:
+    image: box:1
+    environment: [SERVICE_URL_WEB_8080, 'TITLE=${TITLE:-first}', 'THEME=${THEME:-light}']
+    healthcheck: { test: 'test ! -e /data/unready', interval: 1s, retries: 100 }
+    volumes: ['data:/data']";
+
+pub fn turn_on_backups(node: &Node) {
+    let store = node.data.with_file_name("store");
+    fs::create_dir(&store).unwrap();
+    node.ok(&["backups", "set", "--store", store.to_str().unwrap()]);
+}
+
+#[test]
+fn only_an_update_follows_a_moved_tag_and_it_backs_up_first() {
+    on_own_network(|| {
+        let node = Node::start();
+        turn_on_backups(&node);
+        let facts = || node.ok(&["exec", "-a", "notes-web", "--", "sh", "-c", "echo $BUILD $TITLE"]);
+        load(&node, "box:1", json!({"Env": ["PATH=/bin", "BUILD=old"]}));
+        add(&node, &[("notes.yaml", NOTES)]);
+        deploy(&node, &["notes"]);
+
+        load(&node, "box:1", json!({"Env": ["PATH=/bin", "BUILD=new"]}));
+        node.ok(&["project", "set", "notes", "TITLE=second"]);
+        assert_eq!(facts(), "old second\n");
+
+        node.ok(&["project", "update", "notes"]);
+        assert_eq!(facts(), "new second\n");
+        node.ok(&["project", "restore", "notes"]);
+        node.ok(&["project", "set", "notes", "TITLE=third"]);
+        assert_eq!(facts(), "old third\n");
+    });
+}
+
+#[test]
+fn value_that_is_refused_during_a_backup_is_not_deployed_later() {
+    on_own_network(|| {
+        let node = Node::start();
+        turn_on_backups(&node);
+        let inside = |script: &str| node.ok(&["exec", "-a", "notes-web", "--", "sh", "-c", script]);
+        load(&node, "box:1", json!({}));
+        add(&node, &[("notes.yaml", NOTES)]);
+        deploy(&node, &["notes"]);
+
+        inside("touch /data/unready");
+        let mut backup = node.command(&["project", "backup", "notes", "--stop"]).spawn().unwrap();
+        wait_for("the backup to start the service again", 120, || {
+            let operations = node.ok(&["operation", "ls", "-o", "json"]);
+            if operations.contains("starting notes-web") { Ok(()) } else { Err(operations) }
+        });
+        let refusal = node.run(&["project", "set", "notes", "TITLE=refused"]);
+        assert!(text(&refusal.stderr).contains("nothing was changed"), "{refusal:?}");
+
+        fs::remove_file(node.data.join("volumes/default/notes-web/data.1/data/unready")).unwrap();
+        assert!(backup.wait().unwrap().success());
+        node.ok(&["project", "set", "notes", "THEME=dark"]);
+        assert_eq!(inside("echo $TITLE $THEME"), "first dark\n");
+    });
+}
+
 const BLOG: &str = "services:
   web:
     image: box:1
@@ -209,9 +270,7 @@ fn soak_an_update_is_undone_with_its_data_and_the_project_passes_its_drill() {
     on_own_network(|| {
         let node = Node::start();
         load(&node, "box:1", json!({}));
-        let store = node.data.with_file_name("store");
-        fs::create_dir(&store).unwrap();
-        node.ok(&["backups", "set", "--store", store.to_str().unwrap()]);
+        turn_on_backups(&node);
         let inside = |app: &str, script: &str| node.ok(&["exec", "-a", app, "--", "sh", "-c", script]);
         let facts = |app: &str| inside(app, "echo $VERSION $(wget -qO- db/row) $PW");
 
@@ -246,6 +305,7 @@ fn soak_an_update_is_undone_with_its_data_and_the_project_passes_its_drill() {
         node.ok(&["project", "restore", "blog", "--to", "idle"]);
         assert_eq!(web_state("idle"), "stopped");
 
+        let store = node.data.with_file_name("store");
         fs::rename(&store, store.with_file_name("moved-store")).unwrap();
         fs::write(&store, "not a directory").unwrap();
         let update = node.run(&["project", "update", "blog"]);

@@ -6,6 +6,8 @@ use crate::Store;
 use crate::auth::Credential;
 use crate::public::operations::guard::GuardedStore;
 use nodectl_model::app::config::ConfigKey;
+use nodectl_model::backup::project::{INDEX, ProjectBackup, path};
+use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber, TenantName};
 use nodectl_model::operation::{Author, Operation, Plan, ProjectData};
@@ -75,4 +77,23 @@ async fn unreadable_record_is_named_and_can_be_removed() {
     let mut records = v1::unreadable_records_client::UnreadableRecordsClient::new(world.channel.clone());
     records.remove(v1::UnreadableRecordRequest { key: key.into() }).await.unwrap();
     assert_eq!(projects.get(request).await.unwrap().into_inner().problem, "");
+}
+
+#[tokio::test]
+async fn restore_does_not_choose_between_a_torn_backup_and_an_older_one() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_5);
+    for (id, at_ms, is_consistent) in [("aaaa", 1, true), ("bbbb", 2, false)] {
+        let backup = ProjectBackup { id: id.into(), at_ms, is_consistent, ..ProjectBackup::default() };
+        let change = SettingChange::json(format!("{INDEX}{}", path(&key("shop"), id)), &backup);
+        world.store.apply("test", Action::ChangeSettings(vec![change])).unwrap();
+    }
+
+    let mut backups = v1::project_backups_client::ProjectBackupsClient::new(world.channel.clone());
+    let request = v1::RestoreProjectRequest { project: "shop".into(), ..Default::default() };
+    let refusal = backups.restore(request).await.unwrap_err();
+    assert!(
+        refusal.message().ends_with("`--id bbbb`, or the newest consistent backup with `--id aaaa`"),
+        "{refusal}"
+    );
 }

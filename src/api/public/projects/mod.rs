@@ -8,10 +8,12 @@ mod run;
 mod values;
 
 use super::git::PushGate;
+use super::operations::show;
 use crate::{Fault, auth};
 use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
+use nodectl_model::operation::Plan;
 use nodectl_project::compose::template;
 use nodectl_proto::v1;
 use std::sync::LazyLock;
@@ -63,6 +65,9 @@ impl v1::projects_server::Projects for PushGate {
             return Err(Fault::Invalid(format!("project {} cannot be deployed:\n{reasons}", key.app)).into());
         }
 
+        if !message.dry_run {
+            check_not_held(&state, &key)?;
+        }
         let slot = run::Slot::take(&key)?;
         if is_new && !message.dry_run {
             // This fails if another deploy has stored its own seed meanwhile.
@@ -128,6 +133,18 @@ impl PushGate {
         let input = to_json(&request)?;
         let (output, _) = mpsc::channel(1);
         run::deploy(push, &run::arguments(&message), &input, &output).await
+    }
+}
+
+/// The deploy stores the record and the secrets before its rollout, which such an operation would refuse.
+fn check_not_held(state: &ClusterState, project: &AppKey) -> Result<(), Fault> {
+    let members = record::members(state, project);
+    let mut operations = members.values().filter_map(|release| state.operation_on_app(&release.app));
+    match operations.find(|operation| !matches!(operation.plan, Plan::ProjectRollout(_))) {
+        Some(operation) => {
+            Err(Fault::Conflict(format!("nothing was changed, because {}", show::sentence(&operation))))
+        }
+        None => Ok(()),
     }
 }
 

@@ -4,8 +4,10 @@
 use super::compare::{Comparison, Running};
 use super::record::{self, has_update, text_of};
 use super::{Prepared, blocking, catalogs, to_json};
+use crate::public::images::ImageScope;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
 use nodectl_model::app::secret::{SecretId, VALUE_BYTES_MAX};
 use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::ids::AppKey;
@@ -70,10 +72,12 @@ impl Api {
             backs_up_first: false,
             is_backup_optional: !message.update,
             keeps_stopped: wanted.is_empty() && !is_update,
+            keeps_digests: !is_update && !message.pull,
         };
 
         // A tag may have moved although the text is the same.
-        let pulls_again = message.pull && !running.is_empty();
+        let may_change_image =
+            running.values().any(|it| message.pull || self.has_tag_moved(&state, &it.release));
         let comparison = Comparison { message: message.clone(), running, is_update };
         let (mut summary, mut request) = blocking(move || comparison.summarize(request)).await?;
         if is_outdated && !is_update {
@@ -93,12 +97,18 @@ impl Api {
             && is_update
             && view.is_some()
             && !message.no_backup
-            && (pulls_again || !summary.changes.is_empty())
+            && (may_change_image || !summary.changes.is_empty())
             && state.backup_store().is_some_and(|store| store.is_on);
 
         let is_new = request.previous.is_none() && (view.is_some() || !request.record.files.is_empty());
         summary.template = view;
         Ok(Prepared { key, request, summary, is_new, state })
+    }
+
+    fn has_tag_moved(&self, state: &ClusterState, release: &Release) -> bool {
+        let scope = ImageScope::of_caller(release.app.tenant.clone());
+        self.find_image(state, &scope, &release.image_name)
+            .is_ok_and(|(_, image)| image.digest != release.image)
     }
 
     fn running_services(

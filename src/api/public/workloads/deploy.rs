@@ -141,6 +141,12 @@ impl Api {
         {
             image = self.image_of_release(&edited).await?;
             deploy_source.from = SpecFrom::Manifest { keeps_image: true };
+        } else if request.keeps_digest
+            && let Some(serving) = state.app(&key).and_then(|app| state.release(&key, app.serving?))
+            && serving.image_name == image.0
+            && serving.image != image.1.digest
+        {
+            image = self.image_of_release(serving).await?;
         }
         let image = (image.0, with_own_provenance(&state, &tenant, &deploy_source.app, image.1));
         Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await

@@ -71,7 +71,9 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     }
     let mut selected = Box::pin(args.compose.select(&mut args.what, false, &client)).await?;
     if let Some(source) = selected.source.take() {
-        return Box::pin(projects::deploy::preview(source, &args.what, args.values, &client, &out)).await;
+        let stored = selected.request.take();
+        return Box::pin(projects::deploy::preview(source, stored, &args.what, args.values, &client, &out))
+            .await;
     }
 
     let mut notes = Vec::new();

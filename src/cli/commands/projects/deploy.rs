@@ -55,7 +55,8 @@ pub async fn run(
     client: Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let base = v1::DeployRequest { force: args.force, ..Default::default() };
+    let keeps_digest = stored.as_ref().is_some_and(|stored| stored.keeps_digests);
+    let base = v1::DeployRequest { force: args.force, keeps_digest, ..Default::default() };
     if !source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused) {
         operation::await_earlier(&source.name, args.force, &client, &out).await?;
     }
@@ -112,12 +113,14 @@ pub async fn run(
 /// `nodectl plan`. It builds and pulls images, as for one app.
 pub async fn preview(
     source: Source,
+    stored: Option<Request>,
     what: &SourceArguments,
     values: bool,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<()> {
-    let base = v1::DeployRequest { values, force: true, ..Default::default() };
+    let keeps_digest = stored.is_some_and(|stored| stored.keeps_digests);
+    let base = v1::DeployRequest { values, force: true, keeps_digest, ..Default::default() };
     let Checked { project, steps, .. } = check(&source, what, &base, client, out).await?;
     steps.iter().try_for_each(|step| step.show(out, true))?;
     show_summary(out, &project, &steps, &[])?;

@@ -77,8 +77,15 @@ pub async fn run(
     {
         return Ok(exit);
     }
-    let Some(started) = submit(project, steps, detaches, is_from_record, client).await? else {
-        return Ok(rollout::run(steps, detaches, client, out).await);
+    let started = match submit(project, steps, detaches, is_from_record, client).await {
+        Ok(Some(started)) => started,
+        Ok(None) => return Ok(rollout::run(steps, detaches, client, out).await),
+        // The caller has stored the new record, and must take it back.
+        Err(error) if is_from_record => {
+            skip_pending(steps);
+            return Ok(failure::report(&error));
+        }
+        Err(error) => return Err(error),
     };
 
     let mut follower = Follower::new(out, client, started).announced();
@@ -116,10 +123,14 @@ async fn copy_data(steps: &mut [Step], client: &Client, out: &Out) -> Result<(),
         },
         _ = tokio::signal::ctrl_c() => ExitCode::from(INTERRUPTED),
     };
+    skip_pending(steps);
+    Err(exit)
+}
+
+fn skip_pending(steps: &mut [Step]) {
     for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
         step.state = State::Skipped;
     }
-    Err(exit)
 }
 
 /// `None` if this process must take the steps, because the cluster cannot.

@@ -118,7 +118,12 @@ impl Step {
 
         let mut notes = Vec::new();
         let request = request_of_manifest(&args, source_of(&app)?, app.dir.clone(), client, out, &mut notes);
-        let request = DeployRequest { force: base.force, values: base.values, ..request.await? };
+        let request = DeployRequest {
+            force: base.force,
+            values: base.values,
+            keeps_digest: base.keeps_digest,
+            ..request.await?
+        };
 
         let image = request.image_override.as_deref().or(app.image()).unwrap_or_default().to_owned();
         let paths = image_volumes(image, client).await?;

@@ -112,6 +112,9 @@ pub struct Request {
     /// The deploy skips the stopped services, instead of starting them.
     #[serde(default)]
     pub keeps_stopped: bool,
+    /// A service keeps the image that it runs, even if its tag has moved.
+    #[serde(default)]
+    pub keeps_digests: bool,
 }
 
 pub struct Instance {

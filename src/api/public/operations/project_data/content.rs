@@ -9,6 +9,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::edit::{Basis, Edit};
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, placeholder};
+use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, Check, Release};
 use nodectl_model::backup::project::{CONTENT, path};
 use nodectl_model::command::Action;
@@ -34,6 +35,9 @@ pub struct Service {
     #[serde(with = "encoded_release")]
     pub release: Release,
     pub is_stopped: bool,
+    /// See [`has_completed`].
+    #[serde(default)]
+    pub has_completed: bool,
     scale: BTreeMap<ProcessName, u32>,
     variables: BTreeMap<String, String>,
     /// The secret's name by variable.
@@ -74,6 +78,7 @@ impl Content {
             let service = Service {
                 release: Release::clone(&release),
                 is_stopped: app.stopped,
+                has_completed: has_completed(state, &app.key),
                 scale: app.scale.clone(),
                 variables: config.map(|it| it.values.clone()).unwrap_or_default(),
                 secret_variables: own
@@ -124,6 +129,12 @@ impl Content {
         let members = record::members(state, project);
         for (name, service) in &mut self.services {
             if project != source {
+                if let Some(path) = service.writable_host_paths().next() {
+                    return Err(Fault::Conflict(format!(
+                        "no copy was made, because its {name} would write to the original's host path {path}: \
+                         give {name} a volume instead, and back up again"
+                    )));
+                }
                 if let Some(record) = &mut self.record {
                     let routes = &service.release.spec.routes;
                     record.variables.retain(|_, value| {
@@ -151,6 +162,15 @@ impl Content {
             privileges::check_confinement(state, key, &service.release.spec)?;
         }
         Ok(())
+    }
+
+    pub fn host_path_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, service) in &self.services {
+            let warning = |path: &str| format!("warning: the backup lacks the host path {path} of {name}");
+            warnings.extend(service.writable_host_paths().map(warning));
+        }
+        warnings
     }
 
     /// Gives `apps` their releases, and leaves them stopped. A rollout could fail, and would then start the newer
@@ -197,6 +217,14 @@ impl Content {
 }
 
 impl Service {
+    fn writable_host_paths(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.release.spec.processes.values().flat_map(|process| &process.mounts);
+        mounts.filter_map(|mount| match &mount.source {
+            Source::Host { path } if !mount.read_only => Some(path.as_str()),
+            _ => None,
+        })
+    }
+
     fn install(&self, api: &Api, transaction: &mut Transaction, project: &AppKey) -> Result<(), Fault> {
         let app = &self.release.app;
         for (name, value) in &self.secrets {
@@ -283,6 +311,12 @@ impl Service {
         }
         Ok(())
     }
+}
+
+/// Whether the app is a task that has succeeded, such as an import. Stopping and starting it would run it again.
+pub fn has_completed(state: &ClusterState, app: &AppKey) -> bool {
+    let mut instances = state.instances_of(app).peekable();
+    instances.peek().is_some() && instances.all(|it| it.observed.has_exited() && it.observed.failures == 0)
 }
 
 /// Moves a spec to another project, without the hosts and ports that the original keeps.

@@ -9,7 +9,7 @@ pub(super) use steps::perform;
 use super::start::check_size;
 use crate::public::projects::record::{self, project_key};
 use crate::{Api, Fault, auth};
-use content::Content;
+use content::{Content, has_completed};
 use nodectl_controller::backups::retention::reached_manual_limit;
 use nodectl_controller::backups::series::is_up;
 use nodectl_model::ClusterState;
@@ -195,7 +195,8 @@ fn plan_backup(
     }
 
     if needs_stop(request, nodes.len()) {
-        let running = content.services.values().filter(|service| !service.is_stopped);
+        let running =
+            content.services.values().filter(|service| !service.is_stopped && !service.has_completed);
         plan.stopped = running.map(|service| service.release.app.app.clone()).collect();
     }
     Ok(plan)
@@ -217,7 +218,7 @@ fn plan_restore(
     for release in record::members(state, project).into_values() {
         let name = &release.app.app;
         plan.created.retain(|app| app != name);
-        if state.app(&release.app).is_some_and(|app| !app.stopped) {
+        if state.app(&release.app).is_some_and(|app| !app.stopped) && !has_completed(state, &release.app) {
             plan.stopped.push(name.clone());
         }
         if plan.services.values().all(|app| app != name) {
@@ -227,7 +228,7 @@ fn plan_restore(
 
     for service in content.services.values() {
         let key = &service.release.app;
-        if state.app(key).map_or(service.is_stopped, |app| app.stopped) {
+        if service.has_completed || state.app(key).map_or(service.is_stopped, |app| app.stopped) {
             plan.kept_stopped.push(key.app.clone());
         }
     }
@@ -242,6 +243,15 @@ fn find_backup(state: &ClusterState, project: &AppKey, id: &str) -> Result<Proje
         .ok_or_else(|| Fault::NotFound(format!("project {} has no such backup: {advice}", project.app)))?;
     if !id.is_empty() && found.next().is_some() {
         return Err(Fault::Invalid(format!("several backups begin with {id:?}: {advice}")));
+    }
+    if !backup.is_consistent
+        && let Some(older) = found.find(|older| older.is_consistent)
+    {
+        return Err(Fault::Conflict(format!(
+            "the newest backup is torn, so its volumes may not match: restore it with `--id {}`, or the newest \
+             consistent backup with `--id {}`",
+            backup.id, older.id
+        )));
     }
     if let Some(Volume { service, name, .. }) = missing_volume(state, &backup) {
         return Err(Fault::Conflict(format!(

@@ -1,6 +1,6 @@
 //! The steps of a project's backup and restore. The leader's backup loop copies the volumes.
 
-use super::content::Content;
+use super::content::{Content, has_completed};
 use crate::public::operations::{unknown_step, waiting};
 use crate::public::workloads::target;
 use crate::{Api, Fault, StoreError};
@@ -32,7 +32,7 @@ pub(crate) async fn perform(
 ) -> Result<Progress, Fault> {
     let project = attempt.operation.app_key(&target::app_name(&plan.name)?);
     let result = match step {
-        Step::StopServices => stop(api, attempt).await,
+        Step::StopServices => stop(api, attempt, &plan).await,
         Step::BackUpVolumes => back_up(api, attempt, &project, &mut plan).await,
         Step::RestoreVolumes => restore_volume(api, attempt, &mut plan).await,
         Step::CreateServices | Step::RestoreReleases => install(api, attempt, &project, &plan, step).await,
@@ -45,10 +45,13 @@ pub(crate) async fn perform(
     result
 }
 
-async fn stop(api: &Api, attempt: &Attempt) -> Result<Progress, Fault> {
+async fn stop(api: &Api, attempt: &Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
     let state = &attempt.state;
+    let mut apps = attempt.operation.apps();
+    apps.retain(|app| plan.is_restore || plan.stopped.contains(&app.app) || !has_completed(state, app));
+
     let mut progress = Progress::Done;
-    for app in attempt.operation.apps() {
+    for app in apps {
         let is_up = |node: NodeId| nodectl_controller::backups::series::is_up(state, node);
         if state.instances_of(&app).any(|it| is_up(it.node) && !it.observed.has_exited()) {
             progress = Progress::Waiting(format!("stopping {app}"));
@@ -79,8 +82,10 @@ async fn back_up(
         return store_backup(api, attempt, project, plan).await;
     }
 
-    let is_stopped =
-        attempt.operation.apps().iter().all(|key| attempt.state.app(key).is_none_or(|app| app.stopped));
+    let is_idle = |key: &AppKey| {
+        attempt.state.app(key).is_none_or(|app| app.stopped) || has_completed(&attempt.state, key)
+    };
+    let is_stopped = attempt.operation.apps().iter().all(is_idle);
     plan.backup.is_consistent &= by_node.len() == 1 || is_stopped;
     for (node, subjects) in by_node {
         let id = format!("{}-{node}", attempt.operation.id);
@@ -118,7 +123,8 @@ async fn store_backup(
     let backup = ProjectBackup { id: attempt.operation.id.clone(), ..plan.backup.clone() };
     let own = path(project, &backup.id);
     let mut writes = vec![SettingWrite::json(format!("{INDEX}{own}"), &backup)];
-    for (index, part) in api.operation_input(attempt)?.chunks(VALUE_BYTES_MAX).enumerate() {
+    let input = api.operation_input(attempt)?;
+    for (index, part) in input.chunks(VALUE_BYTES_MAX).enumerate() {
         writes.push(
             SettingWrite::set(format!("{CONTENT}{own}/{index:04}"), "")
                 .with_secret(SecretValue::new(part.to_vec())),
@@ -131,12 +137,19 @@ async fn store_backup(
     }
     api.write_settings(writes).await?;
 
+    note_limits(attempt, &backup, &Content::decode(&input)?);
+    Ok(Progress::Done)
+}
+
+fn note_limits(attempt: &mut Attempt, backup: &ProjectBackup, content: &Content) {
     if !backup.is_consistent {
         attempt
             .operation
             .note("warning: the volumes are not of one moment; `nodectl project backup --stop` ensures that");
     }
-    Ok(Progress::Done)
+    for warning in content.host_path_warnings() {
+        attempt.operation.note(warning);
+    }
 }
 
 /// One at a time, so that each new volume is placed beside the earlier ones of its instance.
@@ -210,6 +223,7 @@ async fn install(
         }
         content.install_record(api, &mut transaction, project)?;
         apps = plan.services.values().cloned().collect();
+        note_limits(attempt, &plan.backup, &content);
     }
     content.install(api, &mut transaction, project, &apps)?;
     api.commit(transaction).await?;
