@@ -257,7 +257,7 @@ impl Node {
         }
 
         let devices = std::fs::read_to_string("/proc/thread-self/net/dev").expect("net/dev");
-        for device in devices.lines().filter_map(|line| line.split(':').next()).map(str::trim) {
+        for device in devices.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())) {
             if device.contains(&tag[..4]) {
                 traces.push(format!("link {device}"));
             }
