@@ -80,7 +80,11 @@ fn standby_with_the_last_copy_is_neither_passed_over_nor_removed() {
         standby.start("node run");
         server.wait_for("node ls", "m3 up");
         assert_contains(&server.fails("node leave --node m3"), "m3 has its standby");
+        server.ok("node rm m2 --yes");
+        server.ok("app stop db");
+        assert_contains(&server.fails("app rename db store"), "only available copy of volume db/data.1");
         server.ok("backups restore --lost --yes");
+        server.ok("app start db");
         server.wait_for("exec db/web.1 -- cat /data/rows", "after-the-backup");
     });
 }

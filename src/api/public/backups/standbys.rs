@@ -133,11 +133,11 @@ fn check_promotable(state: &ClusterState, standby: &Standby) -> Result<(), Fault
         return Ok(());
     }
     let obstacle = match state.outage_of(standby.node) {
-        Some(_) => "its node is down: start that node and try again",
+        Some(_) => "its node is down: start that node",
         None => "one of its volumes has a newer copy or was replaced: start the lost node",
     };
     Err(Fault::Conflict(format!(
-        "nothing was restored, because {}, but {obstacle}, add `--at now` to use only backups, or restore the \
+        "nothing was restored, because {}, but {obstacle}; or add `--at now` to use only backups, or restore the \
          other apps with --app",
         standby.describe(state)
     )))

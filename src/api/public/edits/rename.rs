@@ -11,6 +11,7 @@ use nodectl_model::command::{Action, Command};
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
+use nodectl_scheduler::standby::last_copies_on;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,6 +24,7 @@ impl Api {
         target::app(&state, &old.tenant, &old.app)?;
         state.require_level(LEVEL_4, "renaming an app")?;
         crate::public::operations::check_idle(&state, old)?;
+        check_no_last_copy(&state, old)?;
 
         let settings = self.resealed_connection(&state, old, new)?;
         let action = Action::RenameApp { app: old.clone(), name: new.app.clone(), settings };
@@ -68,6 +70,19 @@ impl Api {
             vault.seal_setting(state, &SettingWrite { key, if_version, op: SettingOp::Reseal(secret) })
         });
         Ok(vec![sealed.map_err(|error| Fault::Internal(error.to_string()))?])
+    }
+}
+
+/// A standby does not follow a rename: it is deleted, and a new one is copied from the volumes.
+fn check_no_last_copy(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
+    let mut last_copies = state.nodes.keys().flat_map(|node| last_copies_on(state, *node));
+    match last_copies.find(|record| record.key.app == *app) {
+        Some(record) => Err(Fault::Conflict(format!(
+            "cannot rename app {app}, because that would delete the only available copy of volume {}: fail \
+             over first, with `nodectl backups restore --lost`",
+            record.key
+        ))),
+        None => Ok(()),
     }
 }
 
