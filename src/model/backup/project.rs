@@ -3,7 +3,7 @@
 
 use super::Subject;
 use crate::ClusterState;
-use crate::cluster::records::Record;
+use crate::cluster::records::{PROJECT_BACKUP, Record};
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, Digest};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,13 @@ pub const CONTENT: &str = "project/backup-content/";
 /// For each project. Every backup keeps its images on disk.
 pub const KEPT_MAX: usize = 20;
 
-static BACKUP: Record<ProjectBackup> = Record::new(INDEX);
+/// The one field of a backup that image collection needs, so that a fault in another does not cost the images.
+#[derive(Deserialize)]
+struct ImageUse {
+    digests: BTreeSet<String>,
+}
+
+static IMAGE_USE: Record<ImageUse> = Record::new(INDEX);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectBackup {
@@ -53,7 +59,8 @@ impl ClusterState {
     /// The newest first.
     pub fn project_backups(&self, project: &AppKey) -> Vec<ProjectBackup> {
         let settings = self.settings_under(&format!("{INDEX}{}", path(project, "")));
-        let mut backups: Vec<ProjectBackup> = settings.filter_map(|(_, it)| it.readable(&BACKUP)).collect();
+        let mut backups: Vec<ProjectBackup> =
+            settings.filter_map(|(_, it)| it.readable(&PROJECT_BACKUP)).collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.at_ms));
         backups
     }
@@ -78,13 +85,13 @@ impl ClusterState {
                     || it.volumes.iter().any(|volume| self.source_of_backup(volume).is_none()))
         };
         let expired =
-            self.settings_under(INDEX).filter(|(_, it)| it.readable(&BACKUP).is_some_and(is_expired));
+            self.settings_under(INDEX).filter(|(_, it)| it.readable(&PROJECT_BACKUP).is_some_and(is_expired));
         expired.flat_map(|(path, _)| self.project_backup_removal(path)).collect()
     }
 
     #[doc(hidden)]
     pub fn project_backup_images(&self) -> BTreeSet<Digest> {
-        let backups = self.settings_under(INDEX).filter_map(|(_, it)| it.readable(&BACKUP));
+        let backups = self.settings_under(INDEX).filter_map(|(_, it)| it.readable(&IMAGE_USE));
         backups.flat_map(|backup| backup.digests).filter_map(|digest| Digest::new(&digest).ok()).collect()
     }
 }
@@ -110,5 +117,19 @@ mod tests {
 
         state.change_settings(&state.expired_project_backups(11)).unwrap();
         assert!(state.settings.is_empty());
+    }
+
+    #[test]
+    fn unreadable_project_backup_keeps_its_images_and_is_listed() {
+        let digest = format!("sha256:{:064}", 1);
+        let value = format!(r#"{{"id":"a","volumes":"of a newer version","digests":["{digest}"]}}"#);
+        let mut state = ClusterState::default();
+        state.change_settings(&[SettingChange::set("project/backup/default/shop/a", value)]).unwrap();
+
+        assert!(state.is_image_needed(&Digest::new(&digest).unwrap()));
+        assert!(state.expired_project_backups(u64::MAX).is_empty());
+        let unreadable = state.unreadable_records(crate::cluster::records::KEPT, "");
+        assert_eq!(unreadable.len(), 1);
+        assert_eq!(unreadable[0].key, "project/backup/default/shop/a");
     }
 }

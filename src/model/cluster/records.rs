@@ -69,6 +69,7 @@ records! {
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
         pub OPERATION: crate::operation::Operation = crate::operation::ACTIVE;
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
+        pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
         pub STACK: stack::Stack = stack::RECORDS;
         pub STANDBY: crate::app::standby::Standby = crate::app::standby::PREFIX;

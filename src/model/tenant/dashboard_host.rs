@@ -28,6 +28,8 @@ impl ClusterState {
             }
         }
 
+        // An unreadable certificate may cover the host.
+        self.require_readable(&CERTIFICATE.keys, TENANT_CERTIFICATES)?;
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {
             if setting.readable(&CERTIFICATE).is_some_and(|certificate| covers(&certificate.hosts, host)) {
                 return Err(taken(format!("the certificate {name}")));
@@ -94,5 +96,15 @@ mod tests {
 
         assert!(state.check_certificate_avoids_dashboard(&["*.corp.test".into()]).is_err());
         assert!(state.acme_hosts().contains("dash.corp.test"));
+    }
+
+    #[test]
+    fn unreadable_tenant_certificate_stops_a_new_dashboard_host() {
+        let mut state = ClusterState::default();
+        assert_eq!(state.check_dashboard_host("dash.corp.test", None), Ok(()));
+
+        state.change_settings(&[SettingChange::set("ingress/cert/tenant/red/a", "?")]).unwrap();
+        let refusal = state.check_dashboard_host("dash.corp.test", None).unwrap_err().to_string();
+        assert!(refusal.contains("ingress/cert/tenant/red/a cannot be read"), "{refusal}");
     }
 }

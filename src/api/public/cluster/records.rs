@@ -1,6 +1,7 @@
 //! Shows and removes the stored records that this server cannot read. See `model::cluster::records`.
 
 use crate::{Api, Fault};
+use nodectl_model::backup::project;
 use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::cluster::settings::SettingChange;
@@ -29,6 +30,7 @@ const EFFECTS: &[(&str, &str)] = &[
     ("network/", "the tenant's restrictions on callers and egress end until you set them again"),
     ("oci/", "the registry may delete the content that the record refers to: push the image again"),
     ("operation/", "the operation is neither finished nor undone: check its database, project or node"),
+    (project::INDEX, "the project's backup is deleted; the backups of its volumes stay until they expire"),
     ("scheduler/priority/", "the tenant gets the default priority limit"),
     ("task/", "the task is forgotten, and its volumes count as unused even if it still runs"),
     (
@@ -117,6 +119,11 @@ fn plan_removal(state: &ClusterState, key: &str) -> Vec<SettingChange> {
         strict.feature_level = LEVEL_5;
         changes.push(SettingChange::json(key, &strict.tenant(&name)));
     }
+
+    // Nothing else refers to a project backup's releases and secrets.
+    if let Some(path) = key.strip_prefix(project::INDEX) {
+        changes.extend(state.project_backup_removal(path).into_iter().filter(|change| change.key != key));
+    }
     changes
 }
 
@@ -131,4 +138,27 @@ fn to_wire(state: &ClusterState, record: &Unreadable) -> Option<v1::UnreadableRe
         has_secret: setting.secret.is_some(),
         removal_effect: effect.map_or(USUAL_EFFECT, |(_, effect)| effect).to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::command::Command;
+    use nodectl_model::time::Timestamp;
+
+    #[test]
+    fn removing_a_project_backup_also_removes_its_content() {
+        let keys = [
+            "project/backup/default/shop/a",
+            "project/backup-content/default/shop/a/0000",
+            "project/backup-content/default/shop/ab/0000",
+        ];
+        let action = Action::ChangeSettings(keys.map(|key| SettingChange::set(key, "?")).into());
+        let mut state = ClusterState::default();
+        state.apply(1, &Command::new(Timestamp::default(), "test", action)).0.into_result().unwrap();
+
+        let removed: Vec<String> =
+            plan_removal(&state, keys[0]).into_iter().map(|change| change.key).collect();
+        assert_eq!(removed, keys[..2]);
+    }
 }
