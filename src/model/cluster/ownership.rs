@@ -4,12 +4,15 @@
 //! `apply` must know them. A changed owner changes `apply`, and so needs a feature level.
 
 use super::features::LEVEL_5;
+use super::records::Record;
 use super::settings::SettingChange;
 use crate::command::Rejection;
 use crate::ids::{AppKey, TenantName};
 use crate::tenant::network::allowance_prefix;
 use crate::{ClusterState, app, backup, forge, operation, stack, task::job};
 use std::sync::Arc;
+
+const SILENCES: &str = "alert/silence/";
 
 #[derive(Clone, Copy)]
 enum Owner {
@@ -29,6 +32,9 @@ enum Owner {
     AppInField(&'static str),
     /// As `Tenant`, and the value may name an app in this field, which follows a rename.
     TenantWithAppInField(&'static str),
+    /// The record names a tenant in its value, or as the second party in its key. The function returns the keys
+    /// that are removed with a tenant.
+    TenantOf(fn(&ClusterState, &TenantName) -> Vec<String>),
 }
 
 /// A key prefix or a whole key, and its owner. An area may contain a narrower one; both then apply.
@@ -44,7 +50,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("logs/app/", Owner::AppAt(|app| format!("logs/app/{}", app.dotted()))),
     ("network/", Owner::AppAt(|app| allowance_prefix(app).trim_end_matches('/').to_owned())),
     ("acme/order/", Owner::AppInField("app")),
-    ("alert/silence/", Owner::AppInField("app")),
+    (SILENCES, Owner::AppInField("app")),
     ("ingress/cert/", Owner::AppInField("app")),
     ("logs/sink/", Owner::AppInField("app")),
     (app::standby::PREFIX, Owner::AppInField("app")),
@@ -73,6 +79,10 @@ const AREAS: &[(&str, Owner)] = &[
     (stack::TENANT_SCRIPTS, Owner::Tenant),
     ("tenancy/unnamed-image/", Owner::Tenant),
     ("tenant/", Owner::Tenant),
+    (SILENCES, Owner::TenantOf(silences_of)),
+    ("dependency/request/", Owner::TenantOf(ClusterState::request_settings_to)),
+    ("network/", Owner::TenantOf(ClusterState::network_settings_of)),
+    ("task/", Owner::TenantOf(tasks_of)),
     ("alert/state/", Owner::Transient),
     ("deploy-failures/", Owner::Transient),
     ("scheduler/preempted/", Owner::Transient),
@@ -133,14 +143,14 @@ impl ClusterState {
     pub(crate) fn keys_owned_by(&self, tenant: &TenantName) -> Vec<String> {
         let mut keys = Vec::new();
         for &(area, owner) in AREAS {
-            let is_owned = match owner {
-                Owner::Tenant | Owner::TenantWithAppInField(_) | Owner::App => true,
-                Owner::AppSince(level) => self.feature_level >= level,
-                Owner::Cluster | Owner::Transient | Owner::AppAt(_) | Owner::AppInField(_) => false,
-            };
-            if is_owned {
-                let root = format!("{area}{tenant}");
-                keys.extend(self.settings_at(&root).iter().map(|rest| format!("{root}{rest}")));
+            match owner {
+                Owner::Cluster | Owner::Transient | Owner::AppAt(_) | Owner::AppInField(_) => {}
+                Owner::AppSince(level) if self.feature_level < level => {}
+                Owner::Tenant | Owner::TenantWithAppInField(_) | Owner::App | Owner::AppSince(_) => {
+                    let root = format!("{area}{tenant}");
+                    keys.extend(self.settings_at(&root).iter().map(|rest| format!("{root}{rest}")));
+                }
+                Owner::TenantOf(find) => keys.extend(find(self, tenant)),
             }
         }
         keys
@@ -156,7 +166,7 @@ impl ClusterState {
         let tenant_field = format!("\"tenant\":\"{}\"", old.tenant);
         for &(area, owner) in AREAS {
             match owner {
-                Owner::Cluster | Owner::Transient | Owner::Tenant => {}
+                Owner::Cluster | Owner::Transient | Owner::Tenant | Owner::TenantOf(_) => {}
                 Owner::App | Owner::AppSince(_) => {
                     self.move_keys(&|app| format!("{area}{}/{}", app.tenant, app.app), old, new, changes)?;
                 }
@@ -219,6 +229,30 @@ impl ClusterState {
             }
         }
     }
+}
+
+fn tasks_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
+    state.task_records_of(tenant).into_iter().map(|(key, _)| key).collect()
+}
+
+/// The fields of an alert silence that name its tenant.
+#[derive(serde::Deserialize)]
+struct SilenceScope {
+    tenant: Option<TenantName>,
+    app: Option<AppKey>,
+}
+
+fn silences_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
+    let scope_record: Record<SilenceScope> = Record::new(SILENCES);
+    let mut keys = Vec::new();
+    for (id, setting) in state.settings_under(SILENCES) {
+        let scope = setting.readable(&scope_record);
+        let owner = scope.and_then(|scope| scope.app.map(|app| app.tenant).or(scope.tenant));
+        if owner.as_ref() == Some(tenant) {
+            keys.push(format!("{SILENCES}{id}"));
+        }
+    }
+    keys
 }
 
 #[cfg(test)]

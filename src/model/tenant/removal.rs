@@ -3,23 +3,11 @@
 
 use crate::ClusterState;
 use crate::apply::Effects;
-use crate::cluster::records::Record;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
-use crate::ids::{AppKey, TenantName};
+use crate::ids::TenantName;
 use crate::task::State;
-
-const SILENCES: &str = "alert/silence/";
-
-static SILENCE_SCOPE: Record<SilenceScope> = Record::new(SILENCES);
-
-/// The fields of an alert silence that name its tenant.
-#[derive(serde::Deserialize)]
-struct SilenceScope {
-    tenant: Option<TenantName>,
-    app: Option<AppKey>,
-}
 
 impl ClusterState {
     pub(super) fn remove_tenant(
@@ -53,23 +41,7 @@ impl ClusterState {
 
     /// The changes that delete every setting of a tenant.
     pub(super) fn tenant_setting_removals(&self, name: &TenantName) -> Vec<SettingChange> {
-        let mut removals: Vec<SettingChange> =
-            self.keys_owned_by(name).into_iter().map(SettingChange::remove).collect();
-
-        // These records name the tenant in their value, or as the second party in their key.
-        let tasks = self.task_records_of(name).into_iter().map(|(key, _)| key);
-        removals.extend(tasks.chain(self.network_settings_of(name)).map(SettingChange::remove));
-        removals.extend(self.request_settings_to(name).into_iter().map(SettingChange::remove));
-        for (id, record) in self.settings_under(SILENCES) {
-            let owner = record
-                .readable(&SILENCE_SCOPE)
-                .and_then(|scope| scope.app.map(|app| app.tenant).or(scope.tenant));
-            if owner.as_ref() == Some(name) {
-                removals.push(SettingChange::remove(format!("{SILENCES}{id}")));
-            }
-        }
-
-        removals
+        self.keys_owned_by(name).into_iter().map(SettingChange::remove).collect()
     }
 
     fn check_removable(&self, name: &TenantName) -> Result<(), Rejection> {
