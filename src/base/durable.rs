@@ -11,7 +11,12 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     fs::rename(from, to)?;
 
     let directory = to.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+    sync_dir(directory.unwrap_or(Path::new(".")))
+}
+
+/// Makes the creations, renames and removals in `directory` durable.
+pub fn sync_dir(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
 }
 
 /// Replaces `path` atomically through `temporary`, which is created with the permissions `mode`.

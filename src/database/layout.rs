@@ -121,5 +121,5 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
 }
 
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(file_error("sync", dir))
+    nodectl_base::durable::sync_dir(dir).map_err(file_error("sync", dir))
 }

@@ -8,6 +8,7 @@ use super::snapshot::{self, Applied, SnapshotFile};
 use super::types::{Encoded, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::writer::{Moves, Queue};
 use futures_util::{Stream, StreamExt};
+use nodectl_base::background::blocking;
 use nodectl_model::command::{Outcome, Touched};
 use nodectl_proto::v1;
 use openraft::alias::SnapshotOf;
@@ -66,14 +67,8 @@ impl Snapshots {
         self.queue.durable(vec![Op::Put { name: Name::Snapshots, record }], Moves::Nothing).await?;
 
         let dir = self.dir.clone();
-        on_a_thread(move || snapshot::delete_others(&dir, &names)).await
+        blocking(move || snapshot::delete_others(&dir, &names), io::Error::other).await
     }
-}
-
-async fn on_a_thread<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
 }
 
 /// Counts command bytes since the last snapshot, and requests one past the limit.
@@ -208,7 +203,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let source = file.clone();
-        let applied = on_a_thread(move || Ok(snapshot::read(&source)?)).await?;
+        let applied = blocking(move || Ok(snapshot::read(&source)?), io::Error::other).await?;
         if applied.meta() != *meta {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -249,7 +244,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFile>> {
         let (dir, applied) = (self.snapshots.dir.clone(), std::mem::take(&mut self.applied));
         let meta = applied.meta();
-        let snapshot = on_a_thread(move || snapshot::write(&dir, &applied)).await?;
+        let snapshot = blocking(move || snapshot::write(&dir, &applied), io::Error::other).await?;
         self.snapshots.adopt(meta.clone(), snapshot.clone()).await?;
         Ok(openraft::Snapshot { meta, snapshot })
     }

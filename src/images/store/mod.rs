@@ -400,6 +400,5 @@ fn remove_tree(path: &Path) -> Result<(), Fault> {
 }
 
 fn sync_dir(path: &Path) -> Result<(), Fault> {
-    let syncing = || format!("sync {}", path.display());
-    File::open(path).doing(syncing)?.sync_all().doing(syncing)
+    nodectl_base::durable::sync_dir(path).doing(|| format!("sync {}", path.display()))
 }

@@ -131,7 +131,7 @@ pub(super) fn install(binary: &Path) -> io::Result<()> {
     new.as_file().sync_all()?;
     new.persist(&target)?;
 
-    File::open(parent(&target))?.sync_all()
+    nodectl_base::durable::sync_dir(parent(&target))
 }
 
 fn installed_path() -> io::Result<PathBuf> {
