@@ -24,6 +24,8 @@ test-full:
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 NODECTL_FAILOVERS=200 \
         {{cargo_test}} --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
     tests/manual/replay.py target/debug/nodectl
+    # The README's command, which is not optimised.
+    cargo test --locked --target-dir target/unoptimised
     tests/operator/main.py --minutes 60
     tests/ssh/run target/debug/nodectl
     cargo build --locked --release
