@@ -18,7 +18,7 @@ pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
             if is_there {
                 eprintln!(
                     "this machine is already in a cluster; starting its node. To add \
-                     nodes, run `nodectl token create`"
+                     nodes, run `nodectl user token add`"
                 );
             }
             !no_tokens && !is_there

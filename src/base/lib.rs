@@ -24,6 +24,8 @@ pub mod query_values;
 pub mod requests;
 #[doc(hidden)]
 pub mod shared_socket;
+#[doc(hidden)]
+pub mod spellings;
 pub mod telemetry;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]

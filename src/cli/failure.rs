@@ -2,7 +2,7 @@
 
 use super::json_failure;
 use super::output::{fold, stderr_width};
-use super::tree::respell;
+use nodectl_base::spellings::respell;
 use nodectl_proto::{EXIT_STATUS_KEY, UNAUTHENTICATED_KEY};
 use std::fmt;
 use std::io::{self, Write};

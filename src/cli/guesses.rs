@@ -4,6 +4,7 @@
 use super::{help, json_failure, tree};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
+use nodectl_base::spellings;
 use std::ffi::OsString;
 
 /// Other names of a command.
@@ -59,7 +60,7 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
         Err(error) if error.use_stderr() => error,
         parsed => return parsed,
     };
-    let Some(&position) = tree::command_positions(words).first() else { return Err(error) };
+    let Some(&position) = spellings::command_positions(words).first() else { return Err(error) };
     let (options, typed) = words.split_at(position);
     let Some(typed) = typed.iter().map(|word| Some(word.to_str()?.to_owned())).collect::<Option<Vec<_>>>()
     else {
@@ -84,14 +85,15 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
 /// Parses the words after `nodectl` in either spelling. Help and errors keep the spelling that was typed.
 fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let line = |words: &[OsString]| [&[OsString::from("nodectl")][..], words].concat();
-    let declared = tree::to_declared(words);
+    let declared = spellings::to_declared(words);
     tree::declared().try_get_matches_from(line(&declared)).map_err(|error| {
         // `import` alone has no visible spelling.
-        let is_import = tree::command_positions(words).first().is_some_and(|&first| words[first] == "import");
-        if is_import || tree::to_visible(words) != words {
+        let is_import =
+            spellings::command_positions(words).first().is_some_and(|&first| words[first] == "import");
+        if is_import || spellings::to_visible(words) != words {
             return error;
         }
-        help::command().try_get_matches_from(line(&tree::to_visible(&declared))).err().unwrap_or(error)
+        help::command().try_get_matches_from(line(&spellings::to_visible(&declared))).err().unwrap_or(error)
     })
 }
 

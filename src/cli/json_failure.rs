@@ -4,8 +4,8 @@
 
 use crate::failure::Failure;
 use crate::output::{Format, escapes};
-use crate::tree::respell;
 use clap::ArgMatches;
+use nodectl_base::spellings::respell;
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;

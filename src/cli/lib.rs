@@ -42,6 +42,7 @@ pub use commands::nodes::restore::RestoreSource;
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
 use commands::nodes::token::TokenVerb;
+use nodectl_base::spellings;
 use nodectl_model::edge::HttpsListen;
 
 use std::ffi::OsString;
@@ -193,8 +194,8 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
 /// The declared name of the command in the words after `nodectl`: `join` for `node join`.
 #[doc(hidden)]
 pub fn command_name(words: &[OsString]) -> Option<String> {
-    let words = tree::to_declared(words);
-    Some(words[*tree::command_positions(&words).first()?].to_str()?.to_owned())
+    let words = spellings::to_declared(words);
+    Some(words[*spellings::command_positions(&words).first()?].to_str()?.to_owned())
 }
 
 /// Returns the arguments and the client that the global options select.

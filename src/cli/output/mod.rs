@@ -5,8 +5,8 @@ pub(super) mod partial_file;
 pub(super) mod states;
 pub(super) mod units;
 
-use crate::tree::respell;
 use clap::{Args, ValueEnum};
+use nodectl_base::spellings::respell;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
 

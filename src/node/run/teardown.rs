@@ -23,7 +23,7 @@ pub fn teardown_main(arguments: &[OsString]) -> ExitCode {
         [data_dir] => crate::foreground(run(Path::new(data_dir), false)),
         [data_dir, flag] if flag == "--delete-data" => crate::foreground(run(Path::new(data_dir), true)),
         _ => {
-            eprintln!("error: {TEARDOWN_VERB} is internal; use `nodectl service uninstall`");
+            eprintln!("error: {TEARDOWN_VERB} is internal; use `nodectl node service uninstall`");
             ExitCode::from(2)
         }
     }

@@ -31,7 +31,7 @@ pub(crate) fn exec_node(node_arguments: &[OsString]) -> io::Error {
 /// Entry point of [`SUPERVISOR_VERB`].
 pub fn supervisor_main(arguments: &[OsString]) -> ExitCode {
     let Some((data_dir, node_arguments)) = arguments.split_first() else {
-        eprintln!("error: {SUPERVISOR_VERB} is internal; use `nodectl upgrade FILE`");
+        eprintln!("error: {SUPERVISOR_VERB} is internal; use `nodectl cluster upgrade FILE`");
         return ExitCode::from(2);
     };
 

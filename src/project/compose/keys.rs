@@ -96,7 +96,7 @@ pub fn without_equivalent(key: &str, value: &Value) -> Outcome {
             Changed("the process has no terminal and no input; `nodectl exec` has both".into())
         }
         "logging" => {
-            Changed("output goes to `nodectl logs`, and from there to any `nodectl log-sink`".into())
+            Changed("output goes to `nodectl logs`, and from there to any `nodectl cluster log-sink`".into())
         }
         "platform" => Changed("each node runs the image for its own platform".into()),
         "develop" => Changed("files are not watched; deploy again after a change".into()),

@@ -94,7 +94,7 @@ impl Service<'_> {
         let port = *entry.target.start();
         let inside = |reason: &str| {
             Changed(format!(
-                "port {port} {reason}, so only other services and `nodectl port-forward` reach it"
+                "port {port} {reason}, so only other services and `nodectl app port-forward` reach it"
             ))
         };
 

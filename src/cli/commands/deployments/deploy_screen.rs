@@ -101,7 +101,7 @@ impl TerminalProgress {
     fn draw(&self, progress: &DeploymentProgress) {
         let deployment = progress.deployment.clone().unwrap_or_default();
         let waiting_for = if progress.waiting_for.is_empty() { "rolling out" } else { &progress.waiting_for };
-        let waiting_for = &crate::tree::respell(waiting_for);
+        let waiting_for = &nodectl_base::spellings::respell(waiting_for);
         self.head.set_message(match Stage::try_from(deployment.stage) {
             Ok(Stage::Preparing | Stage::Trial) => {
                 format!("{}: {}", states::stage(deployment.stage), plain(waiting_for))
@@ -176,7 +176,7 @@ impl PrintedProgress {
 
         // Print waits that need a user action. Other waits are reported only when they end.
         if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
-            lines.push(format!("  {}", crate::tree::respell(&plain(&progress.waiting_for))));
+            lines.push(format!("  {}", nodectl_base::spellings::respell(&plain(&progress.waiting_for))));
             self.asked.clone_from(&progress.waiting_for);
         }
 

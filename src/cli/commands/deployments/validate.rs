@@ -19,7 +19,7 @@ use std::process::ExitCode;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  nodectl app validate\n  nodectl app validate deploy shop/nodectl.toml")]
 pub struct ValidateArguments {
-    /// Manifests, Compose files, or directories as for `apply`
+    /// Manifests, Compose files, or directories as for `app apply`
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath, default_value = ".")]
     paths: Vec<PathBuf>,
     #[command(flatten)]

@@ -154,7 +154,7 @@ fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()
         "\n{}: {}\n  fix: {}",
         out.paint.paint(tone, &condition.kind),
         condition.message,
-        crate::tree::respell(&condition.fix)
+        nodectl_base::spellings::respell(&condition.fix)
     ))
 }
 

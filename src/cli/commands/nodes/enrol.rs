@@ -101,7 +101,7 @@ pub enum Timing {
 pub struct JoinArguments {
     /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
     pub address: String,
-    /// Join token from `init` or `token create`; `-` reads standard input
+    /// Join token from `init` or `user token add`; `-` reads standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub token: String,
     /// Join as a server, even if the cluster has enough

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 pub struct LoginArguments {
     /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400. With --oidc, the dashboard's host
     pub address: String,
-    /// Operator token from `init` or `token create --kind operator`; `-` reads standard input
+    /// Operator token from `init` or `user token add --kind operator`; `-` reads standard input
     #[arg(
         long,
         env = "NODECTL_TOKEN",

@@ -31,7 +31,7 @@ pub enum NodeVerb {
     Show(super::show::ShowArguments),
     /// Make machines nodes over ssh; without a cluster, the first one creates it
     #[command(
-        long_about = "Make machines nodes over ssh: copy nodectl to each, run `doctor`, and start a systemd \
+        long_about = "Make machines nodes over ssh: copy nodectl to each, run `node doctor`, and start a systemd \
          service that joins the current cluster. Without a cluster, or with a new --context, the first machine \
          creates one and you are logged in to it. It is safe to run again.",
         after_help = "Examples:\n  nodectl node add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 --zone a,b,c\n  \

@@ -23,7 +23,7 @@ pub struct RestoreArguments {
     /// File containing the recovery key from `nodectl init`, or - for standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: PathBuf,
-    /// File containing an earlier recovery key, for backups from before `backup --new-key` (repeatable)
+    /// File containing an earlier recovery key, for backups from before `backups export --new-key` (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "file")]
     pub previous_key_file: Vec<PathBuf>,
     /// Restore the cluster and its data as of this time: "2h ago", "yesterday 18:00" or 2026-03-01T14:30:00Z

@@ -75,7 +75,7 @@ pub struct TokenCreateArguments {
 
 #[derive(Args, Debug)]
 pub struct TokenArguments {
-    /// Token ID from `token ls`, or the full token
+    /// Token ID from `user token ls`, or the full token
     pub token: String,
     /// Proceed even if the tenant loses its last owner
     #[arg(long)]

@@ -124,7 +124,12 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
     }
 
     for alert in list.alerts.iter().filter(|alert| has_details && alert.resolved_at_ms.is_none()) {
-        out.line(format!("\n{} {}: {}", alert.rule, alert.subject, crate::tree::respell(&alert.fix)))?;
+        out.line(format!(
+            "\n{} {}: {}",
+            alert.rule,
+            alert.subject,
+            nodectl_base::spellings::respell(&alert.fix)
+        ))?;
         if !alert.runbook.is_empty() {
             out.line(format!("  runbook: {}", plain(&alert.runbook)))?;
         }
