@@ -83,6 +83,13 @@ fn acknowledged_writes_survive_kill_9() {
         listen(&mut witness, &heard, |w| w.writing, Instant::now() + Duration::from_secs(60));
         assert!(witness.writing || !witness.trouble.is_empty(), "round {round}: the writer did not start");
 
+        // On a busy machine the first write can take longer than any lifetime below.
+        if round % 2 == 0 {
+            let wanted = witness.acknowledged() + 3;
+            let is_done = |witness: &Witness| witness.acknowledged() >= wanted || !witness.trouble.is_empty();
+            listen(&mut witness, &heard, is_done, Instant::now() + Duration::from_secs(60));
+        }
+
         // Anything from a start that wrote nothing to some thousand writes.
         seed ^= seed << 13;
         seed ^= seed >> 7;
