@@ -71,7 +71,7 @@ fn uses_host(key: &AppKey, spec: &AppSpec, domain: Option<&str>, host: &str) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::settings::SettingChange;
+    use crate::cluster::settings::{Setting, SettingChange};
     use crate::ids::{AppName, TenantName};
 
     #[test]
@@ -103,7 +103,8 @@ mod tests {
         let mut state = ClusterState::default();
         assert_eq!(state.check_dashboard_host("dash.corp.test", None), Ok(()));
 
-        state.change_settings(&[SettingChange::set("ingress/cert/tenant/red/a", "?")]).unwrap();
+        let setting = Setting { value: "?".into(), secret: None, version: 1, updated_at: state.now };
+        state.settings.insert("ingress/cert/tenant/red/a".into(), setting.into());
         let refusal = state.check_dashboard_host("dash.corp.test", None).unwrap_err().to_string();
         assert!(refusal.contains("ingress/cert/tenant/red/a cannot be read"), "{refusal}");
     }
