@@ -111,7 +111,8 @@ pub fn respell(text: &str) -> String {
 
 /// The positions of the words that may name a command: those before its own options, except `help`.
 pub fn command_positions(words: &[OsString]) -> Vec<usize> {
-    let (mut positions, mut position) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut position = 0;
     while let Some(word) = words.get(position).and_then(|word| word.to_str()) {
         if GLOBAL_OPTIONS.contains(&word) {
             position += 1;
@@ -126,7 +127,8 @@ pub fn command_positions(words: &[OsString]) -> Vec<usize> {
 }
 
 fn translate(words: &[OsString], rules: impl Iterator<Item = (&'static str, &'static str)>) -> Vec<OsString> {
-    let (mut words, mut positions) = (words.to_vec(), command_positions(words));
+    let mut positions = command_positions(words);
+    let mut words = words.to_vec();
     for (from, to) in rules {
         let noun = positions.first().map(|&first| words[first].as_encoded_bytes());
         if !noun.is_some_and(|noun| from.as_bytes().starts_with(noun)) {
