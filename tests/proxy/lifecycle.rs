@@ -3,6 +3,8 @@
 use crate::support::*;
 use http::StatusCode;
 use nodectl::proxy::{Event, Limits, Supervisor};
+use std::os::unix::net::UnixListener;
+use std::os::unix::process::CommandExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
@@ -257,4 +259,43 @@ async fn invalid_proxy_binary_is_a_startup_error() {
         let error = Supervisor::start_or_adopt(config.clone()).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+/// A forked child keeps its parent's sockets open until it executes its own program.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn control_socket_that_is_open_without_a_proxy_is_replaced() {
+    for has_listener_exited in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = UnixListener::bind(dir.path().join("proxy.sock")).unwrap();
+        if has_listener_exited {
+            listening_child(&socket, "0").wait().unwrap();
+        }
+
+        let supervisor = Supervisor::start_or_adopt(config(dir.path(), Limits::default())).await.unwrap();
+        assert!(is_alive(supervisor.pid().unwrap()));
+        supervisor.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_program_on_the_control_socket_is_a_startup_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = UnixListener::bind(dir.path().join("proxy.sock")).unwrap();
+    let mut child = listening_child(&socket, "600");
+
+    let started = Supervisor::start_or_adopt(config(dir.path(), Limits::default())).await;
+    child.kill().unwrap();
+    child.wait().unwrap();
+
+    let error = started.unwrap_err().to_string();
+    assert!(error.contains(&format!("the program with id {} answers", child.id())), "{error}");
+}
+
+/// Starts a process that clients of `socket` see as their peer, and that exits after `seconds`.
+fn listening_child(socket: &UnixListener, seconds: &str) -> std::process::Child {
+    let socket = socket.try_clone().unwrap();
+    let mut command = std::process::Command::new("sleep");
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(move || Ok(rustix::net::listen(&socket, 8)?)) };
+    command.arg(seconds).spawn().unwrap()
 }

@@ -11,6 +11,7 @@ use crate::edge::listeners::{Listener, ListenerSet};
 use crate::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN};
 use nodectl_model::routes::RoutingTable;
 use nodectl_pki::Credentials;
+use rustix::io::Errno;
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
@@ -110,7 +111,12 @@ fn worker_count(config: &Config) -> usize {
 /// so that clients queue for its successor.
 pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some((link, pid)) = connect(&config.run_dir)? else { return Ok(Left::Nothing) };
-    let pidfd = open_process(pid)?;
+    let Some(pidfd) = open_listener(pid)? else {
+        tracing::info!(pid, "replacing a control socket that no proxy serves");
+        // A proxy that is still starting holds the ports, but has not yet taken over the socket.
+        stop_left_running(&config.run_dir);
+        return Ok(Left::Nothing);
+    };
     let unexpected_process =
         |reason: &str| Error::Stranger { pid, run_dir: config.run_dir.clone(), why: reason.to_owned() };
     let recorded = fs::read_to_string(config.run_dir.join(PID_FILE)).unwrap_or_default();
@@ -170,6 +176,19 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     }
 
     Ok(Left::Sockets(sockets))
+}
+
+/// Opens the process that listened on the control socket; `None` if that is this process, or has exited.
+/// The socket can outlive its owner: a forked child keeps it open until it executes its own program.
+fn open_listener(pid: u32) -> Result<Option<OwnedFd>, Error> {
+    if pid == std::process::id() {
+        return Ok(None);
+    }
+    match open_process(pid) {
+        Ok(pidfd) if wait_for_end(&pidfd, Duration::ZERO) => Ok(None),
+        Err(Error::Link(error)) if Errno::from_io_error(&error) == Some(Errno::SRCH) => Ok(None),
+        opened => opened.map(Some),
+    }
 }
 
 /// Whether `have` satisfies `want`. Port 0 matches any port on that address.
