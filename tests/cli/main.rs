@@ -22,5 +22,6 @@ mod secret;
 mod skipped;
 mod spellings;
 mod terminal;
+mod upgrade;
 mod usage;
 mod volumes;

@@ -157,6 +157,10 @@ pub struct Scripts {
     pub config_history: Script<ShowConfigRequest, ConfigHistoryReply>,
     pub config_sets: Script<ListConfigSetsRequest, ListConfigSetsReply>,
     pub remove_config_set: Script<RemoveConfigSetRequest, RemoveConfigSetReply>,
+    pub upload_binary: Script<Vec<u8>, UploadBinaryReply>,
+    pub stage: Script<UpgradeRequest, UpgradeStatus>,
+    pub activate: Script<UpgradeRequest, UpgradeStatus>,
+    pub upgrade_status: Script<UpgradeRequest, UpgradeStatus>,
 }
 
 #[derive(Clone)]
@@ -388,6 +392,27 @@ impl events_server::Events for Service {
     }
 }
 
+#[tonic::async_trait]
+impl upgrades_server::Upgrades for Service {
+    async fn upload(&self, request: Request<Streaming<BinaryChunk>>) -> Reply<UploadBinaryReply> {
+        let mut chunks = request.into_inner();
+        let mut binary = Vec::new();
+        while let Some(chunk) = chunks.message().await? {
+            binary.extend_from_slice(&chunk.data);
+        }
+        self.0.upload_binary.unary(binary)
+    }
+    async fn stage(&self, request: Request<UpgradeRequest>) -> Reply<UpgradeStatus> {
+        self.0.stage.unary(request.into_inner())
+    }
+    async fn activate(&self, request: Request<UpgradeRequest>) -> Reply<UpgradeStatus> {
+        self.0.activate.unary(request.into_inner())
+    }
+    async fn status(&self, request: Request<UpgradeRequest>) -> Reply<UpgradeStatus> {
+        self.0.upgrade_status.unary(request.into_inner())
+    }
+}
+
 /// A node on a socket in a folder of its own; the binary runs in that folder.
 pub struct Node {
     pub dir: tempfile::TempDir,
@@ -429,6 +454,7 @@ impl Node {
                 .add_service(secrets_server::SecretsServer::new(service.clone()))
                 .add_service(config_server::ConfigServer::new(service.clone()))
                 .add_service(volumes_server::VolumesServer::new(service.clone()))
+                .add_service(upgrades_server::UpgradesServer::new(service.clone()))
                 .add_service(events_server::EventsServer::new(service))
                 .serve_with_incoming(UnixListenerStream::new(listener)),
         );

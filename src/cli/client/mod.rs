@@ -6,6 +6,7 @@ pub(super) mod follow;
 pub(super) mod login;
 pub(super) mod operation;
 pub(super) mod resolve;
+pub(super) mod retry;
 mod server_choice;
 pub(super) mod shared_socket;
 pub(super) mod upload;

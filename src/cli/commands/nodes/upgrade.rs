@@ -3,6 +3,7 @@
 use super::before_level_5;
 use super::restart::{self, WaitArguments};
 use crate::client::operation::{Follower, if_supported};
+use crate::client::retry::{may_be_disconnected, retry};
 use crate::client::{Client, request, request_within};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
@@ -78,24 +79,26 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
 
     // One connection for all of this: the server that takes the upload also distributes it.
-    let mut server = UpgradesClient::new(client.channel().await?);
+    let server = UpgradesClient::new(client.channel().await?);
     let mut report = Report { sha256: sha256.clone(), ..Report::default() };
     for node in nodes {
-        let status = server.status(request(target(&node))).await.map_err(|error| refused(&node, &error))?;
+        let get_status = || async { server.clone().status(request(target(&node))).await };
+        let status = retry(may_be_disconnected, get_status).await.map_err(|error| refused(&node, &error))?;
         let list =
             if status.get_ref().sha256 == sha256 { &mut report.unchanged } else { &mut report.upgraded };
         list.push(node);
     }
     if !report.upgraded.is_empty() {
         let chunks = binary.chunks(CHUNK_BYTES).map(|data| v1::BinaryChunk { data: binary.slice_ref(data) });
-        let chunks = tokio_stream::iter(chunks.collect::<Vec<_>>());
-        server.upload(request_within(chunks, TRANSFER_TIMEOUT)).await.map_err(from_status)?;
+        let chunks: Vec<v1::BinaryChunk> = chunks.collect();
+        let upload = || async {
+            server.clone().upload(request_within(tokio_stream::iter(chunks.clone()), TRANSFER_TIMEOUT)).await
+        };
+        retry(may_be_disconnected, upload).await.map_err(from_status)?;
     }
     for node in &report.upgraded {
-        server
-            .stage(request_within(target(node), TRANSFER_TIMEOUT))
-            .await
-            .map_err(|error| refused(node, &error))?;
+        let stage = || async { server.clone().stage(request_within(target(node), TRANSFER_TIMEOUT)).await };
+        retry(may_be_disconnected, stage).await.map_err(|error| refused(node, &error))?;
         out.note(format!("{node}: binary copied and verified"));
     }
     drop(server);

@@ -1,6 +1,7 @@
 //! Restarts nodes on their staged binary, one at a time.
 
 use super::running_work::{Cordon, interruptible};
+use crate::client::retry::{may_be_disconnected, retry};
 use crate::client::{Client, request};
 use crate::commands::nodes::restart::WaitArguments;
 use crate::commands::nodes::upgrade::{
@@ -28,7 +29,7 @@ pub async fn run(
         let upgrade = async {
             // Also before the wait, whose calls need a quorum.
             let check =
-                async || check_servers(client, &nodes[done..]).await.map_err(|cause| halted(node, &cause));
+                async || await_servers(client, &nodes[done..]).await.map_err(|cause| halted(node, &cause));
             check().await?;
             cordon.await_idle(wait, out).await?;
             check().await?;
@@ -48,6 +49,11 @@ pub async fn run(
 fn halted(node: &str, cause: &anyhow::Error) -> Failure {
     Failure::new(format!("upgrade halted before {node}: {cause}"))
         .hint("see `nodectl cluster show`; running the command again skips the nodes that are done")
+}
+
+/// A server that misses one request is usually back within seconds.
+async fn await_servers(client: &Client, remaining: &[String]) -> anyhow::Result<()> {
+    retry(|_| true, || check_servers(client, remaining)).await
 }
 
 /// Checks that the cluster can still spare a server, if one is among the `remaining` nodes.
@@ -74,7 +80,8 @@ pub(super) async fn check_servers(client: &Client, remaining: &[String]) -> anyh
 
 async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<UpgradeStatus> {
     let node = &target.node;
-    let activated = UpgradesClient::new(client.channel().await?).activate(request(target.clone())).await;
+    let mut server = UpgradesClient::new(client.channel().await?);
+    let mut activated = server.activate(request(target.clone())).await;
     // After any other error the node may still be restarting, which its status will show.
     if let Err(status) = &activated
         && matches!(status.code(), Code::FailedPrecondition | Code::NotFound)
@@ -87,6 +94,10 @@ async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<Upgr
         tokio::time::sleep(POLL_INTERVAL).await;
         match (settled_status(client, &target).await, &activated) {
             (Some(status), _) if status.sha256 == target.sha256 => return Ok(status),
+            // The request may not have arrived. A node activates its staged binary at most once.
+            (Some(_), Err(error)) if may_be_disconnected(error) && Instant::now() < deadline => {
+                activated = server.activate(request(target.clone())).await;
+            }
             (Some(status), _) if !status.failure.is_empty() => {
                 break format!("returned to the previous binary: {}", status.failure);
             }
