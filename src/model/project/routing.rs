@@ -11,6 +11,9 @@ use crate::tenant::hosts::LOCALHOST;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+/// A network from which no connection can come. An empty `allow` would admit every client.
+const NO_CLIENT: &str = "0.0.0.0/32";
+
 /// Returns an app's rules in manifest order, followed by those for `APP.localhost`.
 ///
 /// A route without a host matches any host in the default tenant, and only the app's own hosts in the others.
@@ -64,20 +67,10 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
         route.host.as_deref().is_some_and(|other| other != host) && route.options.restricts_access()
     };
     routes.extend(to_main().filter(is_restricted).cloned());
-    // A route that rewrites paths may protect any path of the process, so its restriction covers them all.
-    let rewriting = to_main().find(|route| route.options.restricts_access() && route.options.changes_path());
-    routes.extend(rewriting.map(|route| {
-        let (basic_auth, allow) = (route.options.basic_auth.clone(), route.options.allow.clone());
-        let sign_in = route.options.sign_in.clone();
-        catch_all(RouteOptions {
-            basic_auth,
-            allow,
-            sign_in,
-            protocol,
-            reuse_connections,
-            ..RouteOptions::default()
-        })
-    }));
+    let restriction = restriction_of_all_paths(&to_main().collect::<Vec<_>>());
+    routes.extend(
+        restriction.map(|options| catch_all(RouteOptions { protocol, reuse_connections, ..options })),
+    );
     // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
     let without_host = || spec.routes.iter().filter(|route| route.host.is_none());
     if !key.tenant.is_default() || without_host().any(|route| !route.options.is_default()) {
@@ -105,6 +98,27 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
         rules.push(Rule { host: Some(host.to_owned()), options: Arc::new(options), ..rule(key, &route) });
     }
     rules
+}
+
+/// A route that rewrites paths may protect any path of its process, so its restriction covers them all.
+///
+/// If two such routes admit different clients, those of one could request the target of the other. No client is
+/// admitted then, unless one of the `routes` already opens every path to everyone.
+fn restriction_of_all_paths(routes: &[&RouteSpec]) -> Option<RouteOptions> {
+    let options = routes.iter().map(|route| &route.options);
+    let mut rewriting = options.filter(|options| options.restricts_access() && options.changes_path());
+    let first = rewriting.next()?;
+
+    let serves_all_paths = routes.iter().any(|route| {
+        is_catch_all(route) && !route.options.changes_path() && !route.options.restricts_access()
+    });
+    let is_closed = !serves_all_paths && rewriting.any(|other| other.is_bypassed_by(first));
+    Some(RouteOptions {
+        basic_auth: first.basic_auth.clone(),
+        allow: if is_closed { vec![NO_CLIENT.to_owned()] } else { first.allow.clone() },
+        sign_in: first.sign_in.clone(),
+        ..RouteOptions::default()
+    })
 }
 
 /// Whether the route leads to the process's own port. Only such a route is a model for its other hosts.

@@ -72,6 +72,20 @@ fn implicit_host_is_no_way_around_access_restrictions() {
 }
 
 #[test]
+fn clients_of_one_rewriting_route_cannot_reach_the_target_of_another_on_the_implicit_host() {
+    let root = |others: &str| {
+        let routes = format!("{{host='a', path='/staff', rewrite='/in/staff', allow='::1'}}, {others}");
+        ordered(rules("shop", &routes), "shop.localhost").pop().unwrap()
+    };
+    let admin = "{host='a', path='/admin', rewrite='/in/admin', allow='::2'}";
+    assert_eq!(root(admin), r#"/ allow=["0.0.0.0/32"]"#);
+    assert_eq!(root(&admin.replace("::2", "::1")), r#"/ allow=["::1/128"]"#);
+    assert_eq!(root(&format!("{admin}, {{path='/', allow='::2'}}")), r#"/ allow=["0.0.0.0/32"]"#);
+    // The app's own host already serves every path.
+    assert_eq!(root(&format!("{admin}, {{host='a'}}")), r#"/ allow=["::1/128"]"#);
+}
+
+#[test]
 fn static_site_learns_its_prefixes_and_fallback() {
     let variable =
         |rest: &str, name: &str| spec(rest).processes.values().next().unwrap().env.get(name).cloned();
