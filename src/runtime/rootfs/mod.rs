@@ -1,6 +1,8 @@
 //! A container's root file system and the mounts inside it.
 
 pub(crate) mod executables;
+#[cfg(test)]
+mod fidelity;
 pub(super) mod host_paths;
 pub(super) mod inner_mounts;
 pub(crate) mod layer_files;

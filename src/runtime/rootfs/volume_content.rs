@@ -78,11 +78,24 @@ impl Copier<'_> {
 
         match found.entry.link_target.as_deref() {
             Some(target) => rustix::fs::symlinkat(target, &parent, name)?,
-            None => rustix::fs::mknodat(&parent, name, FileType::Fifo, permissions(&stamp), 0)?,
+            None => return self.create_fifo(&found.entry, &parent, name),
         }
         let (uid, gid) = self.owners(&stamp);
         rustix::fs::chownat(&parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
         Ok(rustix::fs::utimensat(&parent, name, &times(&stamp), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    /// The mode is set afterwards, because the umask would reduce it.
+    fn create_fifo(&self, entry: &Entry, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+        rustix::fs::mknodat(parent, name, FileType::Fifo, Mode::RUSR, 0)?;
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fifo = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+
+        // Another container may have put its own file there meanwhile.
+        if FileType::from_raw_mode(rustix::fs::fstat(&fifo)?.st_mode) != FileType::Fifo {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        self.set_metadata(entry, fifo)
     }
 
     fn create_file(&mut self, found: &mut Found, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
