@@ -60,6 +60,7 @@ impl Maker {
             .unwrap_or(0);
         let text = String::from_utf8_lossy(&page[..length]);
         if let Some(pid) = text.parse::<i32>().ok().filter(|pid| *pid > 0) {
+            self.reap_intermediate(pid);
             return Ok(pid);
         }
         self.wait();
@@ -76,6 +77,17 @@ impl Maker {
     pub(crate) fn wait(&self) {
         // SAFETY: our own child; without an address nothing is written.
         unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), 0) };
+    }
+
+    /// Waits for libcontainer's intermediate process, which is a child of this process too. Until then it counts
+    /// against the container's pid limit, and can hold the pipe whose end signals the start.
+    fn reap_intermediate(&self, container: i32) {
+        // libcontainer does not return its pid. The kernel lists children in the order of their creation.
+        let next_child = sys::children().into_iter().skip_while(|child| *child != self.pid).nth(1);
+        if let Some(intermediate) = next_child.filter(|child| *child != container) {
+            // Fails only if there is nothing left to reap.
+            let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(intermediate), None);
+        }
     }
 
     /// Waits until the result is readable or the maker has exited.

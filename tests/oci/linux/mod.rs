@@ -260,6 +260,19 @@ fn cgroup_mount_shows_only_the_containers_cgroup() {
     assert_eq!(out.lines().count(), 2, "{out}");
 }
 
+/// `run` stays the parent of the setup processes, so nothing else would reap them.
+#[test]
+fn setup_processes_do_not_count_against_the_pids_limit() {
+    if is_other_runtime() {
+        return;
+    }
+
+    let mut scene = Scene::running("for n in 1 2 3 4 5 6 7; do sleep 60 & done; echo forked");
+    scene.config["linux"]["resources"] = json!({"pids": {"limit": 8}});
+    assert_eq!(scene.run_through(&["env"]).ok().stdout, "forked\n");
+    scene.has_left_nothing();
+}
+
 /// config-linux.md, "Sysctl": set in the container's namespaces; what would be the host's is refused.
 #[test]
 fn only_namespaced_sysctls_are_allowed() {
