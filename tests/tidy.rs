@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Decisions are pure here: no clock, no randomness, no IO, no order but that of the keys.
-const PURE: [&str; 2] = ["model", "scheduler"];
+const PURE: [&str; 3] = ["model", "scheduler", "operations"];
 /// Names that code in pure modules may not use, each with the reason.
 const BANNED: [(&str, &str); 13] = [
     ("tokio", "decisions are not async: return an action, let the caller perform it"),
