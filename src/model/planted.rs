@@ -74,6 +74,25 @@ pub fn is_volume_bug_planted(bug: VolumeBug) -> bool {
     switch::planted_volume_bug() == Some(bug)
 }
 
+/// A bug in the holds and suspensions of operations.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OperationBug {
+    /// A project's deploy replaces a hotfix that was deployed after its start.
+    ReplacesHotfix,
+    /// An import is accepted although an operation is about to replace the data.
+    AcceptsImport,
+    /// A suspended app gives up its quota and its places.
+    SuspendsLikeStop,
+}
+
+/// Like [`is_planted`], for an [`OperationBug`].
+#[doc(hidden)]
+#[inline]
+pub fn is_operation_bug_planted(bug: OperationBug) -> bool {
+    switch::planted_operation_bug() == Some(bug)
+}
+
 /// Whether the bug is planted in this thread.
 #[inline]
 pub fn is_planted(bug: Bug) -> bool {
@@ -81,16 +100,27 @@ pub fn is_planted(bug: Bug) -> bool {
 }
 
 #[cfg(debug_assertions)]
-pub use switch::{plant, plant_volume_bug};
+pub use switch::{plant, plant_operation_bug, plant_volume_bug};
 
 #[cfg(debug_assertions)]
 mod switch {
-    use super::{Bug, VolumeBug};
+    use super::{Bug, OperationBug, VolumeBug};
     use std::cell::Cell;
 
     thread_local! {
         static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
         static PLANTED_VOLUME_BUG: Cell<Option<VolumeBug>> = const { Cell::new(None) };
+        static PLANTED_OPERATION_BUG: Cell<Option<OperationBug>> = const { Cell::new(None) };
+    }
+
+    pub fn planted_operation_bug() -> Option<OperationBug> {
+        PLANTED_OPERATION_BUG.get()
+    }
+
+    /// Like [`plant`], for an [`OperationBug`].
+    #[doc(hidden)]
+    pub fn plant_operation_bug(bug: Option<OperationBug>) {
+        PLANTED_OPERATION_BUG.set(bug);
     }
 
     pub fn planted_volume_bug() -> Option<VolumeBug> {
@@ -116,6 +146,10 @@ mod switch {
 #[cfg(not(debug_assertions))]
 mod switch {
     pub const fn planted() -> Option<super::Bug> {
+        None
+    }
+
+    pub const fn planted_operation_bug() -> Option<super::OperationBug> {
         None
     }
 
