@@ -111,7 +111,7 @@ impl Service<Request<Body>> for Access<Routes> {
             if gate.principal.is_none() && crate::http::is_mounted(request.uri().path()) {
                 return gate.handle_http(request).await;
             }
-            gate.handle_grpc(request).await.unwrap_or_else(Status::into_http)
+            gate.handle_grpc(super::lists::limit(request)).await.unwrap_or_else(Status::into_http)
         }));
 
         let call = match access {

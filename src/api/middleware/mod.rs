@@ -2,6 +2,7 @@
 
 pub(super) mod access;
 mod completion;
+pub(super) mod lists;
 pub(super) mod panics;
 mod request_id;
 pub(super) mod revocation;

@@ -183,6 +183,21 @@ async fn oversized_message_is_rejected_and_connection_stays_usable() {
 }
 
 #[tokio::test]
+async fn long_list_is_refused_before_it_is_decoded() {
+    let world = World::new().await;
+    let mut rollouts = v1::project_rollouts_client::ProjectRolloutsClient::new(world.channel.clone());
+    let services = vec![v1::ProjectRolloutService::default(); 20_001];
+    let request = v1::ProjectRolloutRequest { services, ..Default::default() };
+
+    let status = rollouts.start(request).await.expect_err("too long");
+    assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+    assert_eq!(
+        status.message(),
+        "ProjectRolloutRequest.services is too long: the lists of a request have at most 20000 items together"
+    );
+}
+
+#[tokio::test]
 async fn invalid_node_label_keys_are_rejected() {
     let world = World::new().await;
     let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());

@@ -2,6 +2,7 @@
 
 use super::response::Error;
 use crate::MESSAGE_BYTES_MAX;
+use crate::middleware::lists::ITEMS_MAX;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage, Value};
@@ -27,7 +28,11 @@ pub(super) async fn read_body(body: Body) -> Result<Bytes, Error> {
 /// Returns at least one message. An empty body is `{}`, and a client stream is a sequence of objects.
 pub(super) fn from_body(method: &MethodDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>, Error> {
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    if depth(body) > DEPTH_MAX {
+    let shape = measure(body);
+    if shape.commas > ITEMS_MAX {
+        return Err(Error::invalid(format!("the body has more than {ITEMS_MAX} fields and list items")));
+    }
+    if shape.depth > DEPTH_MAX {
         return Err(Error::invalid(format!("the body is nested more than {DEPTH_MAX} levels deep")));
     }
 
@@ -115,20 +120,46 @@ fn invalid(input: &MessageDescriptor, cause: &str) -> Error {
     Error::invalid(text)
 }
 
-/// The deepest nesting of arrays and objects.
-fn depth(json: &[u8]) -> usize {
-    let (mut deepest, mut current, mut in_string, mut is_escaped) = (0, 0usize, false, false);
+/// The measures of a JSON text that decide the cost of parsing it.
+#[derive(Default)]
+struct Shape {
+    /// The deepest nesting of arrays and objects.
+    depth: usize,
+    /// The separators between fields and between list items.
+    commas: usize,
+}
+
+fn measure(json: &[u8]) -> Shape {
+    let mut shape = Shape::default();
+    let mut current = 0usize;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,
             b'\\' if in_string => is_escaped = true,
             b'"' => in_string = !in_string,
+            b',' if !in_string => shape.commas += 1,
             b'[' | b'{' if !in_string => current += 1,
             b']' | b'}' if !in_string => current = current.saturating_sub(1),
             _ => {}
         }
-        deepest = deepest.max(current);
+        shape.depth = shape.depth.max(current);
     }
 
-    deepest
+    shape
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_list_is_refused_and_commas_in_text_are_not_counted() {
+        let method = crate::schema::method("ProjectRollouts/Start").unwrap();
+        let is_accepted = |body: Json| from_body(&method, body.to_string().as_bytes()).is_ok();
+        assert!(is_accepted(json!({"services": vec![json!({}); 20_000]})));
+        assert!(!is_accepted(json!({"services": vec![json!({}); 20_002]})));
+        assert!(is_accepted(json!({"project": "\",".repeat(30_000)})));
+    }
 }
