@@ -122,8 +122,8 @@ tokio::task_local! {
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Limit for a worker's initial projection: a table of 100,000 instances is about ten megabytes.
 const PROJECTION_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Concurrent calls per connection: enough for a user with many terminals, but not for a flood.
-const STREAMS_MAX: u32 = 256;
+/// Concurrent calls per connection: unary calls have 256 beside the most watches.
+const STREAMS_MAX: u32 = nodectl_proto::server::StreamSlots::COUNT + 256;
 /// Flow-control window per stream: limits the memory an unauthenticated client can use, yet keeps snapshot
 /// transfers fast.
 const WINDOW_BYTES: u32 = 1 << 20;
@@ -485,7 +485,7 @@ async fn serve_at(
         ApiListener::Unix(listener) => (Some(listen::Origin::LOCAL), listen::connections(listener)),
         ApiListener::Mesh(accepted) => (None, listen::mesh_connections(accepted)),
     };
-    let service = AccessLayer::new(authorizer, origin).protect(routes);
+    let service = middleware::open_streams::limit(AccessLayer::new(authorizer, origin).protect(routes));
     nodectl_proto::server::serve(settings, service, connections, Box::pin(stopping.cancelled_owned())).await
 }
 

@@ -11,6 +11,7 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::transport::server::Connected;
 use tonic::transport::{Error, Server};
@@ -52,7 +53,11 @@ pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {
 impl<T: AsyncRead + AsyncWrite + Connected + Send + Unpin> Connection for T {
     fn erased_connect_info(&self) -> InsertConnectInfo {
         let info = self.connect_info();
-        InsertConnectInfo(Arc::new(move |extensions| drop(extensions.insert(info.clone()))))
+        let slots = StreamSlots(Arc::new(Semaphore::new(StreamSlots::COUNT as usize)));
+        InsertConnectInfo(Arc::new(move |extensions| {
+            extensions.insert(info.clone());
+            extensions.insert(slots.clone());
+        }))
     }
 }
 
@@ -67,3 +72,13 @@ impl Connected for Box<dyn Connection> {
 /// Adds a connection's `ConnectInfo`, of any type, to the extensions of a request.
 #[derive(Clone)]
 pub struct InsertConnectInfo(Arc<dyn Fn(&mut Extensions) + Send + Sync>);
+
+/// The streams that a connection may still open. Each of its requests has this extension.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct StreamSlots(pub Arc<Semaphore>);
+
+impl StreamSlots {
+    /// Enough for a program that watches every app of a large cluster.
+    pub const COUNT: u32 = 1000;
+}

@@ -198,6 +198,25 @@ async fn long_list_is_refused_before_it_is_decoded() {
 }
 
 #[tokio::test]
+async fn watch_beyond_the_limit_of_a_connection_is_refused_and_other_calls_are_served() {
+    let world = World::new().await;
+    let request = v1::StatusRequest { follow: true, ..Default::default() };
+    let mut apps = world.apps();
+    let mut watches = Vec::new();
+    for _ in 0..1000 {
+        watches.push(soon("a watch", apps.status(request.clone())).await.expect("below the limit"));
+    }
+
+    let refusal = apps.status(request.clone()).await.expect_err("beyond the limit");
+    assert_eq!(refusal.code(), Code::ResourceExhausted);
+    assert!(refusal.message().contains("1000 open streams"), "{refusal}");
+    apps.list(v1::ListAppsRequest::default()).await.expect("a unary call needs no slot");
+
+    watches.pop();
+    apps.status(request).await.expect("the closed watch has freed its slot");
+}
+
+#[tokio::test]
 async fn invalid_node_label_keys_are_rejected() {
     let world = World::new().await;
     let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
