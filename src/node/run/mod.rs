@@ -70,6 +70,8 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     upgrade::prepare_process();
+    // Each instance takes three files, and a shell's soft limit is 1,024.
+    nodectl_runtime::host::raise_file_limit();
     nodectl_runtime::cgroup::protection::lock_own_code();
     let mut stop = StopSignal::listen()?;
     let opened = tokio::select! {

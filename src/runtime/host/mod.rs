@@ -9,3 +9,6 @@ pub(super) mod nameservers;
 #[doc(hidden)]
 pub mod preflight;
 pub(super) mod sys;
+
+#[doc(hidden)]
+pub use sys::raise_file_limit;

@@ -64,7 +64,7 @@ pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Res
 }
 
 /// Raises the open-file limit to the hard limit, best effort; returns the previous limit.
-pub(crate) fn raise_file_limit() -> rustix::process::Rlimit {
+pub fn raise_file_limit() -> rustix::process::Rlimit {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let before = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: before.maximum, ..before });
