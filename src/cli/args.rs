@@ -421,6 +421,9 @@ pub enum Verb {
         nodectl oci run --bundle ./bundle one"
     )]
     Oci(OciArguments),
+    /// Serve tools to a coding assistant over the Model Context Protocol
+    #[command(after_help = "Examples:\n  nodectl mcp\n  nodectl mcp --context staging --allow-changes")]
+    Mcp(super::commands::mcp::McpArguments),
     /// Generate shell completions
     #[command(after_help = "Examples:\n  nodectl completions bash > /etc/bash_completion.d/nodectl\n  \
         source <(nodectl completions zsh)")]

@@ -433,6 +433,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Why(args) => commands::apps::why::run(args, client).await?,
         Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
         Verb::Service(ServiceVerb::Uninstall(args)) => commands::nodes::service::uninstall::run(args)?,
+        Verb::Mcp(args) => Box::pin(commands::mcp::run(args, client)).await?,
         Verb::Completions(args) => commands::completions::run(args)?,
         Verb::ManPages(args) => commands::man_pages::run(args)?,
         Verb::Version(args) => commands::version::run(args, client).await?,

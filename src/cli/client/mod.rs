@@ -67,6 +67,15 @@ impl Client {
         Self { given, context, tenant }
     }
 
+    /// The global options that make another process of this program use the same client.
+    pub(super) fn global_options(&self) -> Vec<String> {
+        let options = [("addr", &self.given), ("context", &self.context), ("tenant", &self.tenant)];
+        options
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)))
+            .collect()
+    }
+
     /// The same cluster, in another tenant.
     pub(super) fn with_tenant(&self, tenant: impl Into<String>) -> Self {
         Self { tenant: Some(tenant.into()), ..self.clone() }

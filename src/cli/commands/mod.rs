@@ -7,6 +7,7 @@ pub(super) mod databases;
 pub(super) mod deployments;
 pub(super) mod images;
 pub(super) mod man_pages;
+pub(super) mod mcp;
 pub(super) mod monitoring;
 pub(super) mod nodes;
 pub(super) mod operations;

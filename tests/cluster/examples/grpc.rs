@@ -84,16 +84,16 @@ fn start(number: usize, command: &str) -> Node {
     Node::start_as(&command.split_whitespace().collect::<Vec<_>>())
 }
 
-fn installed(program: &str) -> Option<PathBuf> {
+pub(super) fn installed(program: &str) -> Option<PathBuf> {
     let path = Path::new(ROOT).join("target").join(program);
     if !path.exists() {
-        crate::skipped::skipped("needs the gRPC clients: run .ci/install");
+        crate::skipped::skipped("needs the stock clients: run .ci/install");
         return None;
     }
     Some(path)
 }
 
-fn stdout(command: &mut Command) -> String {
+pub(super) fn stdout(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
     text(&output.stdout)

@@ -210,6 +210,7 @@ async fn submit(
     tags: &[String],
     limits: LimitArguments,
 ) -> anyhow::Result<v1::Task> {
+    crate::commands::mcp::check_may_build()?;
     let (spec, context) = project.request(options, tags)?;
     for warning in context.warning.iter().cloned().chain(project.procfile_warning(&spec)) {
         say(Tone::Warn, &warning);
