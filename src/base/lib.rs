@@ -21,6 +21,8 @@ pub mod outbound;
 #[doc(hidden)]
 pub mod query_values;
 #[doc(hidden)]
+pub mod relay;
+#[doc(hidden)]
 pub mod requests;
 #[doc(hidden)]
 pub mod shared_socket;
