@@ -2,13 +2,12 @@
 //! that refuse. Established connections are not moved.
 
 use super::machine::Machine;
-use nodectl_base::background;
+use nodectl_base::{background, relay};
 use nodectl_runtime::network::wires::Lag;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 
 /// The HTTP port of each node's proxy.
@@ -40,7 +39,9 @@ pub async fn run(listener: TcpListener, machines: Vec<Machine>, port: u16) {
 async fn carry(mut client: TcpStream, machines: &[Machine], first: usize, port: u16) {
     let Some(mut proxy) = connect(machines, first, port).await else { return };
     let _ = (client.set_nodelay(true), proxy.set_nodelay(true));
-    let _ = copy_bidirectional(&mut client, &mut proxy).await;
+    if relay::copy(&mut client, &mut proxy, drop, drop).await.is_err() {
+        tokio::join!(relay::reset(client), relay::reset(proxy));
+    }
 }
 
 /// Tries each machine in turn, starting at index `first`.

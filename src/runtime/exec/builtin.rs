@@ -101,10 +101,14 @@ fn own_address() -> Option<IpAddr> {
 /// Ends when the server closes the connection. The end of standard input closes only the sending half.
 fn relay(socket: TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let (input, sending) = (unbuffered(io::stdin())?, socket.try_clone()?);
+    let input = unbuffered(io::stdin())?;
+    let sending = socket.try_clone()?;
     std::thread::Builder::new().spawn(move || {
-        // A write fails if the server has closed the connection, and then its response still has to be read.
-        let _ = pump(&input, &sending);
+        // A write fails if the server has closed the connection. Its response still has to reach the client, which
+        // may read only once it has written everything.
+        if pump(&input, &sending).is_err() {
+            let _ = pump(&input, io::sink());
+        }
         let _ = sending.shutdown(Shutdown::Write);
     })?;
     pump(&socket, &unbuffered(io::stdout())?)

@@ -6,7 +6,8 @@ use crate::output::{Out, OutputArguments, Tone, plain, say};
 use crate::target::{Target, choose_app, parse_target};
 use clap::Args;
 use futures_util::stream::{self, FuturesUnordered};
-use futures_util::{StreamExt, future};
+use futures_util::{FutureExt, Stream, StreamExt, future};
+use nodectl_base::relay;
 use nodectl_proto::INSTANCE_KEY;
 use nodectl_proto::v1::exec_output::Output;
 use nodectl_proto::v1::{ForwardInput, ForwardStart};
@@ -14,7 +15,10 @@ use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 
 /// Each one is a process in the instance. Further clients wait in the listener's queue.
@@ -143,15 +147,40 @@ fn report(result: anyhow::Result<()>) {
     }
 }
 
-/// Has a connection to the API of its own, so that a stalled client holds up no other.
-async fn forward(socket: TcpStream, start: ForwardStart, client: &Client) -> anyhow::Result<()> {
+/// Carries one connection. A failure reaches the local client as a reset, after the server's last data.
+async fn forward(mut socket: TcpStream, start: ForwardStart, client: &Client) -> anyhow::Result<()> {
     socket.set_nodelay(true)?;
-    let (reading, mut writing) = socket.into_split();
-    let chunks =
-        tokio_stream::StreamExt::map_while(ReaderStream::with_capacity(reading, CHUNK_BYTES), Result::ok);
+    // One chunk, so that a slow server slows its client.
+    let (sender, chunks) = mpsc::channel(1);
     let first = stream::iter([ForwardInput { start: Some(start), ..ForwardInput::default() }]);
-    let inputs = first.chain(chunks.map(|data| ForwardInput { start: None, data }));
+    let inputs = first.chain(ReceiverStream::new(chunks));
 
+    let (reading, writing) = socket.split();
+    let result = tokio::select! {
+        result = call(inputs, writing, client) => result,
+        result = send_input(reading, sender).then(|()| future::pending::<anyhow::Result<()>>()) => result,
+    };
+    match result {
+        Ok(()) => relay::close(socket).await,
+        Err(_) => relay::reset(socket).await,
+    }
+    result
+}
+
+async fn send_input(reading: ReadHalf<'_>, sender: mpsc::Sender<ForwardInput>) {
+    let mut chunks = ReaderStream::with_capacity(reading, CHUNK_BYTES);
+    while let Some(Ok(data)) = chunks.next().await {
+        // Input after the call's end is discarded: many clients read the reply only once they have written everything.
+        let _ = sender.send(ForwardInput { start: None, data }).await;
+    }
+}
+
+/// Has a connection to the API of its own, so that a stalled client holds up no other.
+async fn call(
+    inputs: impl Stream<Item = ForwardInput> + Send + 'static,
+    mut writing: WriteHalf<'_>,
+    client: &Client,
+) -> anyhow::Result<()> {
     let mut outputs = client.tunnels().await?.forward(inputs).await.map_err(from_status)?.into_inner();
     let mut problem = Vec::new();
     while let Some(message) = outputs.message().await.map_err(from_status)? {
