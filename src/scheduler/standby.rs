@@ -323,7 +323,7 @@ fn choose_node(state: &ClusterState, group: &Group, full_nodes: &[(NodeId, Times
     let is_full =
         |id: NodeId| full_nodes.iter().any(|(node, at)| *node == id && state.now.since(*at) < FULL_FOR);
     let source = state.nodes.get(&group.volumes.first()?.node)?;
-    let mut ranked = destination::rank(state, source, &group.volumes, Purpose::Standby).into_iter();
+    let mut ranked = destination::rank(state, &group.volumes[0].key, Purpose::Standby(source)).into_iter();
     ranked
         .find(|node| !is_full(node.id) && group_obstacle(state, &group.volumes, node).is_none())
         .map(|node| node.id)

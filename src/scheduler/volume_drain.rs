@@ -132,7 +132,7 @@ pub(crate) fn take_moving<'a>(
 
 /// The other nodes that accept instances, the best for `volumes` first.
 pub fn candidates<'a>(state: &'a ClusterState, node: &Node, volumes: &[VolumeRecord]) -> Vec<&'a Node> {
-    destination::rank(state, node, volumes, Purpose::Move)
+    destination::rank(state, &volumes[0].key, Purpose::Move(node))
 }
 
 fn outlook<'a>(

@@ -2,6 +2,7 @@
 
 use super::context::Context;
 use super::placement::cordon;
+use super::placement::destination::{self, Purpose};
 use super::placement::filter::{self, Offer};
 use super::placement::refusal;
 use super::placement::requirements::PlacementRequirements;
@@ -56,16 +57,14 @@ pub fn group_obstacle(state: &ClusterState, volumes: &[VolumeRecord], node: &Nod
     })
 }
 
-/// The nodes of the project and the databases of the volume's app, the best first.
-pub fn companion_nodes(state: &ClusterState, key: &VolumeKey) -> Vec<NodeId> {
-    let requirements = requirements_of(&Context::new(state, state.now), key);
-    requirements.filter(|it| it.companions.is_single).map_or_else(Vec::new, |it| it.companions.nodes)
-}
-
-/// The requirements of the first process that mounts the volume, without its other instances.
-pub(crate) fn requirements_of<'a>(ctx: &Context<'a>, key: &VolumeKey) -> Option<PlacementRequirements<'a>> {
-    let owner = Owner::all_of(ctx.state, key).into_iter().next()?;
-    Some(PlacementRequirements::of(ctx, &owner.app.key, owner.name, owner.process, std::iter::empty(), &[]))
+/// The nodes that accept instances, the best for a restored volume first. `claimed` has the bytes of memory that
+/// the same restore already needs on each node.
+pub fn restore_candidates<'a>(
+    state: &'a ClusterState,
+    key: &VolumeKey,
+    claimed: &BTreeMap<NodeId, u64>,
+) -> Vec<&'a Node> {
+    destination::rank(state, key, Purpose::Restore(claimed))
 }
 
 /// Whether a started app mounts the volume.
@@ -95,9 +94,7 @@ fn obstacle_for<'a>(
 ) -> Option<String> {
     let ctx = Context::new(state, state.now);
 
-    let mut peers = owner.slots(state, owner.name, owner.process);
-    peers.remove(&key.slot);
-    let peers = peers.values().copied();
+    let peers = owner.peers(state, key.slot).into_iter();
     let mut requirements =
         PlacementRequirements::of(&ctx, &owner.app.key, owner.name, owner.process, peers, &[]);
     requirements.platforms = owner.platforms;
@@ -124,17 +121,17 @@ pub fn unmovable_instances(state: &ClusterState, node: NodeId) -> usize {
 }
 
 /// A process that mounts a volume in the release that its app runs, or would run if started.
-struct Owner<'a> {
-    app: &'a App,
+pub(crate) struct Owner<'a> {
+    pub app: &'a App,
     spec: &'a AppSpec,
-    name: &'a ProcessName,
-    process: &'a ProcessSpec,
+    pub name: &'a ProcessName,
+    pub process: &'a ProcessSpec,
     platforms: Platforms<'a>,
 }
 
 impl<'a> Owner<'a> {
     /// Several only for a shared volume.
-    fn all_of(state: &'a ClusterState, key: &VolumeKey) -> Vec<Self> {
+    pub fn all_of(state: &'a ClusterState, key: &VolumeKey) -> Vec<Self> {
         let own = state.app(&key.app).map(|app| Self::in_app(state, app, key)).unwrap_or_default();
         if own.iter().any(|owner| !owner.process.shares_volume(&key.app, key)) {
             return own;
@@ -163,6 +160,13 @@ impl<'a> Owner<'a> {
         };
         let mounts = &self.process.mounts;
         slots.flat_map(|slot| mounts.iter().filter_map(move |mount| mount.volume_key(app, slot))).collect()
+    }
+
+    /// The nodes of the process's other slots.
+    pub fn peers(&self, state: &'a ClusterState, slot: u32) -> Vec<&'a Node> {
+        let mut slots = self.slots(state, self.name, self.process);
+        slots.remove(&slot);
+        slots.into_values().collect()
     }
 
     /// The wanted slots of one of the app's processes that have volumes, with their nodes.

@@ -9,14 +9,14 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::backup::source::set_restored;
-use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
 use nodectl_model::database::origin::{Point, Source};
 use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_proto::v1;
 use nodectl_proto::v1::database_job::Work;
-use nodectl_scheduler::volume_move::obstacle;
+use nodectl_scheduler::volume_move::{obstacle, restore_candidates};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -226,17 +226,10 @@ pub async fn await_copy(store: &dyn Store, key: &AppKey) -> Result<(), String> {
     }
 }
 
-/// The node with the most free memory on which the first member could start.
+/// The best node on which the first member could start.
 fn choose_node(state: &ClusterState, database: &Database) -> Result<NodeId, Failure> {
     let key = database.first_volume(NodeId(0), state.now).key;
-    let mut nodes: Vec<&Node> =
-        state.nodes.values().map(|node| &**node).filter(|node| node.accepts_instances()).collect();
-    let suspects = state.suspects(state.now);
-    nodes.sort_by_key(|node| {
-        let free_bytes = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
-        (suspects.is_unfit(node.id), std::cmp::Reverse(free_bytes))
-    });
-
+    let nodes = restore_candidates(state, &key, &Default::default());
     if let Some(node) = nodes.iter().find(|node| obstacle(state, &key, node).is_none()) {
         return Ok(node.id);
     }

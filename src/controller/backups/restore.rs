@@ -6,10 +6,9 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{Backup, Store, Subject};
-use nodectl_model::cluster::node::Node;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::{NodeId, ProcessName};
-use nodectl_scheduler::volume_move::{companion_nodes, companions, obstacle};
+use nodectl_scheduler::volume_move::{companions, obstacle, restore_candidates};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -263,27 +262,10 @@ impl Planner<'_> {
         }
     }
 
-    /// A node on which the volume's instance could start: its project's, or else the one with the most free memory.
+    /// The best node on which the volume's instance could start.
     fn find_node(&self, target: &VolumeKey) -> Result<NodeId, Rejection> {
         let after = &self.after;
-        let free_bytes = |node: &Node| {
-            let free = node.capacity.saturating_sub(after.used_on(node.id)).memory_bytes;
-            free.saturating_sub(self.incoming.get(&node.id).copied().unwrap_or(0))
-        };
-        let mut nodes: Vec<&Node> =
-            after.nodes.values().map(|node| &**node).filter(|node| node.accepts_instances()).collect();
-        let suspects = after.suspects(after.now);
-        let user = self.state.volumes.get(target).and_then(|old| self.state.user_of(old));
-        let needed_bytes = user.map_or(0, |user| self.state.need_of(user).memory_bytes);
-        let project = companion_nodes(after, target);
-        let distance = |node: &Node| {
-            let position = project.iter().position(|id| *id == node.id);
-            position.filter(|_| free_bytes(node) >= needed_bytes).unwrap_or(usize::MAX)
-        };
-        nodes.sort_by_key(|node| {
-            (suspects.is_unfit(node.id), distance(node), std::cmp::Reverse(free_bytes(node)))
-        });
-
+        let nodes = restore_candidates(after, target, &self.incoming);
         if let Some(node) = nodes.iter().find(|node| obstacle(after, target, node).is_none()) {
             return Ok(node.id);
         }

@@ -31,7 +31,7 @@ pub(crate) struct Placer<'p, 'a> {
     /// Maps each `group_by` value to its group. Empty when grouping by zone.
     index: BTreeMap<&'a str, usize>,
     /// Groups that may still have capacity, those with the fewest instances of the process first.
-    open: BTreeSet<(Count, i64, Score, usize)>,
+    open: BTreeSet<(Count, i64, bool, Score, usize)>,
     counts: BTreeMap<usize, Count>,
     /// Nodes that hold the image.
     held: BTreeSet<usize>,
@@ -166,15 +166,33 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     /// Places the next instance and returns its node, or `None` if no node can take it.
     pub fn place(&mut self) -> Option<&'a Node> {
+        let (group, at) = self.choose()?;
+        Some(self.take(group, at))
+    }
+
+    /// All nodes that can take the next instance: the one that [`Self::place`] would choose, then its choice
+    /// without that node, and so on.
+    pub fn into_ranking(mut self) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        while let Some((group, at)) = self.choose() {
+            nodes.push(self.pool.nodes[at].node.id);
+            self.pool.closed.insert(at);
+            self.reopen(group);
+        }
+        nodes
+    }
+
+    /// The group and the index of the best node. The caller reopens the group.
+    fn choose(&mut self) -> Option<(usize, usize)> {
         if let Some(id) = self.beside_companions() {
-            return self.place_on(id);
+            return self.choose_node(id);
         }
         while let Some((.., group)) = self.open.pop_first() {
             if let Some(at) = self.best_of(group) {
-                return Some(self.take(group, at));
+                return Some((group, at));
             }
         }
-        self.place_on(self.last_resort()?)
+        self.choose_node(self.last_resort()?)
     }
 
     /// A node of the app's project or databases, unless that would worsen the spread or override a preference.
@@ -229,6 +247,11 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     /// Places an instance on a specific node.
     pub fn place_on(&mut self, id: NodeId) -> Option<&'a Node> {
+        let (group, at) = self.choose_node(id)?;
+        Some(self.take(group, at))
+    }
+
+    fn choose_node(&mut self, id: NodeId) -> Option<(usize, usize)> {
         let at = self.pool.at(id)?;
         if !self.pool.accepts(&self.requirements, at) {
             return None;
@@ -237,7 +260,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         let grouped = |group: &Attribute| self.index.get(group.of(entry.node).unwrap_or_default()).copied();
         let group = self.requirements.placement.group_by.as_ref().map_or(Some(entry.zone), grouped)?;
         self.open.retain(|(.., open)| *open != group);
-        Some(self.take(group, at))
+        Some((group, at))
     }
 
     fn take(&mut self, group: usize, at: usize) -> &'a Node {
@@ -269,7 +292,8 @@ impl<'p, 'a> Placer<'p, 'a> {
         // Among equally empty zones, choose the one with the most preferred node.
         let points = if self.ranks_all { walk.ranked.first().map_or(0, |rank| rank.0) } else { 0 };
         let free_score = zone.map_or(Reverse(0), |zone| score(zone.free, zone.capacity));
-        self.open.insert((walk.count, points, free_score, group));
+        let is_away = zone.map(|zone| zone.name) != self.requirements.home_zone;
+        self.open.insert((walk.count, points, is_away, free_score, group));
     }
 
     /// Explains why no node in `zones` can take the instance. An empty set means the whole cluster.

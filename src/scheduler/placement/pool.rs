@@ -25,6 +25,8 @@ pub(crate) struct Pool<'a> {
     pub reserved: BTreeMap<(&'a AppKey, &'a ProcessName, u32), Resources>,
     /// The memory of running job tasks, by node index. It counts as free, but is used last.
     pub tasks: BTreeMap<usize, u64>,
+    /// The indexes of nodes that accept nothing more.
+    pub closed: BTreeSet<usize>,
     /// The capacity that is set aside for each app's suspended instances, with the index of its node.
     kept: BTreeMap<AppKey, Vec<(usize, Resources)>>,
 }
@@ -93,6 +95,7 @@ impl<'a> Pool<'a> {
             placed: Vec::new(),
             reserved: BTreeMap::new(),
             tasks: BTreeMap::new(),
+            closed: BTreeSet::new(),
             kept: BTreeMap::new(),
         }
     }
@@ -151,7 +154,7 @@ impl<'a> Pool<'a> {
     }
 
     pub fn accepts(&self, requirements: &PlacementRequirements<'_>, at: usize) -> bool {
-        filter::check(requirements, &self.nodes[at].offer()).is_ok()
+        !self.closed.contains(&at) && filter::check(requirements, &self.nodes[at].offer()).is_ok()
     }
 
     /// Zones that have matching nodes, none of which can take the instance now.

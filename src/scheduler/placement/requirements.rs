@@ -8,7 +8,7 @@ use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::placement::{Affinity, Attribute, Extent, Placement};
 use nodectl_model::app::variants::Platforms;
 use nodectl_model::cluster::node::Node;
-use nodectl_model::ids::{AppKey, NodeId, ProcessName};
+use nodectl_model::ids::{AppKey, NodeId, ProcessName, Zone};
 use nodectl_model::instance::{Desired, Phase};
 use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,8 @@ pub(crate) struct PlacementRequirements<'a> {
     pub bound: BTreeSet<NodeId>,
     /// The node whose cordon or drain does not apply to this instance; see `cordon.rs`.
     pub returns_to: Option<NodeId>,
+    /// The zone that wins among equally good ones.
+    pub home_zone: Option<&'a Zone>,
     /// Nodes to use only as a last resort, and whether this very process failed there.
     pub avoided: BTreeMap<NodeId, bool>,
 }
@@ -95,6 +97,7 @@ impl<'a> PlacementRequirements<'a> {
             companions: Companions::of(ctx.state, app, process, spec, placed),
             bound: BTreeSet::new(),
             returns_to: None,
+            home_zone: None,
             avoided: ctx.suspects().avoided_by(app, process),
         }
     }

@@ -261,13 +261,7 @@ fn nodes_of(world: &World, app: &str) -> Vec<NodeId> {
 fn a_drain_sends_a_project_to_one_node_that_suits_all_its_services() {
     for (rule, expected) in [("", NodeId(2)), ("where = { disk = 'ssd' }", NodeId(3))] {
         let mut world = project_with_spare_nodes(&format!("{PRIVATE}\n{rule}"));
-        world.act(Action::SetNodeMode {
-            node: NodeId(1),
-            cordoned: None,
-            draining: Some(true),
-            drain_deadline: None,
-            drain_parallel: None,
-        });
+        drain_first_node(&mut world);
         let destination =
             |world: &World| crate::volume_drain::next_move(&world.state, world.now).unwrap().1.destination;
         assert_eq!(destination(&world), expected);
@@ -285,5 +279,40 @@ fn the_standbys_of_a_project_share_a_node() {
         let standby = crate::standby::plan_new(&world.state, id).unwrap();
         assert_eq!(standby.node, NodeId(2));
         world.act(Action::ChangeSettings(vec![standby.write(&world.state)]));
+    }
+}
+
+fn drain_first_node(world: &mut World) {
+    world.act(Action::SetNodeMode {
+        node: NodeId(1),
+        cordoned: None,
+        draining: Some(true),
+        drain_deadline: None,
+        drain_parallel: None,
+    });
+}
+
+#[test]
+fn deploys_drains_standbys_and_restores_choose_the_same_node() {
+    for (rule, expected) in
+        [("", NodeId(3)), ("pack = 'binpack'", NodeId(2)), ("prefer = { disk = 'ssd' }", NodeId(2))]
+    {
+        let mut world = world();
+        world.state.feature_level = 5;
+        deploy(&mut world, "db", "", &format!("{PRIVATE}\nstandby = {{ every = '1m' }}\n{rule}")).unwrap();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        world.join("node-2", "b", capacity, [("disk".to_owned(), "ssd".to_owned())].into(), "", false);
+        world.add_node("node-3", "b", capacity);
+        deploy(&mut world, "load", "", "memory = '4GB'\nwhere = { disk = 'ssd' }").unwrap();
+
+        let standby = crate::standby::plan_new(&world.state, 1).unwrap().node;
+        drain_first_node(&mut world);
+        let moved = crate::volume_drain::next_move(&world.state, world.now).unwrap().1.destination;
+        let volume = world.state.volumes.keys().next().unwrap();
+        let restored =
+            crate::volume_move::restore_candidates(&world.state, volume, &Default::default())[0].id;
+        deploy(&mut world, "web", "", rule).unwrap();
+
+        assert_eq!([nodes_of(&world, "web")[0], moved, standby, restored], [expected; 4], "{rule}");
     }
 }
