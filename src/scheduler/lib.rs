@@ -30,6 +30,8 @@ pub mod rebalance;
 mod rollout;
 pub mod simulate;
 #[doc(hidden)]
+pub mod split;
+#[doc(hidden)]
 pub mod standby;
 #[doc(hidden)]
 pub mod task;

@@ -257,16 +257,23 @@ pub fn all_back(state: &ClusterState) -> ClusterState {
 /// The instances that remain on a draining node because no other node can take them.
 pub fn stays_on(state: &ClusterState, node: NodeId) -> Vec<Unplaced> {
     let Some(drained) = state.nodes.get(&node) else { return Vec::new() };
-    // Remove the deadline, which would stop the instances that this function reports.
-    let patient = Node { drain_deadline: None, ..Node::clone(drained) };
-    let name = patient.name.clone();
-    let mut world = Copy::of(state);
-    world.state.nodes.insert(node, Arc::new(patient));
-    let mut settled = world.settle(None);
+    let mut settled = settle_drain(state, drained);
     settled.take_volume_moves();
     let mut stays = settled.unplaced;
-    stays.retain(|unplaced| unplaced.leaving.contains(&name));
+    stays.retain(|unplaced| unplaced.leaving.contains(&drained.name));
     stays
+}
+
+/// The state once the scheduler has finished its work, without the deadline of the node's drain.
+pub(crate) fn after_drain(state: &ClusterState, node: &Node) -> ClusterState {
+    settle_drain(state, node).state
+}
+
+fn settle_drain(state: &ClusterState, node: &Node) -> SettledState {
+    let mut world = Copy::of(state);
+    // The deadline would stop the instances that the callers report.
+    world.state.nodes.insert(node.id, Arc::new(Node { drain_deadline: None, ..node.clone() }));
+    world.settle(None)
 }
 
 /// Checks whether the cluster survives the loss of any one node, and of any one zone.

@@ -131,7 +131,7 @@ fn app_rm_waits_until_the_app_is_gone() {
 #[test]
 fn cordon_drain_and_uncordon_set_the_node_mode() {
     let node = Node::start();
-    node.scripts.mode.answer(SetNodeModeReply { changed: true, staying: Vec::new() });
+    node.scripts.mode.answer(SetNodeModeReply { changed: true, ..Default::default() });
     for verb in ["cordon", "drain", "uncordon"] {
         node.run(&["node", verb, "node-1"]).matches(&format!("node-{verb}"), &[]);
     }
@@ -145,7 +145,11 @@ fn cordon_drain_and_uncordon_set_the_node_mode() {
 fn drain_reports_instances_that_cannot_move() {
     let node = Node::start();
     let sentence = "db/main.1 can't move off node-1 and stays there: its data is on one node";
-    node.scripts.mode.answer(SetNodeModeReply { changed: true, staying: vec![sentence.into()] });
+    node.scripts.mode.answer(SetNodeModeReply {
+        changed: true,
+        staying: vec![sentence.into()],
+        warnings: Vec::new(),
+    });
     node.run(&["node", "drain", "node-1"]).matches("node-drain-staying", &[]);
     node.run(&["node", "drain", "node-1", "--deadline", "10m"]).matches("node-drain-deadline", &[]);
 }

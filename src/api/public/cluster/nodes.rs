@@ -49,11 +49,12 @@ impl v1::nodes_server::Nodes for Api {
         };
 
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
-        let staying = match request.draining {
-            Some(true) => self.staying(&view.state, node).await?,
-            _ => Vec::new(),
-        };
-        Ok(Response::new(v1::SetNodeModeReply { changed: reply != Reply::Unchanged, staying }))
+        let mut reply = v1::SetNodeModeReply { changed: reply != Reply::Unchanged, ..Default::default() };
+        if request.draining == Some(true) {
+            reply.warnings = self.split_by_drain(node).await?;
+            reply.staying = self.staying(&view.state, node).await?;
+        }
+        Ok(Response::new(reply))
     }
 
     async fn label(

@@ -42,6 +42,15 @@ impl Api {
         found.await.map_err(|error| Fault::Internal(error.to_string()))
     }
 
+    /// Describes the projects that the node's drain splits.
+    pub(crate) async fn split_by_drain(&self, node: NodeId) -> Result<Vec<String>, Fault> {
+        let mut state = self.store.view().state;
+        state.now = self.store.now().max(state.now);
+        let found =
+            tokio::task::spawn_blocking(move || nodectl_scheduler::split::drain_warnings(&state, node));
+        found.await.map_err(|error| Fault::Internal(error.to_string()))
+    }
+
     async fn staying_volumes(&self, state: &ClusterState, node: &Node) -> Vec<String> {
         let mut groups = groups_on(state, node);
         groups.retain(|group| group.is_wanted(state));

@@ -46,6 +46,7 @@ impl Query {
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
             status.warnings.extend(view.state.explain_stacks(app));
+            status.warnings.extend(nodectl_scheduler::split::warning(&view.state, &app.key));
             let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());
             status.warnings.extend(crate::public::operations::show::explain(&view.state, &subject));
         }

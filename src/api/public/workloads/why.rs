@@ -21,6 +21,7 @@ impl Api {
         if let Subject::App(key) = &subject {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_stacks(app)));
+            lines.extend(nodectl_scheduler::split::warning(&view.state, key));
             lines.extend(view.state.app(key).and_then(|app| self.explain_recent_problems(app)));
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));

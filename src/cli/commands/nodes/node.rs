@@ -215,6 +215,7 @@ async fn set_with(
     let message =
         SetNodeModeRequest { node: args.node.clone(), cordoned, draining, drain_deadline_s, drain_parallel };
     let reply = client.nodes().await?.set_mode(request(message)).await.map_err(from_status)?.into_inner();
+    crate::output::print_warnings(&reply.warnings);
     let node = args.node;
     if mode == Mode::Drain {
         departure::wait_for_deregistration(&node, &client).await?;

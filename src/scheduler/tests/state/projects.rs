@@ -316,3 +316,34 @@ fn deploys_drains_standbys_and_restores_choose_the_same_node() {
         assert_eq!([nodes_of(&world, "web")[0], moved, standby, restored], [expected; 4], "{rule}");
     }
 }
+
+#[test]
+fn a_drain_warns_only_if_it_must_split_a_project() {
+    for (rule, load, expected) in [
+        ("", "1GB", None),
+        ("where = { zone = 'a' }", "1GB", Some("project shop will be split over node-1, node-2")),
+        ("memory = '3GB'", "3GB", Some("project shop will be split, because it does not fit on node-2")),
+    ] {
+        let mut world = project_with_spare_nodes(&format!("{PRIVATE}\n{rule}"));
+        for zone in ["b", "c"] {
+            deploy(&mut world, zone, "", &format!("memory = '{load}'\nwhere = {{ zone = '{zone}' }}"))
+                .unwrap();
+        }
+        drain_first_node(&mut world);
+
+        let warnings = crate::split::drain_warnings(&world.state, NodeId(1));
+        assert_eq!(warnings.first().and_then(|text| text.split(':').next()), expected, "{rule}");
+    }
+}
+
+#[test]
+fn a_project_is_split_if_no_node_runs_all_its_services() {
+    let mut world = three_zones();
+    deploy(&mut world, "db", "shop/db", "where = { zone = 'a' }").unwrap();
+    deploy(&mut world, "web", "shop/web", "count = 3").unwrap();
+    assert_eq!(crate::split::warning(&world.state, &key("db")), None);
+
+    deploy(&mut world, "cache", "shop/cache", "where = { zone = 'b' }").unwrap();
+    let warning = crate::split::warning(&world.state, &key("db")).unwrap();
+    assert!(warning.starts_with("project shop is split over node-1, node-2, node-3: UDP"), "{warning}");
+}
