@@ -69,11 +69,15 @@ impl Traffic {
 
 /// Whether the process has a port that is not only a TCP service.
 pub(crate) fn serves_http(assignment: &Assignment) -> bool {
+    assignment.process().is_some_and(|process| process.port.is_some()) && !is_only_tcp(assignment)
+}
+
+/// Whether the process has a TCP service and no route.
+pub(crate) fn is_only_tcp(assignment: &Assignment) -> bool {
     let spec = &assignment.release.spec;
     let process = &assignment.instance.process;
-    let is_only_tcp = spec.routes.iter().all(|route| route.process != *process)
-        && spec.tcp.iter().any(|service| service.process == *process);
-    assignment.process().is_some_and(|process| process.port.is_some()) && !is_only_tcp
+    spec.routes.iter().all(|route| route.process != *process)
+        && spec.tcp.iter().any(|service| service.process == *process)
 }
 
 /// The two sources of an attempt's traffic: the proxy's counts, and the container's sockets.

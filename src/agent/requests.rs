@@ -8,6 +8,10 @@ use std::time::Duration;
 
 /// A response on an open connection counts as complete after a pause of this length.
 const RESPONSE_PAUSE: Duration = Duration::from_secs(1);
+/// A client sends its first request, unless that is a slow upload, within this time of connecting.
+const REQUEST_ARRIVAL: Duration = Duration::from_secs(5);
+/// Five times the default timeout of the proxy and of nginx.
+const UNANSWERED_MAX: Duration = Duration::from_mins(5);
 
 /// Whether a request or its response seems to be in progress.
 pub(crate) fn is_active(connection: &Incoming) -> bool {
@@ -20,6 +24,18 @@ pub(crate) fn is_active(connection: &Incoming) -> bool {
 /// Whether the server has never answered. Unlike [`is_active`], this rules out subscriptions and WebSockets.
 pub(crate) fn awaits_first_response(connection: &Incoming) -> bool {
     connection.received_bytes > 0 && connection.sent_bytes == 0
+}
+
+/// Whether the client sent one request and waits. A one-way stream, such as syslog, goes on sending instead.
+pub(crate) fn is_first_request(connection: &Incoming) -> bool {
+    let sending_time = connection.since_sent.saturating_sub(connection.since_received);
+    awaits_first_response(connection) && sending_time <= REQUEST_ARRIVAL && !is_one_way(connection)
+}
+
+/// Whether the connection has been unanswered for longer than any request. Until the server sends its first byte,
+/// `since_sent` is the connection's age.
+pub(crate) fn is_one_way(connection: &Incoming) -> bool {
+    connection.sent_bytes == 0 && connection.since_sent > UNANSWERED_MAX
 }
 
 pub(crate) fn has_sent_within(connection: &Incoming, period: Duration) -> bool {
@@ -57,6 +73,18 @@ mod tests {
         ] {
             let connection = connection(received, sent);
             assert_eq!((is_active(&connection), awaits_first_response(&connection)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_slow_request_is_told_from_a_one_way_stream() {
+        for (name, received, sent, expected) in [
+            ("slow request", (80, 40), (0, 40), true),
+            ("log lines", (900, 1), (0, 40), false),
+            ("one log line", (80, 900), (0, 900), false),
+            ("event stream", (80, 3), (500, 0), false),
+        ] {
+            assert_eq!(is_first_request(&connection(received, sent)), expected, "{name}");
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A stop is *urgent* if the replacement cannot start beside the instance, or no other instance serves meanwhile.
 //! It still waits for the proxy's requests and downloads, but not for endless streams. On other connections the two
-//! look alike, so it waits only briefly, and only for a first response.
+//! look alike, so it waits only for a first response.
 
 use super::{Containers, Gate, busy, requests};
 use nodectl_model::app::StopPolicy;
@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 
 /// Time for a signalled app to close its own streams. Many servers wait for them instead, until they are killed.
 const STREAM_GRACE: Duration = Duration::from_secs(1);
-/// An unanswered connection may be a one-way stream, such as syslog. Visitors wait meanwhile, so this is well below the
-/// time for which the proxy queues them.
-const URGENT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The wait for a connection that may be an endless stream. Visitors wait meanwhile, so this is well below the time for
+/// which the proxy queues them.
+const STREAM_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Each listing walks the host's whole table of connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -62,34 +62,42 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
 
     async fn drain(&self) {
         self.gate.close(self.instance, self.attempt, self.time_left()).await;
-        match self.assignment.as_ref().is_some_and(busy::serves_http) {
-            true => self.await_connections(requests::is_active).await,
-            false => self.await_connections(requests::awaits_first_response).await,
+        if self.assignment.as_ref().is_some_and(busy::serves_http) {
+            self.await_connections(requests::is_active, |it| !requests::is_one_way(it)).await;
+        } else {
+            let is_request = |it: &Incoming| it.sent_bytes > 0 || requests::is_first_request(it);
+            self.await_connections(requests::awaits_first_response, is_request).await;
         }
     }
 
     async fn drain_urgently(&self) {
         self.gate.close_ignoring_streams(self.instance, self.attempt, self.time_left()).await;
-        let answered = self.await_connections(requests::awaits_first_response);
-        if tokio::time::timeout(URGENT_WAIT_MAX, answered).await.is_err() {
-            tracing::debug!(instance = self.instance.0, "stopping an instance with unanswered connections");
+        if self.assignment.as_ref().is_some_and(busy::is_only_tcp) {
+            self.await_connections(requests::awaits_first_response, |_| false).await;
+        } else {
+            self.await_connections(requests::awaits_first_response, requests::is_first_request).await;
         }
     }
 
-    /// Waits for the present requests that the proxy cannot see. A managed database ends its sessions itself.
-    async fn await_connections(&self, is_awaited: fn(&Incoming) -> bool) {
+    /// Waits for the present requests that the proxy cannot see. A connection gets [`STREAM_WAIT_MAX`] from the last
+    /// moment at which it was clearly a request. A managed database ends its sessions itself.
+    async fn await_connections(&self, is_awaited: fn(&Incoming) -> bool, is_request: fn(&Incoming) -> bool) {
         if self.assignment.as_ref().and_then(Assignment::process).is_none_or(|it| it.is_database_server()) {
             return;
         }
 
         let mut awaited = self.containers.connections(self.instance, self.attempt).await;
         awaited.retain(is_awaited);
-        while !awaited.is_empty() && !self.time_left().is_zero() {
+        let mut last_request = Instant::now();
+        while !awaited.is_empty() && !self.time_left().is_zero() && last_request.elapsed() < STREAM_WAIT_MAX {
             sleep(POLL_INTERVAL).await;
             let open = self.containers.connections(self.instance, self.attempt).await;
             let open: BTreeMap<u64, Incoming> = open.into_iter().map(|it| (it.id, it)).collect();
             awaited
                 .retain(|earlier| open.get(&earlier.id).is_some_and(|now| requests::continues(earlier, now)));
+            if awaited.iter().filter_map(|earlier| open.get(&earlier.id)).any(is_request) {
+                last_request = Instant::now();
+            }
         }
     }
 

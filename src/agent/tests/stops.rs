@@ -136,3 +136,19 @@ async fn a_direct_request_excuses_a_timeout_but_another_check_does_not() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_long_direct_request_is_awaited_but_a_one_way_stream_is_not() {
+    // Six seconds of polls.
+    const LISTINGS: usize = 30;
+    let is_awaited = async |is_unserved: bool, connection: Incoming| {
+        let fake = Fake { is_unserved, connections: vec![connection; LISTINGS].into(), ..Fake::default() };
+        let calls = fake.calls_in_stop(Story::serving()).await;
+        calls.iter().filter(|call| **call == "open").count() == LISTINGS
+    };
+
+    let syslog = Incoming { since_sent: Duration::from_hours(1), ..request() };
+    let awaited =
+        tokio::join!(is_awaited(true, request()), is_awaited(true, syslog), is_awaited(false, syslog));
+    assert_eq!(awaited, (true, false, false));
+}
