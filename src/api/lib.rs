@@ -347,6 +347,7 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
             bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
         )
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
+        .add_service(bounded!(v1::subnets_server::SubnetsServer<Api>))
         .add_service(bounded!(v1::unreadable_records_server::UnreadableRecordsServer<Api>))
         .add_service(bounded!(v1::priorities_server::PrioritiesServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))

@@ -89,6 +89,7 @@ impl Mesh {
         let zone = |at: usize| Zone::new(self.zones[at]).unwrap();
         RoutingTable {
             internal: Default::default(),
+            subnet: Default::default(),
             version: ViewVersion { incarnation: 1, index, own: 0 },
             rules: apps
                 .iter()

@@ -9,8 +9,7 @@ use nodectl_runtime::{Container, Launch};
 use std::time::Duration;
 use tokio::sync::OwnedRwLockReadGuard;
 
-/// Set in the ids of task containers. Instance ids count up from 1 and never reach it.
-pub(super) const TASK_BIT: u64 = 1 << 63;
+pub(super) use nodectl_model::routes::policy::TASK_BIT;
 
 /// A start cannot be cancelled, so a stop waits this long at most.
 const LENT_PATIENCE: Duration = Duration::from_secs(10);

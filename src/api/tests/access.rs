@@ -46,7 +46,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         | "ProjectRecords"
         | "Projects"
         | "Templates" => operators,
-        "Stacks" | "UnreadableRecords" => operators,
+        "Stacks" | "Subnets" | "UnreadableRecords" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" | "Reboots" => {
             [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()

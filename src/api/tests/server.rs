@@ -96,6 +96,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.SignIn",
                     "nodectl.v1.SshKeys",
                     "nodectl.v1.Stacks",
+                    "nodectl.v1.Subnets",
                     "nodectl.v1.Tasks",
                     "nodectl.v1.Templates",
                     "nodectl.v1.Tenants",

@@ -173,7 +173,7 @@ impl ClusterState {
             }
             Action::SetNodeStatus { node, status } => {
                 let (at, feature_level) = (fx.command.at, self.feature_level);
-                self.change_node(fx, *node, |node| match status {
+                let reply = self.change_node(fx, *node, |node| match status {
                     NodeStatus::Up => node.mark_up(),
                     NodeStatus::Down => {
                         let was_cut_off = node.is_cut_off();
@@ -181,7 +181,9 @@ impl ClusterState {
                         node.status = NodeStatus::Down;
                         node.count_outage(was_cut_off, feature_level, at);
                     }
-                })
+                })?;
+                self.assign_subnets(fx);
+                Ok(reply)
             }
             Action::LabelNode { node, set, remove } => self.change_node(fx, *node, |node| {
                 node.labels.retain(|key, _| !remove.contains(key));

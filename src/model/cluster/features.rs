@@ -98,6 +98,7 @@ impl ClusterState {
 
         self.feature_level = level;
         self.start_audit_chains();
+        self.assign_subnets(fx);
         if level >= LEVEL_5 {
             // Their entries in the routing table depend on the level.
             fx.touched.apps.extend(self.apps.keys().cloned());

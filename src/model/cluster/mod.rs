@@ -35,6 +35,8 @@ pub mod servers;
 pub mod services;
 pub mod settings;
 #[doc(hidden)]
+pub mod subnets;
+#[doc(hidden)]
 pub mod trial;
 
 pub use identity::{Holder, Session};
@@ -93,6 +95,9 @@ pub enum Maintenance {
     /// Replaces the addresses and public ports that a node reports.
     #[doc(hidden)]
     SetEndpoints { node: NodeId, endpoints: Endpoints },
+    /// Replaces the ranges from which nodes get their container subnets.
+    #[doc(hidden)]
+    SetSubnetPools { pools: Vec<String>, may_renumber: bool },
     /// Removes the names under which these images were pulled or cached. Other names stay.
     #[doc(hidden)]
     ForgetImages(Vec<Digest>),
@@ -133,6 +138,9 @@ impl ClusterState {
                 self.set_findings(fx, *node, *observer, findings)
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
+            Maintenance::SetSubnetPools { pools, may_renumber } => {
+                self.set_subnet_pools(fx, pools, *may_renumber)
+            }
             Maintenance::ForgetImages(images) => Ok(self.forget_images(fx, images)),
             Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
             Maintenance::PromoteStandby { node } => self.promote_standby(fx, *node),

@@ -100,6 +100,8 @@ const AREAS: &[(&str, Owner)] = &[
     ("backup/repository/", Owner::Cluster),
     ("backup/store", Owner::Cluster),
     ("cluster/key-rotation", Owner::Cluster),
+    ("cluster/subnet-cursor", Owner::Cluster),
+    ("cluster/subnet-pools", Owner::Cluster),
     ("database/full/", Owner::Cluster),
     ("database/members/", Owner::Cluster),
     ("database/parameters/", Owner::Cluster),

@@ -131,6 +131,7 @@ fn of_maintenance(maintenance: &Maintenance) -> Vec<Subject> {
         | Maintenance::DeclareGone(_)
         | Maintenance::SetFindings { .. }
         | Maintenance::SetEndpoints { .. }
+        | Maintenance::SetSubnetPools { .. }
         | Maintenance::ForgetImages(_)
         | Maintenance::SetKeysWrapped { .. }
         | Maintenance::PromoteStandby { .. }

@@ -160,6 +160,7 @@ impl CommonTable {
             services: services.map(|(key, standing)| (key, standing.seen_from(node))).collect(),
             node: Some(node),
             zone: self.nodes.get(&node).map(|own| own.zone.clone()),
+            subnet: self.nodes.get(&node).map(|own| own.endpoints.subnet).unwrap_or_default(),
             peers: self.peers_of(node),
             internal: self.parts.iter().map(|(app, part)| (app.clone(), part.internal.clone())).collect(),
         }
@@ -181,6 +182,7 @@ impl CommonTable {
             version,
             node: Some(node),
             zone: newer.nodes.get(&node).map(|own| own.zone.clone()),
+            subnet: newer.nodes.get(&node).map(|own| own.endpoints.subnet).unwrap_or_default(),
             ..TableDelta::default()
         };
 

@@ -197,6 +197,7 @@ pub fn routing_table(state: &ClusterState, node: NodeId) -> RoutingTable {
         version: view_version(state),
         node: Some(node),
         zone: state.nodes.get(&node).map(|own| own.zone.clone()),
+        subnet: state.nodes.get(&node).map(|own| own.health.endpoints.subnet).unwrap_or_default(),
         peers: peers(state, node),
         ..RoutingTable::default()
     };
@@ -361,7 +362,7 @@ pub(super) fn peer(node: &Node) -> Peer {
         hops: node.hops.clone(),
         zone: node.zone.clone(),
         up: node.status == NodeStatus::Up,
-        endpoints: node.health.endpoints.clone(),
+        endpoints: node.health.endpoints.for_peers(),
     }
 }
 

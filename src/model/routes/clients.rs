@@ -18,6 +18,12 @@ pub fn marker_of(container: Ipv4Addr) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(MARKERS) | (u32::from(container) & 0xffff))
 }
 
+/// As [`marker_of`], in a subnet that was added to the bridge. The marker is in 244.0.0.0/6, because no two private
+/// addresses share their last 26 bits.
+pub fn added_marker_of(container: Ipv4Addr) -> Ipv4Addr {
+    Ipv4Addr::from((244 << 24) | (u32::from(container) & 0x03ff_ffff))
+}
+
 /// The client's own address if a container can answer it, and otherwise its [`substitute`].
 pub fn source_of(client: IpAddr) -> Ipv4Addr {
     match client.to_canonical() {

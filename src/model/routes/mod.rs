@@ -25,6 +25,7 @@ pub mod policy;
 pub mod project;
 
 use super::cluster::endpoints::Endpoints;
+use super::cluster::subnets::Allocation;
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};
 use super::planted::{Bug, is_planted};
 use internal::Internal;
@@ -46,6 +47,10 @@ pub struct RoutingTable {
     pub node: Option<NodeId>,
     /// That node's zone; `None` prefers no zone.
     pub zone: Option<Zone>,
+    /// The container subnet of `node`.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub subnet: Allocation,
     /// The other nodes. A node that is not listed is not a cluster member, and its proxy is never contacted.
     pub peers: BTreeMap<NodeId, Peer>,
     /// The apps that containers can reach by name.
@@ -60,7 +65,7 @@ pub struct Peer {
     pub zone: Zone,
     /// `false` if the cluster considers the node down.
     pub up: bool,
-    /// For the firewall; the proxy does not receive them.
+    /// For the firewall; the proxy receives only the subnet.
     #[doc(hidden)]
     #[serde(default)]
     pub endpoints: Endpoints,
@@ -136,6 +141,10 @@ pub struct TableDelta {
     pub removed: Vec<ProcessKey>,
     pub node: Option<NodeId>,
     pub zone: Option<Zone>,
+    /// The container subnet of `node`.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub subnet: Allocation,
     /// `None`: the peers stay as they are.
     pub peers: Option<BTreeMap<NodeId, Peer>>,
     pub internal_changed: BTreeMap<AppKey, Internal>,
@@ -181,6 +190,7 @@ impl RoutingTable {
             },
             node: newer.node,
             zone: newer.zone.clone(),
+            subnet: newer.subnet,
             peers: (self.peers != newer.peers).then(|| newer.peers.clone()),
             internal_changed: changed(&self.internal, &newer.internal),
             internal_removed: removed(&self.internal, &newer.internal),
@@ -216,6 +226,7 @@ impl RoutingTable {
         }
         self.node = delta.node;
         self.zone = delta.zone;
+        self.subnet = delta.subnet;
         self.version = delta.version;
 
         Ok(())
@@ -417,6 +428,7 @@ mod tests {
                 services,
                 node: Some(NodeId(index.into())),
                 zone: peers.values().next().map(|peer| peer.zone.clone()),
+                subnet: if index == 0 { Allocation::Pending } else { Allocation::Unavailable },
                 peers,
                 internal,
             })

@@ -11,6 +11,9 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
+/// Set in the ids of task containers. Instance ids count up from 1 and never reach it.
+pub const TASK_BIT: u64 = 1 << 63;
+
 /// The containers of one node, by address.
 pub type Callers = BTreeMap<IpAddr, Arc<Caller>>;
 
@@ -62,6 +65,11 @@ pub enum Refusal {
 }
 
 impl Caller {
+    /// Whether the container runs an instance, and not a job, a build or a one-off command.
+    pub fn is_instance(&self) -> bool {
+        self.instance.is_some_and(|id| id.0 & TASK_BIT == 0)
+    }
+
     /// A container that belongs to no app, such as a build step.
     pub fn of_tenant(tenant: TenantName) -> Self {
         Self {

@@ -186,7 +186,7 @@ impl Monitor {
             actions.push(Maintenance::SetFindings { node, observer: Observer::Node, findings });
         }
         let endpoints = self.endpoints.clone().stored_at(state.feature_level);
-        if stores_network && stored.is_none_or(|node| node.health.endpoints != endpoints) {
+        if stores_network && stored.is_none_or(|node| !node.health.endpoints.matches_report(&endpoints)) {
             actions.push(Maintenance::SetEndpoints { node, endpoints });
         }
         if stores_network && stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {

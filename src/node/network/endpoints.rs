@@ -55,7 +55,7 @@ impl HostNetwork {
         let addresses = network.host_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
         let listeners = self.listeners.borrow().iter().copied().take(LISTENERS_MAX).collect();
         let ipv6_addresses = network.host_ipv6_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
-        Ok(Endpoints { addresses, listeners, ipv6_addresses })
+        Ok(Endpoints { addresses, listeners, ipv6_addresses, ..Endpoints::default() })
     }
 
     /// True once. The cluster has dropped the IPv6 addresses of earlier reports.

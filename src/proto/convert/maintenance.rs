@@ -6,6 +6,7 @@ use crate::v1::maintenance::Kind as Wire;
 use nodectl_model::cluster::absence::{Absence, GoneReport};
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
+use nodectl_model::cluster::subnets::{Allocation, HostNetworks};
 use nodectl_model::cluster::{Holder, Maintenance, NodeHealth, Session};
 use nodectl_model::ids::InstanceId;
 use std::collections::BTreeMap;
@@ -36,6 +37,9 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 endpoints: endpoints_to_wire(endpoints),
             }),
+            Maintenance::SetSubnetPools { pools, may_renumber } => {
+                Wire::SetSubnetPools(v1::SetSubnetPools { pools: pools.clone(), may_renumber: *may_renumber })
+            }
             Maintenance::ForgetImages(images) => Wire::ForgetImages(v1::ForgetImages {
                 digests: images.iter().map(ToString::to_string).collect(),
             }),
@@ -89,6 +93,7 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 node: node_id(&a.node_id, "set_endpoints.node_id")?,
                 endpoints: endpoints_from_wire(a.endpoints)?,
             },
+            Wire::SetSubnetPools(a) => Self::SetSubnetPools { pools: a.pools, may_renumber: a.may_renumber },
             Wire::ForgetImages(a) => {
                 let images = a.digests.iter().map(|text| super::digest(text, "forget_images.digests"));
                 Self::ForgetImages(images.collect::<Result<_, _>>()?)
@@ -157,15 +162,20 @@ pub fn endpoints_to_wire(endpoints: &Endpoints) -> Option<v1::NodeEndpoints> {
     (*endpoints != Endpoints::default()).then(|| v1::NodeEndpoints {
         addresses: endpoints.addresses.iter().map(ToString::to_string).collect(),
         ipv6_addresses: endpoints.ipv6_addresses.iter().map(ToString::to_string).collect(),
+        networks: endpoints.networks.as_ref().map(networks_to_wire),
+        subnet: endpoints.subnet.into(),
         listeners: endpoints.listeners.iter().map(ToString::to_string).collect(),
     })
 }
 
 #[doc(hidden)]
 pub fn endpoints_from_wire(wire: Option<v1::NodeEndpoints>) -> Result<Endpoints, Error> {
-    let v1::NodeEndpoints { addresses, listeners, ipv6_addresses } = wire.unwrap_or_default();
+    let v1::NodeEndpoints { addresses, listeners, ipv6_addresses, networks, subnet } =
+        wire.unwrap_or_default();
     let invalid = |_| Error::new("endpoints", "has an invalid address");
     Ok(Endpoints {
+        networks: networks.map(networks_from_wire).transpose()?,
+        subnet: allocation(subnet)?,
         addresses: addresses.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
         ipv6_addresses: ipv6_addresses
             .iter()
@@ -174,6 +184,33 @@ pub fn endpoints_from_wire(wire: Option<v1::NodeEndpoints>) -> Result<Endpoints,
             .map_err(invalid)?,
         listeners: listeners.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
     })
+}
+
+fn networks_to_wire(networks: &HostNetworks) -> v1::HostNetworks {
+    v1::HostNetworks {
+        local: networks.local.to_string(),
+        is_configured: networks.is_configured,
+        previous: networks.previous.map(|subnet| subnet.to_string()),
+        routed: networks.routed.iter().map(ToString::to_string).collect(),
+        contacted: networks.contacted.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn networks_from_wire(wire: v1::HostNetworks) -> Result<HostNetworks, Error> {
+    let parse = |text: String| {
+        text.parse::<ipnet::Ipv4Net>().map_err(|_| Error::new("networks", "has an invalid range"))
+    };
+    Ok(HostNetworks {
+        local: parse(wire.local)?,
+        is_configured: wire.is_configured,
+        previous: wire.previous.map(parse).transpose()?,
+        routed: wire.routed.into_iter().map(parse).collect::<Result<_, _>>()?,
+        contacted: wire.contacted.into_iter().map(parse).collect::<Result<_, _>>()?,
+    })
+}
+
+pub(super) fn allocation(text: String) -> Result<Allocation, Error> {
+    Allocation::try_from(text).map_err(|_| Error::new("subnet", "is not a CIDR range"))
 }
 
 pub fn findings_to_wire(findings: &Findings) -> BTreeMap<String, String> {

@@ -1,6 +1,6 @@
 //! Protobuf conversions for assignments, routing tables and their deltas.
 
-use super::maintenance::{endpoints_from_wire, endpoints_to_wire};
+use super::maintenance::{allocation, endpoints_from_wire, endpoints_to_wire};
 use super::{Error, Within, list, name, narrow, node_id, required};
 use crate::v1;
 use nodectl_model::ids::{
@@ -268,6 +268,7 @@ impl From<&RoutingTable> for v1::RoutingTable {
             version: Some(table.version.into()),
             rules: table.rules.iter().map(Into::into).collect(),
             services: table.services.iter().map(service_to_wire).collect(),
+            subnet: table.subnet.into(),
             node_id: table.node.map(|node| node.to_string()).unwrap_or_default(),
             zone: table.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
             peers: peers_to_wire(&table.peers),
@@ -286,6 +287,7 @@ impl TryFrom<v1::RoutingTable> for RoutingTable {
             version: wire.version.unwrap_or_default().into(),
             rules: rules.within("rules")?,
             services: services.within("services")?,
+            subnet: allocation(wire.subnet)?,
             node,
             zone,
             peers: peers(wire.peers)?,
@@ -305,6 +307,7 @@ impl From<&TableDelta> for v1::TableDelta {
                 .map(|rules| v1::WireRules { rules: rules.iter().map(Into::into).collect() }),
             changed: delta.changed.iter().map(service_to_wire).collect(),
             removed: delta.removed.iter().map(Into::into).collect(),
+            subnet: delta.subnet.into(),
             node_id: delta.node.map(|node| node.to_string()).unwrap_or_default(),
             zone: delta.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
             peers: delta.peers.as_ref().map(|peers| v1::WirePeers { peers: peers_to_wire(peers) }),
@@ -330,6 +333,7 @@ impl TryFrom<v1::TableDelta> for TableDelta {
             rules: wire.rules.map(rules).transpose().within("rules")?,
             changed: changed.within("changed")?,
             removed: removed.within("removed")?,
+            subnet: allocation(wire.subnet)?,
             node,
             zone,
             peers: wire.peers.map(|wire| peers(wire.peers)).transpose()?,

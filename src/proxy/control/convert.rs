@@ -3,6 +3,7 @@
 use super::wire;
 use crate::Limits;
 use crate::by_release::ReleaseStats;
+use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::ids::{
     AppKey, AppName, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
     Zone,
@@ -28,6 +29,8 @@ pub enum Malformed {
     Address(String),
     #[error("{0} is not a valid port or app number")]
     Number(u32),
+    #[error("invalid subnet: {0}")]
+    Subnet(#[from] ipnet::AddrParseError),
     #[error("an id of {0} bytes, not 16")]
     Id(usize),
     #[error("invalid route options: {0}")]
@@ -172,15 +175,19 @@ fn zone_from_wire(zone: &str) -> Result<Option<Zone>, Malformed> {
 
 fn peer_to_wire((node, peer): (&NodeId, &Peer)) -> wire::Peer {
     let zone = peer.zone.as_str().to_owned();
-    wire::Peer { node: id_to_wire(node.0), hops: peer.hops.clone(), zone, up: peer.up }
+    wire::Peer {
+        node: id_to_wire(node.0),
+        hops: peer.hops.clone(),
+        zone,
+        up: peer.up,
+        subnet: peer.endpoints.subnet.into(),
+    }
 }
 
 fn peer_from_wire(peer: wire::Peer) -> Result<(NodeId, Peer), Malformed> {
     let node = NodeId(id_from_wire(&peer.node)?);
-    Ok((
-        node,
-        Peer { hops: peer.hops, zone: Zone::new(&peer.zone)?, up: peer.up, endpoints: Default::default() },
-    ))
+    let endpoints = Endpoints { subnet: peer.subnet.try_into()?, ..Endpoints::default() };
+    Ok((node, Peer { hops: peer.hops, zone: Zone::new(&peer.zone)?, up: peer.up, endpoints }))
 }
 
 fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
@@ -278,6 +285,7 @@ pub fn table_to_wire(table: &RoutingTable) -> wire::Table {
         rules: table.rules.iter().map(rule_to_wire).collect(),
         services: table.services.iter().map(service_to_wire).collect(),
         node: own_to_wire(table.node),
+        subnet: table.subnet.into(),
         zone: zone_to_wire(table.zone.as_ref()),
         peers: table.peers.iter().map(peer_to_wire).collect(),
         internal: table.internal.iter().map(internal_to_wire).collect(),
@@ -290,6 +298,7 @@ pub fn table_from_wire(table: wire::Table) -> Result<RoutingTable, Malformed> {
         rules: table.rules.into_iter().map(rule_from_wire).collect::<Result<_, _>>()?,
         services: table.services.into_iter().map(service_from_wire).collect::<Result<_, _>>()?,
         node: own_from_wire(&table.node)?,
+        subnet: table.subnet.try_into()?,
         zone: zone_from_wire(&table.zone)?,
         peers: table.peers.into_iter().map(peer_from_wire).collect::<Result<_, _>>()?,
         internal: internals_from_wire(table.internal)?,
@@ -307,6 +316,7 @@ pub fn delta_to_wire(delta: &TableDelta) -> wire::Delta {
         changed: delta.changed.iter().map(service_to_wire).collect(),
         removed: delta.removed.iter().map(key_to_wire).collect(),
         node: own_to_wire(delta.node),
+        subnet: delta.subnet.into(),
         zone: zone_to_wire(delta.zone.as_ref()),
         peers: delta
             .peers
@@ -334,6 +344,7 @@ pub fn delta_from_wire(delta: wire::Delta) -> Result<TableDelta, Malformed> {
         changed: delta.changed.into_iter().map(service_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?,
         removed: delta.removed.iter().map(key_from_wire).collect::<Result<_, _>>()?,
         node: own_from_wire(&delta.node)?,
+        subnet: delta.subnet.try_into()?,
         zone: zone_from_wire(&delta.zone)?,
         peers,
         internal_changed: internals_from_wire(delta.internal_changed)?,
@@ -459,6 +470,7 @@ mod tests {
             .into(),
             node: Some(NodeId(1)),
             zone: Some(zone),
+            subnet: String::from("10.209.128.0/22").try_into().unwrap(),
             peers: [(NodeId(5), peer)].into(),
             internal: [(key("a").app, internal)].into(),
         };

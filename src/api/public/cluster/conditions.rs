@@ -55,7 +55,7 @@ impl Api {
     pub(crate) async fn record_endpoints(&self, node: NodeId, endpoints: Endpoints) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
         let endpoints = endpoints.stored_at(state.feature_level);
-        if member(&state, node)?.health.endpoints != endpoints {
+        if !member(&state, node)?.health.endpoints.matches_report(&endpoints) {
             self.store
                 .propose("node", Action::Maintain(Maintenance::SetEndpoints { node, endpoints }))
                 .await?;

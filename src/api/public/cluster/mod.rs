@@ -15,3 +15,4 @@ mod records;
 pub(crate) mod simulate;
 mod staying;
 mod store_backup;
+mod subnets;

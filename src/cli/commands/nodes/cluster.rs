@@ -31,6 +31,9 @@ pub enum ClusterVerb {
     /// Show and remove stored records that cannot be read
     #[command(subcommand)]
     Record(super::records::RecordVerb),
+    /// Show the nodes' container subnets, and choose their ranges
+    #[command(subcommand)]
+    Subnet(super::subnets::SubnetVerb),
 }
 
 #[derive(Args, Debug)]

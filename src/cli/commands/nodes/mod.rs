@@ -24,6 +24,7 @@ pub(crate) mod rotate_keys;
 pub(crate) mod service;
 pub(crate) mod show;
 mod stranding;
+pub(crate) mod subnets;
 pub(crate) mod sudo;
 pub(crate) mod token;
 pub(crate) mod upgrade;

@@ -436,6 +436,7 @@ impl ClusterState {
         }
 
         self.forget_node(fx, &node, if leaving { "it left" } else { "it was removed" });
+        self.assign_subnets(fx);
         if node.raft_id.is_some() && self.servers().count() == 2 && self.feature_level >= LEVEL_5 {
             fx.event(
                 EventKind::NodeChanged,

@@ -197,6 +197,14 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                 joined_as_standby: cordoned,
                 outages: down_since.into_iter().collect(),
                 endpoints: nodectl_model::cluster::endpoints::Endpoints {
+                    networks: draining.then(|| nodectl_model::cluster::subnets::HostNetworks {
+                        local: "10.209.0.0/20".parse().unwrap(),
+                        is_configured: cordoned,
+                        previous: "10.209.128.0/22".parse().ok(),
+                        routed: ["10.0.0.0/24".parse().unwrap()].into(),
+                        contacted: ["10.1.0.0/16".parse().unwrap()].into(),
+                    }),
+                    subnet: String::from(if cordoned { "10.209.132.0/22" } else { "" }).try_into().unwrap(),
                     addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),
                     ipv6_addresses: draining.then_some(std::net::Ipv6Addr::LOCALHOST).into_iter().collect(),
                     listeners: cordoned.then(|| "0.0.0.0:80".parse().unwrap()).into_iter().collect(),

@@ -74,6 +74,9 @@ pub struct Peer {
     pub zone: String,
     #[prost(bool, tag = "4")]
     pub up: bool,
+    /// An `Allocation` as text.
+    #[prost(string, tag = "100")]
+    pub subnet: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -125,6 +128,9 @@ pub struct Table {
     pub peers: Vec<Peer>,
     #[prost(message, repeated, tag = "50")]
     pub internal: Vec<Internal>,
+    /// An `Allocation` as text.
+    #[prost(string, tag = "100")]
+    pub subnet: String,
 }
 
 /// The targets of an app's internal address.
@@ -200,6 +206,9 @@ pub struct Delta {
     pub changed: Vec<Service>,
     #[prost(message, repeated, tag = "5")]
     pub removed: Vec<Process>,
+    /// An `Allocation` as text.
+    #[prost(string, tag = "100")]
+    pub subnet: String,
     #[prost(bytes = "vec", tag = "6")]
     pub node: Vec<u8>,
     #[prost(string, tag = "7")]
