@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt};
 use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_proto::rpc::{self, Method};
-use nodectl_proto::v1;
+use nodectl_proto::{difference, v1};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -258,17 +258,19 @@ impl Feed {
     }
 
     async fn read_status(&self) -> Result<std::convert::Infallible, Status> {
-        let request = v1::StatusRequest { follow: true, stale: true, ..Default::default() };
+        let request =
+            v1::StatusRequest { follow: true, stale: true, changes_only: true, ..Default::default() };
         let mut replies = self.client.stream(rpc::apps::STATUS, request).await?.fuse();
-        while let Some(mut reply) = replies.next().await {
-            // Each reply is complete, so those that queued up on the connection can be skipped.
-            while reply.is_ok()
-                && let Some(Some(newer)) = replies.next().now_or_never()
-            {
-                reply = newer;
+        let mut previous: Option<Arc<v1::StatusReply>> = None;
+        while let Some(reply) = replies.next().await {
+            let mut status = difference::status::restore(previous.as_deref(), reply?)?;
+            // Of the replies that queued up on the connection, only the last is shown.
+            while let Some(Some(newer)) = replies.next().now_or_never() {
+                status = difference::status::restore(Some(&status), newer?)?;
             }
 
-            let status = Arc::new(reply?);
+            let status = Arc::new(status);
+            previous = Some(Arc::clone(&status));
             self.snapshot.send_modify(|it| {
                 (it.recorded, it.disconnected) = (Some(status), None);
                 it.derive_status();

@@ -4,6 +4,8 @@ mod app_state;
 pub mod backup;
 pub mod convert; // model values <-> messages
 #[doc(hidden)]
+pub mod difference;
+#[doc(hidden)]
 pub mod hash;
 #[doc(hidden)]
 pub mod levels;

@@ -173,7 +173,7 @@ pub fn troubled() -> StatusReply {
 }
 
 pub fn status_of(app: AppStatus) -> StatusReply {
-    StatusReply { apps: vec![app], nodes: vec![node()], index: 42, is_trial: false }
+    StatusReply { apps: vec![app], nodes: vec![node()], index: 42, ..Default::default() }
 }
 
 pub fn change(changed: bool) -> ChangeReply {

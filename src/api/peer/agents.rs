@@ -48,9 +48,11 @@ impl v1::agents_server::Agents for Api {
 
         // The certificate authenticates the caller, so its secrets can be sealed to the key it sent.
         let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
+        let takes_patches = request.get_ref().takes_patches;
         let edge = super::edge_feed::EdgeFeed::new(request.into_inner().certificates);
         let boxes = self.vault.clone().zip(key).map(|(vault, key)| projection::Boxes { vault, key, edge });
-        let parts = projection::stream(node, self.store.watch(), self.projections.clone(), boxes);
+        let parts =
+            projection::stream(node, self.store.watch(), self.projections.clone(), boxes, takes_patches);
         Ok(Response::new(self.until_stopped(parts)))
     }
 

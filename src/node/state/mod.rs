@@ -1,6 +1,7 @@
 //! Brings the cluster state to this node's agent and proxy: from Raft on a server, and from the projection
 //! stream on a worker. Start with `source.rs`.
 
+mod cache;
 mod certificates;
 pub(crate) mod proxy_progress;
 pub mod publish;

@@ -1,10 +1,10 @@
 //! A worker's connection to any server: receives its projection, caches it on disk for offline
 //! starts, and sends status reports and heartbeats.
 
+use super::cache::{CacheFile, Format};
 use super::certificates::CertificateFile;
 use crate::member::Cluster;
 use crate::member::identity::{SessionFiles, WithSession};
-use anyhow::Context;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_base::background::{Policy, Tasks};
@@ -21,14 +21,15 @@ use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
 use nodectl_proto::convert::maintenance::{endpoints_to_wire, findings_to_wire};
 use nodectl_proto::convert::routes as wire;
+use nodectl_proto::difference::projection::Baseline;
 use nodectl_proto::v1;
 use nodectl_proto::v1::agents_client::AgentsClient;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -52,7 +53,7 @@ pub struct WorkerState {
 pub struct Link {
     cluster: Cluster,
     held: watch::Sender<WorkerState>,
-    file: PathBuf,
+    cache: Mutex<CacheFile>,
     certificate_file: CertificateFile,
     key: NodeKey,
     /// Whether the servers have reported that this node was removed.
@@ -94,8 +95,8 @@ impl Link {
     /// The keyring could not be read, or the session file could not be written.
     pub fn open(cluster: Cluster, data: &Path, run_dir: &Path) -> anyhow::Result<Arc<Link>> {
         let key = NodeKey::from_bytes(&cluster.keyring.sealing_key()?);
-        let file = data.join("projection");
-        let held = match read(&file) {
+        let cache = CacheFile::new(data.join("projection"));
+        let held = match read(&cache) {
             Ok(held) => held,
             Err(error) => {
                 tracing::warn!("could not read the cached cluster state; fetching it again: {error:#}");
@@ -111,7 +112,7 @@ impl Link {
         Ok(Arc::new(Link {
             cluster,
             held,
-            file,
+            cache: Mutex::new(cache),
             certificate_file,
             key,
             removed,
@@ -319,6 +320,7 @@ impl Link {
                     table: None,
                     sealing_key: self.key.public().to_vec().into(),
                     certificates: Some(certificates.clone()),
+                    takes_patches: true,
                 };
                 async move {
                     client.project(request).await.inspect_err(|status| self.cluster.handle_refusal(status))
@@ -336,8 +338,9 @@ impl Link {
     }
 
     async fn receive(&self, mut parts: Streaming<v1::Projection>) -> anyhow::Result<Infallible> {
+        let mut baseline = Baseline::default();
         loop {
-            let part = match parts.message().await {
+            let mut part = match parts.message().await {
                 Ok(Some(part)) => part,
                 Ok(None) => anyhow::bail!("it ended"),
                 Err(status) => {
@@ -347,13 +350,15 @@ impl Link {
                     return Err(status.into());
                 }
             };
-            self.take(part)?;
+            let format = if part.patches.is_some() { Format::Journal } else { Format::Whole };
+            baseline.unpack(&mut part)?;
+            self.take(part, format)?;
         }
     }
 
     /// Applies a projection update. Fails if it is older than the current view, which means that the server
     /// is behind.
-    fn take(&self, part: v1::Projection) -> anyhow::Result<()> {
+    fn take(&self, part: v1::Projection, format: Format) -> anyhow::Result<()> {
         use v1::projection::Routes;
 
         let version: ViewVersion = part.version.unwrap_or_default().into();
@@ -368,6 +373,7 @@ impl Link {
         if let Some(list) = part.assignments {
             held.assignments = wire::assignments(list, version)?;
         }
+        let has_new_secrets = part.secrets.is_some() || part.edge.is_some();
         if let Some(secrets) = part.secrets {
             held.secrets = secrets;
         }
@@ -406,7 +412,12 @@ impl Link {
 
         let changed = *self.held.borrow() != held;
         if changed {
-            if let Err(error) = write(&self.file, &held) {
+            let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            // Withdrawn secrets must not stay on disk.
+            if has_new_secrets {
+                cache.discard_history();
+            }
+            if let Err(error) = cache.write(encode(&held), format) {
                 // The cache is needed only to start without a server.
                 tracing::warn!("could not cache the cluster state: {error:#}");
             }
@@ -520,10 +531,7 @@ impl Link {
     }
 }
 
-/// Writes the state to the cache file, prefixed with its hash.
-fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
-    use std::io::Write;
-
+fn encode(held: &WorkerState) -> Vec<u8> {
     let message = v1::Projection {
         version: Some(held.assignments.version.into()),
         assignments: Some((&held.assignments).into()),
@@ -532,29 +540,14 @@ fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
         secrets: Some(held.secrets.clone()),
         edge: Some(held.edge.clone()),
         certificate_changes: None,
+        patches: None,
     };
-    let body = message.encode_to_vec();
-
-    let temporary = file.with_extension("new");
-    let mut out = std::fs::File::create(&temporary)?;
-    out.write_all(blake3::hash(&body).as_bytes())?;
-    out.write_all(&body)?;
-
-    // Not synced: if a power cut loses the file, a server can resend the state.
-    std::fs::rename(&temporary, file)?;
-    Ok(())
+    message.encode_to_vec()
 }
 
-fn read(file: &Path) -> anyhow::Result<WorkerState> {
-    let bytes = match std::fs::read(file) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(WorkerState::default()),
-        Err(error) => return Err(error.into()),
-    };
-    let (hash, body) = bytes.split_at_checked(32).context("it is truncated")?;
-    anyhow::ensure!(blake3::hash(body).as_bytes() == hash, "it is damaged");
-
-    let message = v1::Projection::decode(body)?;
+fn read(cache: &CacheFile) -> anyhow::Result<WorkerState> {
+    let Some(bytes) = cache.read()? else { return Ok(WorkerState::default()) };
+    let message = v1::Projection::decode(&bytes[..])?;
     let version = message.version.unwrap_or_default().into();
     let assignments = wire::assignments(message.assignments.unwrap_or_default(), version)?;
     let table = match message.routes {
@@ -579,20 +572,21 @@ mod tests {
     fn worker_state_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
-        assert_eq!(read(&file).unwrap(), WorkerState::default());
+        let mut cache = CacheFile::new(file.clone());
+        assert_eq!(read(&cache).unwrap(), WorkerState::default());
 
         let mut held = WorkerState::default();
         held.assignments.version = ViewVersion { incarnation: 1, index: 9, own: 0 };
         held.table.version = held.assignments.version;
-        write(&file, &held).unwrap();
-        assert_eq!(read(&file).unwrap(), held);
+        cache.write(encode(&held), Format::Whole).unwrap();
+        assert_eq!(read(&cache).unwrap(), held);
 
         let mut bytes = std::fs::read(&file).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&file, &bytes).unwrap();
-        assert!(read(&file).is_err());
+        assert!(read(&cache).is_err());
 
         std::fs::write(&file, b"x").unwrap();
-        assert!(read(&file).is_err());
+        assert!(read(&cache).is_err());
     }
 }

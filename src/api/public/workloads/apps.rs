@@ -146,7 +146,13 @@ impl v1::apps_server::Apps for Api {
             return Ok(Response::new(self.until_stopped(futures_util::stream::iter([Ok(first)]))));
         }
 
-        let watch = StatusWatch { query, host: self.host.clone(), watch: self.store.watch(), last: None };
+        let watch = StatusWatch {
+            query,
+            host: self.host.clone(),
+            watch: self.store.watch(),
+            last: None,
+            changes_only: request.changes_only,
+        };
         Ok(Response::new(
             self.until_cut_off(request.stale, futures_util::stream::unfold(Some(watch), StatusWatch::step)),
         ))

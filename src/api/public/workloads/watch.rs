@@ -8,7 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
 use nodectl_model::manifest::volume_warnings;
 use nodectl_model::syntax::target::Target;
-use nodectl_proto::v1;
+use nodectl_proto::{difference, v1};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,6 +97,7 @@ pub(super) struct StatusWatch {
     pub host: Arc<dyn Host>,
     pub watch: Box<dyn Watch>,
     pub last: Option<v1::StatusReply>,
+    pub changes_only: bool,
 }
 
 impl StatusWatch {
@@ -113,7 +114,10 @@ impl StatusWatch {
 
             let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
             if !this.last.as_ref().is_some_and(same) {
-                this.last = Some(reply.clone());
+                let previous = this.last.replace(reply.clone());
+                if let Some(previous) = previous.filter(|_| this.changes_only) {
+                    difference::status::omit_unchanged(&previous, &mut reply);
+                }
                 return Some((Ok(reply), Some(this)));
             }
         }

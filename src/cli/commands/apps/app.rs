@@ -208,7 +208,7 @@ async fn watch_once(
     bar: &ProgressBar,
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
-    let message = StatusRequest { tenant: String::new(), target: app.to_owned(), follow: true, stale: false };
+    let message = StatusRequest { target: app.to_owned(), follow: true, ..StatusRequest::default() };
     let mut stream = client.apps().await?.status(message).await?.into_inner();
 
     // The last reported obstacles to the removal, such as a node that stays down.

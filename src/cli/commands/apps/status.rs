@@ -7,7 +7,7 @@ use crate::target::TargetArguments;
 use crate::views;
 use crate::{failure, target};
 use clap::Args;
-use nodectl_proto::v1;
+use nodectl_proto::{difference, v1};
 
 #[derive(Args, Debug)]
 pub struct StatusArguments {
@@ -42,6 +42,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
         tenant: String::new(),
         target: target.clone(),
         follow: args.watch,
+        changes_only: args.watch,
         stale: args.stale,
     };
     if args.all_contexts {
@@ -79,7 +80,7 @@ async fn watch_once(
 ) -> anyhow::Result<()> {
     let mut apps = client.apps().await?;
     let mut stream = apps.status(message.clone()).await?.into_inner();
-    let mut latest = None;
+    let mut latest: Option<v1::StatusReply> = None;
 
     // Ages advance even without changes, so redraw every second, but only on a terminal.
     let mut tick = tokio::time::interval(std::time::Duration::from_secs(1));
@@ -88,7 +89,7 @@ async fn watch_once(
             reply = stream.message() => match reply? {
                 Some(reply) => {
                     backoff.succeeded();
-                    latest = Some(reply);
+                    latest = Some(difference::status::restore(latest.as_ref(), reply)?);
                 }
                 None => return Ok(()),
             },

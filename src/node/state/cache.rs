@@ -1,0 +1,172 @@
+//! A worker's encoded projection on disk, so that it can start without a server.
+//!
+//! ```text
+//! whole:    hash, projection                    every version reads this
+//! journal:  MAGIC, then for each change: length, hash, patch
+//! ```
+//! The file is not synced: if a power cut loses it, a server resends the state.
+
+use anyhow::Context;
+use nodectl_proto::difference::patch;
+use nodectl_proto::v1;
+use prost::Message;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+const MAGIC: &[u8] = b"nodectl projection journal 1\n";
+/// Each entry costs a copy of the projection when the worker starts.
+const ENTRIES_MAX: usize = 500;
+/// The patches may take as much space as the projection, and this much more.
+const SLACK_BYTES: usize = 64 << 10;
+
+pub(super) struct CacheFile {
+    path: PathBuf,
+    /// `None` if the next change must rewrite the file.
+    journal: Option<Journal>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    Whole,
+    /// Needs feature level 6, below which the worker may be downgraded.
+    Journal,
+}
+
+/// The contents of a journal that this process has written.
+struct Journal {
+    projection: Vec<u8>,
+    entries: usize,
+    patch_bytes: usize,
+}
+
+impl CacheFile {
+    pub fn new(path: PathBuf) -> Self {
+        Self { path, journal: None }
+    }
+
+    /// Returns the stored projection, or `None` if there is no file.
+    pub fn read(&self) -> anyhow::Result<Option<Vec<u8>>> {
+        let bytes = match std::fs::read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        match bytes.strip_prefix(MAGIC) {
+            Some(entries) => replay(entries).map(Some),
+            None => Ok(Some(verify(&bytes)?.to_vec())),
+        }
+    }
+
+    /// Makes the next write remove all earlier projections from the file.
+    pub fn discard_history(&mut self) {
+        self.journal = None;
+    }
+
+    pub fn write(&mut self, projection: Vec<u8>, format: Format) -> io::Result<()> {
+        // A failure may leave half an entry, so only success puts the journal back.
+        let journal = self.journal.take().filter(Journal::has_capacity);
+        if format == Format::Whole {
+            return self.replace(&with_hash(&projection));
+        }
+
+        self.journal = Some(match journal {
+            Some(old) => {
+                let entry = encode_entry(&old.projection, &projection);
+                std::fs::OpenOptions::new().append(true).open(&self.path)?.write_all(&entry)?;
+                Journal { projection, entries: old.entries + 1, patch_bytes: old.patch_bytes + entry.len() }
+            }
+            None => {
+                self.replace(&[MAGIC, &encode_entry(&[], &projection)[..]].concat())?;
+                Journal { projection, entries: 1, patch_bytes: 0 }
+            }
+        });
+        Ok(())
+    }
+
+    fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.path.with_extension("new");
+        std::fs::write(&temporary, bytes)?;
+        std::fs::rename(&temporary, &self.path)
+    }
+}
+
+impl Journal {
+    fn has_capacity(&self) -> bool {
+        self.entries < ENTRIES_MAX && self.patch_bytes < self.projection.len() + SLACK_BYTES
+    }
+}
+
+fn encode_entry(old: &[u8], new: &[u8]) -> Vec<u8> {
+    let entry = with_hash(&patch::between(old, new).encode_to_vec());
+    [&(entry.len() as u32).to_le_bytes()[..], &entry[..]].concat()
+}
+
+/// Ignores an incomplete last entry, which a crash may leave. Other damage is an error, because the projection
+/// before it could be of any age.
+fn replay(mut entries: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let mut projection = Vec::new();
+    while let Some((length, rest)) = entries.split_first_chunk::<4>()
+        && let Some((entry, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+    {
+        projection = patch::apply(&projection, &v1::Patch::decode(verify(entry)?)?)?;
+        entries = rest;
+    }
+    anyhow::ensure!(!projection.is_empty(), "it is truncated");
+    Ok(projection)
+}
+
+fn with_hash(body: &[u8]) -> Vec<u8> {
+    [&blake3::hash(body).as_bytes()[..], body].concat()
+}
+
+fn verify(bytes: &[u8]) -> anyhow::Result<&[u8]> {
+    let (hash, body) = bytes.split_at_checked(32).context("it is truncated")?;
+    anyhow::ensure!(blake3::hash(body).as_bytes() == hash, "it is damaged");
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// About 50 kB, of which only the index changes.
+    fn projection(index: u64) -> Vec<u8> {
+        let edge = v1::SealedSecrets { ciphertext: vec![7; 50_000].into(), ..Default::default() };
+        let version = v1::ViewVersion { incarnation: 1, index };
+        v1::Projection { version: Some(version), edge: Some(edge), ..Default::default() }.encode_to_vec()
+    }
+
+    #[test]
+    fn change_appends_its_own_size_until_the_journal_is_full() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cache = CacheFile::new(dir.path().join("projection"));
+        let mut sizes = Vec::new();
+        for index in 0..510 {
+            cache.write(projection(index), Format::Journal).unwrap();
+            sizes.push(std::fs::metadata(&cache.path).unwrap().len());
+        }
+
+        assert!((1..100).contains(&(sizes[2] - sizes[1])), "{sizes:?}");
+        assert!(sizes[500] < 50_200, "{sizes:?}");
+        assert_eq!(cache.read().unwrap(), Some(projection(509)));
+    }
+
+    #[test]
+    fn torn_entry_is_ignored_and_other_damage_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cache = CacheFile::new(dir.path().join("projection"));
+        for index in 1..=3 {
+            cache.write(projection(index), Format::Journal).unwrap();
+        }
+        let mut bytes = std::fs::read(&cache.path).unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(&cache.path, bytes).unwrap();
+            cache.read()
+        };
+
+        assert_eq!(read(&bytes[..bytes.len() - 1]).unwrap(), Some(projection(2)));
+        assert_eq!(read(&bytes[..1000]).unwrap_err().to_string(), "it is truncated");
+        bytes[1000] ^= 1;
+        assert_eq!(read(&bytes).unwrap_err().to_string(), "it is damaged");
+    }
+}
