@@ -126,7 +126,7 @@ fn zero_terminated(value: &str) -> Vec<u8> {
 }
 
 /// The attributes in `bytes` as (type, value); stops at the first one that is cut short.
-fn parse(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub fn parse(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
         let length = usize::from(u16_at(rest, 0)?);

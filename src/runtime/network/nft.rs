@@ -7,8 +7,9 @@ mod batch;
 
 pub use batch::{Batch, Elements, Map};
 use std::io;
+use std::net::Ipv4Addr;
 
-use super::netlink::{APPEND, Attributes, CREATE, Message, Socket, find, text};
+use super::netlink::{self, APPEND, Attributes, CREATE, Message, Socket, find, text};
 use super::rule::Rule;
 
 const SUBSYSTEM: u16 = 10;
@@ -24,6 +25,7 @@ const GET_RULE: u16 = 7;
 const DELETE_RULES: u16 = 8;
 const NEW_SET: u16 = 9;
 const NEW_ELEMENTS: u16 = 12;
+const GET_ELEMENTS: u16 = 13;
 const DELETE_ELEMENTS: u16 = 14;
 pub const LIST_ELEMENT: u16 = 1;
 /// NFT_TABLE_F_OWNER, since Linux 5.12.
@@ -182,6 +184,19 @@ pub fn delete_element(
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
         other => other,
     }
+}
+
+/// The elements of a set of IPv4 addresses.
+pub fn addresses_in(
+    socket: &mut Socket,
+    family: Family,
+    table: &str,
+    set: &str,
+) -> io::Result<Vec<Ipv4Addr>> {
+    let found = socket.dump(message(family, GET_ELEMENTS, 0).string(1, table).string(2, set))?;
+    let lists = found.iter().filter_map(|payload| find(payload.get(4..)?, 3));
+    let keys = lists.flat_map(netlink::parse).filter_map(|(_, element)| find(find(element, 1)?, 1));
+    Ok(keys.filter_map(|key| key.first_chunk::<4>().copied()).map(Ipv4Addr::from).collect())
 }
 
 /// All base chains of all families and tables in this network namespace.

@@ -136,6 +136,13 @@ impl Rule {
         self.load_bytes(address.0, address.1, 4, REGISTER).in_set(set)
     }
 
+    /// Adds an IPv4 address to a dynamic set. A full set ends the rule.
+    pub fn add_address_to(self, address: (Layer, u32), set: &str) -> Rule {
+        const ADD: u32 = 0;
+        let update = Attributes::new().string(1, set).be32(3, ADD).be32(4, REGISTER);
+        self.load_bytes(address.0, address.1, 4, REGISTER).expression("dynset", update)
+    }
+
     /// (source address, destination address under `mask`, `mask`) is in the set.
     pub fn network_in_set(
         self,

@@ -3,6 +3,7 @@
 //! The table `steer` ends with the node process, so new connections then use the proxy. The table `keep` stays, so the
 //! kernel goes on translating the open connections, and the UDP of projects, which the proxy does not carry.
 
+use super::destinations::Destinations;
 use crate::network::Proto;
 use crate::network::conntrack::{self, RECEIVING};
 use crate::network::inside::{Namespace, write_setting};
@@ -38,6 +39,7 @@ pub struct Caller {
     namespace: Arc<Namespace>,
     /// Owns the table `steer`.
     socket: Socket,
+    destinations: Destinations,
     /// `None` until the container needs tables.
     written: Option<Steering>,
 }
@@ -45,7 +47,8 @@ pub struct Caller {
 impl Caller {
     pub fn open(address: Ipv4Addr, subnet: Subnet, namespace: Arc<Namespace>) -> io::Result<Caller> {
         let socket = within(&namespace, Socket::netfilter)?;
-        Ok(Caller { address, subnet, namespace, socket, written: None })
+        let destinations = Destinations::new(STEER, subnet);
+        Ok(Caller { address, subnet, namespace, socket, destinations, written: None })
     }
 
     /// Steers new connections, and then ends the open ones that `new` does not allow.
@@ -58,7 +61,8 @@ impl Caller {
         if self.written.as_ref().map_or(!needs_tables, |old| old == new) {
             return Ok(());
         }
-        if self.written.is_none() {
+        let is_first = self.written.is_none();
+        if is_first {
             self.create_tables()?;
         }
 
@@ -67,7 +71,10 @@ impl Caller {
         batch.update(SERVICES, &services(&old), &services(new));
         batch.update(AWAITED, &places(&old.awaited), &places(&new.awaited));
         batch.update(HELD_SERVICES, &places(&old.held), &places(&new.held));
-        batch.update(MEMBERS, &addresses(&old.members), &addresses(&new.members));
+        // This map has an entry for each neighbour, so only its changes are encoded.
+        let removed = changed(&old.members, &new.members);
+        let added = changed(&new.members, &old.members);
+        batch.update(MEMBERS, &addresses(&removed), &addresses(&added));
         batch.update(HELD, &absent(&old, Absence::Wait), &absent(new, Absence::Wait));
         batch.update(REFUSED, &absent(&old, Absence::Refuse), &absent(new, Absence::Refuse));
         batch.commit(&mut self.socket)?;
@@ -76,8 +83,7 @@ impl Caller {
         batch.update(DATAGRAMS, &addresses(&old.datagrams), &addresses(&new.datagrams));
         batch.commit(&mut self.socket)?;
 
-        let has_lost_paths = !old.callees.is_subset(&new.callees) || !new.deposed.is_subset(&old.deposed);
-        if has_lost_paths || old.members != new.members || old.datagrams != new.datagrams {
+        if is_first || self.destinations.may_include(&mut self.socket, &affected_addresses(&old, new))? {
             self.sweep(new)?;
         }
         Ok(())
@@ -93,7 +99,9 @@ impl Caller {
             }
 
             let mut diagnostics = Socket::diagnostics()?;
-            for flow in conntrack::list(&mut self.socket)? {
+            let flows = conntrack::list(&mut self.socket)?;
+            self.destinations.handle_listing(&flows);
+            for flow in flows {
                 let dialled = *flow.original.destination.ip();
                 let callee = *flow.reply.source.ip();
                 let is_tcp = flow.protocol == Proto::Tcp.number();
@@ -136,6 +144,7 @@ impl Caller {
 
         let mut steer = Batch::new(Family::Ipv4, STEER);
         steer.recreate_owned();
+        self.destinations.add_to(&mut steer);
         for map in [SERVICES, AWAITED, MEMBERS, HELD, HELD_SERVICES, REFUSED] {
             steer.add_map(map);
         }
@@ -159,6 +168,31 @@ impl Caller {
         });
         steer.commit(&mut self.socket)
     }
+}
+
+/// The addresses, before or after NAT, whose connections may have to end after this change.
+fn affected_addresses(old: &Steering, new: &Steering) -> BTreeSet<Ipv4Addr> {
+    let mut affected = &old.callees - &new.callees;
+    affected.extend(new.deposed.difference(&old.deposed).map(|(_, callee)| *callee));
+    for (old, new) in [(&old.members, &new.members), (&old.datagrams, &new.datagrams)] {
+        affected.extend(changed(old, new).into_keys());
+        affected.extend(changed(new, old).into_keys());
+    }
+    affected
+}
+
+/// The entries of `these` that `others` lacks.
+fn changed(
+    these: &BTreeMap<Ipv4Addr, Ipv4Addr>,
+    others: &BTreeMap<Ipv4Addr, Ipv4Addr>,
+) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
+    // Both are sorted, so one pass is enough.
+    let mut others = others.iter().peekable();
+    let missing = these.iter().filter(|entry| {
+        while others.next_if(|other| other.0 < entry.0).is_some() {}
+        others.next_if_eq(entry).is_none()
+    });
+    missing.map(|(from, to)| (*from, *to)).collect()
 }
 
 fn services(steering: &Steering) -> Elements {

@@ -7,6 +7,7 @@
 //! ```
 
 mod caller;
+mod destinations;
 mod switch;
 
 use super::conntrack::{self, LISTENING, Tuple};

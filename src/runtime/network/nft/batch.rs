@@ -73,6 +73,21 @@ impl Batch {
         self.messages.push(set);
     }
 
+    /// Adds a set that rules fill with up to `capacity` IPv4 addresses.
+    pub fn add_dynamic_set(&mut self, name: &str, capacity: u32) {
+        const IS_DYNAMIC: u32 = 0x20;
+        let id = self.messages.len() as u32;
+        let set = self
+            .message(NEW_SET, CREATE)
+            .string(2, name)
+            .attribute(3, &IS_DYNAMIC.to_be_bytes())
+            .attribute(4, &Map::ADDRESS.to_be_bytes())
+            .attribute(5, &4_u32.to_be_bytes())
+            .nested(9, Attributes::new().be32(1, capacity))
+            .attribute(10, &id.to_be_bytes());
+        self.messages.push(set);
+    }
+
     /// Replaces the elements `old` with `new`, leaving alone those in both.
     pub fn update(&mut self, map: Map, old: &Elements, new: &Elements) {
         for (kind, flags, these, others) in [(DELETE_ELEMENTS, 0, old, new), (NEW_ELEMENTS, CREATE, new, old)]

@@ -137,6 +137,42 @@ fn a_lost_role_and_a_revocation_reset_both_idle_ends() {
 }
 
 #[test]
+fn only_the_addresses_that_a_container_called_are_recorded() {
+    let Some((scene, server, _proxy)) = scene() else { return };
+    scene.steer(|steering| _ = steering.callees.insert(scene.address(2)));
+    assert_carries(&scene.call(SERVICE, &server));
+
+    let recorded = |container: usize| {
+        let list = || {
+            nft::addresses_in(
+                &mut netlink::Socket::netfilter()?,
+                nft::Family::Ipv4,
+                "nodectl_steer",
+                "destinations",
+            )
+        };
+        let mut addresses = scene.containers[container].0.run(list).unwrap();
+        addresses.sort_unstable();
+        addresses
+    };
+    assert_eq!(recorded(0), [scene.address(1), *SERVICE.ip()]);
+    assert!(recorded(1).is_empty());
+}
+
+#[test]
+fn a_later_revocation_resets_a_connection_of_the_previous_node_process() {
+    let Some((mut scene, server, _proxy)) = scene() else { return };
+    scene.steer(|_| {});
+    let open = scene.call(SERVICE, &server);
+
+    scene.network = Arc::new(scene.host.open("t"));
+    scene.steer(|_| {});
+    assert_carries(&open);
+    scene.set_paths(|_| {});
+    assert_reset(&open);
+}
+
+#[test]
 fn a_service_that_refuses_before_it_is_withdrawn_is_waited_for() {
     let Some((scene, server, proxy)) = scene() else { return };
     scene.steer(|_| {});
