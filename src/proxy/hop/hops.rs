@@ -1,6 +1,7 @@
 //! Per-worker hop state: this proxy's identity, its peers and their inbound connections.
 
 use super::identity::{Met, Tls};
+use super::interest::FEW_PEERS;
 use super::peer::Peer;
 use super::ping::monitored_peers;
 use crate::Limits;
@@ -25,6 +26,9 @@ const DISTRUST_GRACE: Duration = Duration::from_secs(5);
 /// than the descriptor limit.
 const MAX_CONNECTIONS: usize = 2048;
 
+/// A peer stays in use for this many ping intervals after its last request: 30 s, or 2 minutes with `wan` timing.
+const IDLE_PINGS: u32 = 120;
+
 #[derive(Debug, Default)]
 pub struct Hops {
     tls: RefCell<Option<Arc<Tls>>>,
@@ -36,6 +40,8 @@ pub struct Hops {
     /// Nodes that the pinger suspects, including any that the table does not list yet.
     suspects: RefCell<HashSet<NodeId>>,
     connections: RefCell<HashMap<u64, Connection>>,
+    /// Whether unused peers go without pings.
+    has_many_peers: Cell<bool>,
     handshakes: Cell<usize>,
     next: Cell<u64>,
 }
@@ -61,6 +67,7 @@ impl Hops {
         });
 
         let monitored = monitored_peers(table);
+        self.has_many_peers.set(monitored.len() > FEW_PEERS);
         for (node, listed) in &table.peers {
             let peer = peers.entry(*node).or_insert_with(|| {
                 let peer = Peer::new(*node);
@@ -94,6 +101,13 @@ impl Hops {
         }
         if let Some(peer) = self.peers.borrow().get(&node) {
             peer.set_suspected(suspected);
+        }
+    }
+
+    /// Handles another proxy's report that it suspects `node`.
+    pub(super) fn handle_report(&self, node: NodeId) {
+        if let Some(peer) = self.peers.borrow().get(&node) {
+            peer.interest.report(node);
         }
     }
 
@@ -138,8 +152,13 @@ impl Hops {
         }
     }
 
-    /// Gracefully closes connections whose certificates have expired.
-    pub fn sweep(&self) {
+    /// Gracefully closes connections whose certificates have expired, and those to unused peers.
+    pub fn sweep(&self, limits: &Limits) {
+        if self.has_many_peers.get() {
+            let idle_timeout = limits.ping_interval * IDLE_PINGS;
+            self.peers.borrow().values().for_each(|peer| peer.end_usage_after(idle_timeout));
+        }
+
         let tls = self.tls();
         self.peers.borrow().values().for_each(|peer| peer.sweep(tls.as_ref()));
         let connections = self.connections.borrow();

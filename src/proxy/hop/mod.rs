@@ -17,7 +17,8 @@
 //!
 //! An upgraded connection (WebSocket) travels as a request with an unbounded body (`raw.rs`). A connection to a
 //! TCP service gets a connection of its own (`dedicated.rs`), or else a stream (`bytes.rs`). `hops.rs` tracks known
-//! and connected peers, `ping.rs` detects peer failures for the whole process, and `identity.rs` authenticates peers.
+//! and connected peers, `ping.rs` detects peer failures for the whole process, `interest.rs` chooses the peers to
+//! ping, and `identity.rs` authenticates peers.
 
 mod bytes;
 mod dedicated;
@@ -26,6 +27,7 @@ mod frames;
 mod head;
 mod hops;
 mod identity;
+mod interest;
 mod peer;
 mod ping;
 mod raw;

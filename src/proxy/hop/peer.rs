@@ -5,6 +5,7 @@ use super::super::tick;
 use super::dedicated::Pool;
 use super::first_bytes::Heard;
 use super::identity::Tls;
+use super::interest::{Interest, Usage};
 use super::{HANDSHAKE_TIMEOUT, client_builder};
 use crate::http::body::Outgoing;
 use crate::http::window::GrowingWindows;
@@ -53,6 +54,10 @@ pub enum Unreachable {
 pub struct Peer {
     pub node: NodeId,
     pub round_trip: Arc<RoundTrip>,
+    pub(super) interest: Arc<Interest>,
+    /// Keeps the pings going. Set whenever a connection could take a request.
+    usage: RefCell<Option<Usage>>,
+    used_at_ms: Cell<u64>,
     addresses: RefCell<Vec<SocketAddr>>,
     zone: RefCell<Option<Zone>>,
     /// The number of successful probes.
@@ -113,6 +118,9 @@ impl Peer {
         Self {
             node,
             round_trip: RoundTrip::of(node),
+            interest: Interest::of(node),
+            usage: RefCell::default(),
+            used_at_ms: Cell::new(0),
             addresses: RefCell::default(),
             zone: RefCell::default(),
             probes: Cell::new(0),
@@ -219,9 +227,31 @@ impl Peer {
 
     /// Waits until the peer is suspected or down; returns at once if it already is.
     pub async fn until_suspected(&self) {
+        self.mark_used();
         let suspicion = self.suspicion.notified();
         if self.is_trusted() {
             suspicion.await;
+        }
+    }
+
+    fn mark_used(&self) {
+        self.used_at_ms.set(tick::now_ms());
+        self.usage.borrow_mut().get_or_insert_with(|| self.interest.begin_usage());
+    }
+
+    /// Gives up the pings and the connections of a peer that has had no request for `idle_timeout`.
+    pub(super) fn end_usage_after(&self, idle_timeout: Duration) {
+        if self.usage.borrow().is_none() {
+            return;
+        }
+
+        let has_streams = self.connections.borrow().iter().any(|connection| connection.streams.get() > 0);
+        if has_streams || self.connecting.try_lock().is_err() {
+            self.mark_used();
+        } else if tick::now_ms().saturating_sub(self.used_at_ms.get()) > idle_timeout.as_millis() as u64 {
+            tracing::debug!(node = %self.node, "closing the connections to an unused peer");
+            self.retire_connections();
+            self.usage.take();
         }
     }
 
@@ -266,6 +296,7 @@ impl Peer {
         tls: Option<&Arc<Tls>>,
         connect_timeout: Duration,
     ) -> Result<Stream, Unreachable> {
+        self.mark_used();
         if let Some(stream) = self.take(FEW_STREAMS) {
             return Ok(stream);
         }

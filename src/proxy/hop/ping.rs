@@ -1,10 +1,13 @@
 //! Fast failure detection for routing. The process (not each worker) keeps one connection to each peer that
-//! has backends in the table, and sends one HTTP/2 PING per interval. A timeout, refusal or reset marks the
+//! `interest.rs` chooses, and sends one HTTP/2 PING per interval. A timeout, refusal or reset marks the
 //! peer as suspected; the next response clears that. The decision is local to this proxy. `peer.rs` shows how
 //! workers use it.
+//!
+//! Any other peer with backends is pinged once, which measures its round trip, and again while it is suspected.
 
 use super::HANDSHAKE_TIMEOUT;
 use super::identity::Tls;
+use super::interest::{self, Demand, Interest};
 use crate::Limits;
 use crate::upstream::load::RoundTrip;
 use bytes::Bytes;
@@ -24,6 +27,9 @@ use tokio::task::AbortHandle;
 /// Minimum delay before reconnecting to an unreachable peer, however short the interval.
 const AGAIN: Duration = Duration::from_millis(200);
 
+/// An unused neighbour is pinged once in this many intervals, because no request waits for the verdict.
+const NEIGHBOUR_INTERVALS: u32 = 8;
+
 /// A node, and whether it is suspected.
 pub type Verdict = (NodeId, bool);
 
@@ -41,6 +47,7 @@ pub struct Pinger {
 #[derive(Debug)]
 struct PingTask {
     hops: Vec<String>,
+    interest: Arc<Interest>,
     task: AbortHandle,
 }
 
@@ -86,12 +93,14 @@ impl Pinger {
             keep
         });
 
-        for node in wanted {
+        for (node, role) in interest::roles(table.node, &wanted) {
             let Some(hops) = hops(&node) else { continue };
             if !self.watched.contains_key(&node) {
                 let task = tokio::spawn(self.watch(node, hops)).abort_handle();
-                self.watched.insert(node, PingTask { hops: hops.clone(), task });
+                self.watched
+                    .insert(node, PingTask { hops: hops.clone(), interest: Interest::of(node), task });
             }
+            self.watched[&node].interest.set_role(role);
         }
     }
 
@@ -102,6 +111,7 @@ impl Pinger {
             interval: self.interval,
             ping_timeout: self.ping_timeout,
             round_trip: RoundTrip::of(node),
+            interest: Interest::of(node),
             suspected: false,
             verdicts: self.verdicts.clone(),
         };
@@ -129,8 +139,17 @@ struct PeerMonitor {
     interval: Duration,
     ping_timeout: Duration,
     round_trip: Arc<RoundTrip>,
+    interest: Arc<Interest>,
     suspected: bool,
     verdicts: mpsc::UnboundedSender<Verdict>,
+}
+
+/// The reason that the pings on one connection ended.
+enum End {
+    Lost,
+    /// The peer's credentials expired, or ours changed.
+    Renewal,
+    Unneeded,
 }
 
 impl PeerMonitor {
@@ -143,9 +162,13 @@ impl PeerMonitor {
             match self.meet(&current).await {
                 Ok(session) => {
                     self.find(false);
-                    if self.keep(session, &mut tls).await {
-                        // The peer's credentials expired or ours changed: reconnect with the new ones.
-                        continue;
+                    match self.keep(session, &mut tls).await {
+                        End::Lost => self.interest.report(self.node),
+                        End::Renewal => continue,
+                        End::Unneeded => match self.wait_until_needed().await {
+                            Ok(()) => continue,
+                            Err(error) => tracing::debug!(node = %self.node, %error, "confirmed a report"),
+                        },
                     }
                 }
                 Err(error) => tracing::debug!(node = %self.node, %error, "a peer can't be reached"),
@@ -184,7 +207,7 @@ impl PeerMonitor {
                     let _ = ended.send(());
                 });
                 let mut session =
-                    Session { ping, end, until: met.until, task: task.abort_handle(), _requests: requests };
+                    Session { ping, end, until: met.until, task: task.abort_handle(), requests };
                 session.ping(&self.round_trip).await?;
 
                 Ok(session)
@@ -200,28 +223,70 @@ impl PeerMonitor {
         Err(error)
     }
 
-    /// Pings until the peer stops responding (`false`) or credentials expire or change (`true`).
-    async fn keep(&self, mut session: Session, tls: &mut watch::Receiver<Option<Arc<Tls>>>) -> bool {
+    /// Pings the peer, and passes on reports if it is a neighbour.
+    async fn keep(&self, mut session: Session, tls: &mut watch::Receiver<Option<Arc<Tls>>>) -> End {
+        let mut demands = self.interest.demand.subscribe();
+        let mut reports = interest::subscribe_to_reports();
         loop {
+            let demand = *demands.borrow_and_update();
+            if !demand.needs_pings() {
+                return End::Unneeded;
+            }
+
+            let intervals = if demand.is_in_use() { 1 } else { NEIGHBOUR_INTERVALS };
             tokio::select! {
-                () = clock::tick(self.interval) => {}
-                _ = &mut session.end => return false,
-                changed = tls.changed() => return changed.is_ok(),
+                () = clock::tick(self.interval * intervals) => {}
+                _ = demands.changed() => {}
+                () = self.interest.reported.notified() => {}
+                report = reports.recv() => {
+                    if let Ok(suspect) = report && demand.is_neighbour() {
+                        session.report(suspect);
+                    }
+                    continue;
+                }
+                _ = &mut session.end => return End::Lost,
+                changed = tls.changed() => return if changed.is_ok() { End::Renewal } else { End::Lost },
             }
 
             // Also returns at once if the connection closes.
             let answered = tokio::time::timeout(self.ping_timeout, session.ping(&self.round_trip)).await;
             if !matches!(answered, Ok(Ok(()))) {
-                return false;
+                return End::Lost;
             }
             if session.until <= clock::now() {
-                return true;
+                return End::Renewal;
             }
         }
     }
+
+    /// Waits until the peer needs pings. Fails if a report of its failure turns out to be true.
+    async fn wait_until_needed(&self) -> io::Result<()> {
+        let mut demands = self.interest.demand.subscribe();
+        let mut needed = std::pin::pin!(async { demands.wait_for(Demand::needs_pings).await.is_ok() });
+        loop {
+            tokio::select! {
+                _ = &mut needed => return Ok(()),
+                () = self.interest.reported.notified() => self.check_port().await?,
+            }
+        }
+    }
+
+    /// Connects without TLS. A peer may be reported because it is overloaded, and a handshake from every node
+    /// would add to that.
+    async fn check_port(&self) -> io::Result<()> {
+        let mut error = io::Error::from(io::ErrorKind::TimedOut);
+        for address in &self.addresses {
+            match tokio::time::timeout(self.ping_timeout, TcpStream::connect(address)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(refusal)) => error = refusal,
+                Err(_) => {}
+            }
+        }
+        Err(error)
+    }
 }
 
-/// A connection used only for pings.
+/// A connection used only for pings and reports.
 struct Session {
     ping: h2::PingPong,
     /// Resolves when the connection has ended.
@@ -229,10 +294,20 @@ struct Session {
     until: Timestamp,
     task: AbortHandle,
     /// Dropping this closes the connection.
-    _requests: h2::client::SendRequest<Bytes>,
+    requests: h2::client::SendRequest<Bytes>,
 }
 
 impl Session {
+    /// Tells the peer that `suspect` may have failed. A lost report is not repeated.
+    fn report(&self, suspect: NodeId) {
+        let requests = self.requests.clone();
+        let Ok(request) = interest::report_request(suspect) else { return };
+        tokio::spawn(tokio::time::timeout(HANDSHAKE_TIMEOUT, async move {
+            let (response, _) = requests.ready().await?.send_request(request, true)?;
+            response.await.map(drop)
+        }));
+    }
+
     async fn ping(&mut self, round_trip: &RoundTrip) -> io::Result<()> {
         let sent_at = Instant::now();
         self.ping.ping(h2::Ping::opaque()).await.map_err(io::Error::other)?;

@@ -6,7 +6,7 @@ use super::head::{self, Word};
 use super::hops::{self, Handshake, PeerRegistration};
 use super::identity::{Met, Tls, is_dedicated};
 use super::raw::{Raw, carry};
-use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, server_builder};
+use super::{HANDSHAKE_TIMEOUT, bytes, dedicated, interest, server_builder};
 use crate::http::body::{Active, Download, Reply, Source, Upload};
 use crate::http::connection;
 use crate::http::guard::Watched;
@@ -152,6 +152,10 @@ async fn handle(
     let requested = match head::accept(&mut parts) {
         Ok(requested) => requested,
         Err(reason) => {
+            if let Some(suspect) = interest::reported_node(&parts.headers) {
+                worker.hops.handle_report(suspect);
+                return Ok(Response::new(Reply::Page { page: None, _active: active }));
+            }
             tracing::debug!(why = reason, "refused a hop");
             return Ok(speak(&worker, Word::Malformed, active));
         }

@@ -21,7 +21,8 @@ const ENDLESS_US: u64 = 100;
 /// A new sample has one part in this many of a moving average, as in TCP (RFC 6298).
 const SMOOTHING: u64 = 8;
 
-type Registry<K, V> = Mutex<BTreeMap<K, Weak<V>>>;
+/// Values that the threads of this process share by key.
+pub type Registry<K, V> = Mutex<BTreeMap<K, Weak<V>>>;
 
 static LOADS: Registry<Key, Load> = Mutex::new(BTreeMap::new());
 static ROUND_TRIPS: Registry<NodeId, RoundTrip> = Mutex::new(BTreeMap::new());
@@ -140,7 +141,7 @@ fn smooth(average: u64, sample: u64) -> u64 {
     if average == 0 { sample } else { (average * (SMOOTHING - 1) + sample) / SMOOTHING }
 }
 
-fn find_or_insert<K: Ord, V: Default>(registry: &Registry<K, V>, key: K) -> Arc<V> {
+pub fn find_or_insert<K: Ord, V: Default>(registry: &Registry<K, V>, key: K) -> Arc<V> {
     let mut entries = registry.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(found) = entries.get(&key).and_then(Weak::upgrade) {
         return found;

@@ -114,7 +114,7 @@ impl Worker {
         }
 
         self.backends.borrow().values().for_each(|backend| backend.sweep());
-        self.hops.sweep();
+        self.hops.sweep(self.limits());
         self.poll_queues();
     }
 

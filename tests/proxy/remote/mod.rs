@@ -4,6 +4,7 @@ mod hop_faults;
 pub(super) mod hop_gates;
 mod hop_identity;
 mod hops;
+mod many_peers;
 mod slow_links;
 mod tcp_hops;
 mod windows;
