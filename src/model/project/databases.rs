@@ -43,7 +43,13 @@ pub(super) fn route_by_role(
 
     // Both names use one port, so the second needs an address of its own.
     if let Some(index) = (0..SLOTS_MAX).find(|index| !slots.contains_key(index)) {
-        let named = NamedSlot { process: standby, slot: SERVICE_SLOT, is_wanted: false, instance: None };
+        let named = NamedSlot {
+            process: standby,
+            slot: SERVICE_SLOT,
+            is_wanted: false,
+            instance: None,
+            address: None,
+        };
         Arc::make_mut(slots).insert(index, named);
     }
 }

@@ -10,6 +10,7 @@ use crate::state::ClusterState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 /// Slots in the order in which they get an index: the lowest numbers of every process first.
@@ -36,6 +37,7 @@ fn occupied(state: &ClusterState, app: &App) -> Slots {
             slot: instance.slot,
             is_wanted: false,
             instance: Some((instance.id, instance.node)),
+            address: container_address(instance),
         });
         named.is_wanted |= instance.desired == Desired::Run;
     }
@@ -43,11 +45,19 @@ fn occupied(state: &ClusterState, app: &App) -> Slots {
     slots
 }
 
+fn container_address(instance: &Instance) -> Option<Ipv4Addr> {
+    let IpAddr::V4(address) = instance.observed.address?.ip() else { return None };
+    has_container(instance).then_some(address)
+}
+
+fn has_container(instance: &Instance) -> bool {
+    matches!(instance.observed.phase, Phase::Starting | Phase::Running | Phase::Stopping)
+}
+
 /// Ranks the instances that share a slot. A replacement takes the name when it starts, not when it is ready,
 /// because it may need its peers to become ready.
 fn precedence(instance: &Instance) -> impl Ord + use<> {
-    let has_started = matches!(instance.observed.phase, Phase::Starting | Phase::Running | Phase::Stopping);
-    (has_started, instance.desired == Desired::Run, instance.id)
+    (has_container(instance), instance.desired == Desired::Run, instance.id)
 }
 
 /// Fills each process up to its count with the lowest free slots, as the scheduler will.
@@ -63,7 +73,13 @@ fn add_vacant(slots: &mut Slots, state: &ClusterState, app: &App) {
             if wanted >= count as usize {
                 break;
             }
-            let vacant = || NamedSlot { process: process.clone(), slot, is_wanted: false, instance: None };
+            let vacant = || NamedSlot {
+                process: process.clone(),
+                slot,
+                is_wanted: false,
+                instance: None,
+                address: None,
+            };
             let named = slots.entry((slot, process.clone())).or_insert_with(vacant);
             wanted += usize::from(!named.is_wanted);
             named.is_wanted = true;
@@ -104,7 +120,13 @@ mod tests {
         for (process, count) in counts {
             let process = ProcessName::new(process).unwrap();
             for slot in 1..=*count {
-                let named = NamedSlot { process: process.clone(), slot, is_wanted: true, instance: None };
+                let named = NamedSlot {
+                    process: process.clone(),
+                    slot,
+                    is_wanted: true,
+                    instance: None,
+                    address: None,
+                };
                 slots.insert((slot, process.clone()), named);
             }
         }
@@ -123,7 +145,13 @@ mod tests {
     #[test]
     fn no_slot_gets_the_reserved_index() {
         let process = ProcessName::new("web").unwrap();
-        let named = |slot| NamedSlot { process: process.clone(), slot, is_wanted: true, instance: None };
+        let named = |slot| NamedSlot {
+            process: process.clone(),
+            slot,
+            is_wanted: true,
+            instance: None,
+            address: None,
+        };
         let slots: Slots = (1..=2048).map(|slot| ((slot, process.clone()), named(slot))).collect();
 
         let indexed = assign_indexes(slots, Some(SERVICE_INDEX));

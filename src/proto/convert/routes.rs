@@ -204,6 +204,7 @@ fn slot_to_wire((index, named): (&u16, &NamedSlot)) -> v1::WireSlot {
         process: named.process.to_string(),
         slot: named.slot,
         wanted: named.is_wanted,
+        address: named.address.map(u32::from),
         instance: named.instance.map_or(0, |(instance, _)| instance.0),
         node_id: named.instance.map(|(_, node)| node.to_string()),
     }
@@ -215,6 +216,7 @@ fn slot(wire: v1::WireSlot) -> Result<(u16, NamedSlot), Error> {
         process: name(ProcessName::new(&wire.process), "process")?,
         slot: wire.slot,
         is_wanted: wire.wanted,
+        address: wire.address.map(Into::into),
         instance: node.map(|node| (InstanceId(wire.instance), node)),
     };
     Ok((narrow(wire.index, "index")?, named))

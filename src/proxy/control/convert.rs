@@ -92,6 +92,7 @@ fn slot_to_wire((index, named): (&u16, &NamedSlot)) -> wire::Slot {
         process: named.process.to_string(),
         slot: named.slot,
         wanted: named.is_wanted,
+        address: named.address.map(u32::from),
         instance: named.instance.map_or(0, |(instance, _)| instance.0),
         node: own_to_wire(named.instance.map(|(_, node)| node)),
     }
@@ -102,6 +103,7 @@ fn slot_from_wire(wire: &wire::Slot) -> Result<(u16, NamedSlot), Malformed> {
         process: ProcessName::new(&wire.process)?,
         slot: wire.slot,
         is_wanted: wire.wanted,
+        address: wire.address.map(Into::into),
         instance: own_from_wire(&wire.node)?.map(|node| (InstanceId(wire.instance), node)),
     };
     Ok((u16::try_from(wire.index).map_err(|_| Malformed::Number(wire.index))?, named))
@@ -426,7 +428,13 @@ mod tests {
 
         let web = key("a").process;
         let callers = CallerPolicy { declared_only: true, allowed: ["billing/api".parse().unwrap()].into() };
-        let named = |slot, instance| NamedSlot { process: web.clone(), slot, is_wanted: true, instance };
+        let named = |slot, instance| NamedSlot {
+            process: web.clone(),
+            slot,
+            is_wanted: true,
+            instance,
+            address: Some([10, 0, 0, 2].into()),
+        };
         let slots = Arc::new([(9, named(1, Some((InstanceId(3), NodeId(5))))), (10, named(2, None))].into());
         let internal = Internal {
             number: 7,

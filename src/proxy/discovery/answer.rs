@@ -1,23 +1,30 @@
 //! Decides how to answer one DNS query. Pure.
 //!
-//! Responses are built from the query's own bytes, which preserves its letter case (0x20 encoding). They hold
-//! only a few records, so names are not compressed. Queries that RFC 1035 lets a server reject get an error
+//! Responses are built from the query's own bytes, which preserves its letter case (0x20 encoding). Only a
+//! list of instances needs name compression. Queries that RFC 1035 lets a server reject get an error
 //! (FORMERR, NOTIMP, REFUSED). Only input that may itself be a response is dropped silently, so that two
 //! servers cannot loop forever.
 
 use super::names::{Found, Names, zone_of};
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
-use domain::base::message_builder::{AnswerBuilder, AuthorityBuilder};
+use domain::base::message_builder::{AnswerBuilder, AuthorityBuilder, StaticCompressor};
 use domain::base::name::ToLabelIter;
+use domain::base::wire::Composer;
 use domain::base::{CharStr, Message, MessageBuilder, Name, Serial, Ttl};
 use domain::rdata::{A, Hinfo, Ns, Ptr, Soa, Srv};
 use nodectl_model::routes::internal::DOMAIN;
 use nodectl_model::routes::policy::Caller;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// Short, because an app's address never changes but its name can pass to another app at any time.
 const TTL: Ttl = Ttl::from_secs(5);
 /// Short, because a missing app may be deployed at any time (RFC 2308 §5).
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
+/// Instances come and go with every deploy.
+const LIST_TTL: Ttl = Ttl::from_secs(1);
+/// An A record whose name is a pointer.
+const ADDRESS_RECORD_BYTES: usize = 16;
+const OPT_RECORD_BYTES: usize = 11;
 /// From DNS Flag Day 2020: fits any path without fragmentation.
 const UDP_BYTES: u16 = 1232;
 /// RFC 1035 §4.2.1.
@@ -35,12 +42,18 @@ pub enum Verdict {
 
 /// Decides on one query. `names` is `None` before the first table, and `caller` for an unknown source.
 /// `stream` is true for TCP.
-pub fn answer(names: Option<&Names>, caller: Option<&Caller>, query: &[u8], stream: bool) -> Verdict {
+pub fn answer(
+    names: Option<&Names>,
+    caller: Option<&Caller>,
+    from: IpAddr,
+    query: &[u8],
+    stream: bool,
+) -> Verdict {
     let Ok(message) = Message::from_octets(query) else { return Verdict::Silence };
     if message.header().qr() {
         return Verdict::Silence;
     }
-    match judge(names, caller, &message, stream) {
+    match judge(names, caller, from, &message, stream) {
         Ok(verdict) => verdict,
         Err(rcode) => Verdict::Answer(refuse(&message, rcode)),
     }
@@ -49,6 +62,7 @@ pub fn answer(names: Option<&Names>, caller: Option<&Caller>, query: &[u8], stre
 fn judge(
     names: Option<&Names>,
     caller: Option<&Caller>,
+    from: IpAddr,
     message: &Message<&[u8]>,
     stream: bool,
 ) -> Result<Verdict, Rcode> {
@@ -81,9 +95,10 @@ fn judge(
     }
 
     let empty = Names::default();
-    let Some(found) = names.unwrap_or(&empty).find(caller, &labels) else { return Ok(Verdict::Forward) };
-    if names.is_none() {
-        return Err(Rcode::SERVFAIL);
+    let Some(mut found) = names.unwrap_or(&empty).find(caller, &labels) else { return Ok(Verdict::Forward) };
+    let Some(names) = names else { return Err(Rcode::SERVFAIL) };
+    if let (Found::Addresses(addresses), Some(caller), IpAddr::V4(from)) = (&mut found, caller, from) {
+        names.correct_own_address(addresses, caller, from);
     }
 
     let max_bytes = match (&edns, stream) {
@@ -91,7 +106,12 @@ fn judge(
         (Some(edns), _) => usize::from(edns.size.min(UDP_BYTES)).max(PLAIN_UDP_BYTES),
         (None, _) => PLAIN_UDP_BYTES,
     };
-    let built = build(message, question.qname(), kind, &found, &zone_of(&labels), edns.is_some());
+    let built = match &found {
+        Found::Addresses(addresses) if kind == Rtype::A && !addresses.is_empty() => {
+            build_list(message, question.qname(), addresses, max_bytes, edns.is_some())
+        }
+        _ => build(message, question.qname(), kind, &found, &zone_of(&labels), edns.is_some()),
+    };
     let built = built.map_err(|_| Rcode::SERVFAIL)?;
     if built.len() <= max_bytes {
         return Ok(Verdict::Answer(built));
@@ -125,7 +145,7 @@ fn edns(message: &Message<&[u8]>) -> Result<Option<Edns>, Rcode> {
     Ok(edns)
 }
 
-type Built = Result<Vec<u8>, Box<dyn std::error::Error>>;
+type Built<T = Vec<u8>> = Result<T, Box<dyn std::error::Error>>;
 
 fn build(
     message: &Message<&[u8]>,
@@ -167,13 +187,37 @@ fn build(
     finish(authority, edns, OptRcode::from(rcode))
 }
 
+/// A truncated list keeps the addresses that fit, because musl before 1.2.4 does not retry over TCP. The query's id
+/// chooses the first address, so that clients do not all take the same one.
+fn build_list(
+    message: &Message<&[u8]>,
+    name: impl domain::base::ToName + Copy,
+    addresses: &[Ipv4Addr],
+    max_bytes: usize,
+    edns: bool,
+) -> Built {
+    let builder = MessageBuilder::from_target(StaticCompressor::new(Vec::<u8>::new()))?;
+    let mut response = builder.start_answer(message, Rcode::NOERROR)?;
+    let capacity =
+        max_bytes.saturating_sub(response.as_slice().len() + OPT_RECORD_BYTES) / ADDRESS_RECORD_BYTES;
+    response.header_mut().set_aa(true);
+    response.header_mut().set_ra(true);
+    response.header_mut().set_tc(addresses.len() > capacity);
+
+    let (last, first) = addresses.split_at(usize::from(message.header().id()) % addresses.len());
+    for address in first.iter().chain(last).take(capacity) {
+        response.push((name, LIST_TTL, A::new(*address)))?;
+    }
+    Ok(finish(response.authority(), edns, OptRcode::NOERROR)?.into_target())
+}
+
 fn soa() -> Result<Soa<Name<Vec<u8>>>, Box<dyn std::error::Error>> {
     let (server, mailbox) = ("dns.internal.".parse()?, "nobody.invalid.".parse()?);
     let hour = Ttl::from_secs(3600);
     Ok(Soa::new(server, mailbox, Serial(1), hour, hour, hour, NEGATIVE_TTL))
 }
 
-fn finish(authority: AuthorityBuilder<Vec<u8>>, edns: bool, rcode: OptRcode) -> Built {
+fn finish<T: Composer>(authority: AuthorityBuilder<T>, edns: bool, rcode: OptRcode) -> Built<T> {
     let mut additional = authority.additional();
     if edns {
         additional.opt(|opt| {

@@ -1,7 +1,33 @@
-//! Lookup of single instances, by their full name or by their container's host name. Pure.
+//! Lookup of instances: one by its full name or its container's host name, or all of a process. Pure.
 
+use ipnet::Ipv4Net;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::instances::{NamedSlots, SERVICE_SLOT, address_of};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+
+/// The label in place of a slot's number that stands for every instance.
+pub const ALL: &str = "all";
+
+/// The container addresses that this node's containers can connect to.
+#[derive(Debug, Default)]
+pub struct Reach {
+    own_node: Option<NodeId>,
+    subnets: BTreeMap<NodeId, Ipv4Net>,
+}
+
+impl Reach {
+    pub fn of(table: &RoutingTable) -> Self {
+        let subnets =
+            table.peers.iter().filter_map(|(id, peer)| Some((*id, peer.endpoints.subnet.network()?)));
+        Self { own_node: table.node, subnets: subnets.collect() }
+    }
+
+    fn includes(&self, node: NodeId, address: Ipv4Addr) -> bool {
+        self.own_node == Some(node) || self.subnets.get(&node).is_some_and(|subnet| subnet.contains(&address))
+    }
+}
 
 /// The instances of one app.
 #[derive(Debug)]
@@ -20,6 +46,26 @@ impl Instances {
     /// The address of a whole process, if it has one of its own.
     pub fn service_address(&self, process: &str) -> Option<Ipv4Addr> {
         self.slot_address(process, SERVICE_SLOT)
+    }
+
+    /// One address for each placed instance of a process, ready or not. It is the container's own, by which a member
+    /// of a cluster recognizes itself, or else that of its slot.
+    pub fn all(&self, process: &str, reach: &Reach) -> Vec<Ipv4Addr> {
+        let wanted =
+            self.slots.iter().filter(|(_, named)| named.is_wanted && named.process.as_str() == process);
+        let addresses = wanted.filter_map(|(index, named)| {
+            let (_, node) = named.instance?;
+            let own = named.address.filter(|address| reach.includes(node, *address));
+            Some(own.unwrap_or_else(|| address_of(self.app_number, *index)))
+        });
+        addresses.collect()
+    }
+
+    /// The address under which [`Self::all`] lists an instance of this node.
+    pub fn local_address(&self, instance: InstanceId) -> Option<Ipv4Addr> {
+        let (index, named) =
+            self.slots.iter().find(|(_, it)| it.instance.is_some_and(|(id, _)| id == instance))?;
+        Some(named.address.unwrap_or_else(|| address_of(self.app_number, *index)))
     }
 
     fn slot_address(&self, process: &str, number: u32) -> Option<Ipv4Addr> {
@@ -46,7 +92,6 @@ mod tests {
     use super::super::names::{Found, Names};
     use super::*;
     use nodectl_model::ids::{AppKey, AppName, ProcessName};
-    use nodectl_model::routes::RoutingTable;
     use nodectl_model::routes::instances::NamedSlot;
     use nodectl_model::routes::internal::{self, Internal};
     use nodectl_model::routes::policy::{Caller, Source};
@@ -56,10 +101,16 @@ mod tests {
     fn names() -> Names {
         let mut table = RoutingTable::default();
         for (number, (app, process)) in
-            (1..).zip([("db", "web"), ("a-b", "c"), ("a", "b-c"), ("x", "y"), ("x-y-2", "web")])
+            (1_u16..).zip([("db", "web"), ("a-b", "c"), ("a", "b-c"), ("x", "y"), ("x-y-2", "web")])
         {
             let process = ProcessName::new(process).unwrap();
-            let named = NamedSlot { process, slot: 2, is_wanted: true, instance: None };
+            let named = NamedSlot {
+                process,
+                slot: 2,
+                is_wanted: true,
+                instance: Some((InstanceId(number.into()), NodeId(1))),
+                address: None,
+            };
             let mut internal =
                 Internal { number, slots: Arc::new([(5, named)].into()), ..Internal::default() };
             internal.callers.allowed.insert("store/shop".parse().unwrap());
@@ -68,6 +119,39 @@ mod tests {
             table.internal.insert(AppKey { tenant, app: AppName::new(app).unwrap() }, internal);
         }
         Names::of(&table)
+    }
+
+    #[test]
+    fn a_member_finds_its_own_address_before_the_table_has_it() {
+        let Source { tenant, app } = "billing/db".parse().unwrap();
+        let caller = Caller { app, instance: Some(InstanceId(1)), ..Caller::of_tenant(tenant) };
+        let mut addresses = [address_of(1, 4), address_of(1, 5)];
+        names().correct_own_address(&mut addresses, &caller, Ipv4Addr::new(10, 1, 0, 2));
+        assert_eq!(format!("{addresses:?}"), "[248.0.8.4, 10.1.0.2]");
+    }
+
+    #[test]
+    fn the_list_has_a_usable_address_for_each_placed_instance() {
+        let subnets = [(NodeId(2), "10.1.4.0/22".parse().unwrap())].into();
+        let reach = Reach { own_node: Some(NodeId(1)), subnets };
+        for (name, node, address, is_wanted, expected) in [
+            ("local", Some(1), Some([10, 209, 0, 2]), true, "[10.209.0.2]"),
+            ("remote", Some(2), Some([10, 1, 4, 2]), true, "[10.1.4.2]"),
+            ("older than its node's subnet", Some(2), Some([10, 209, 0, 2]), true, "[248.0.8.5]"),
+            ("not started", Some(2), None, true, "[248.0.8.5]"),
+            ("not placed", None, None, true, "[]"),
+            ("scaled away", Some(2), Some([10, 1, 4, 2]), false, "[]"),
+        ] {
+            let named = NamedSlot {
+                process: ProcessName::new("web").unwrap(),
+                slot: 1,
+                is_wanted,
+                instance: node.map(|id| (InstanceId(1), NodeId(id))),
+                address: address.map(|octets: [u8; 4]| octets.into()),
+            };
+            let instances = Instances { app_number: 1, slots: Arc::new([(5, named)].into()) };
+            assert_eq!(format!("{:?}", instances.all("web", &reach)), expected, "{name}");
+        }
     }
 
     #[test]
@@ -81,6 +165,10 @@ mod tests {
             ("billing/db", "02.web.db", Found::Nothing),
             ("billing/db", "2.api.db", Found::Nothing),
             ("billing/db", "db-web-3", Found::Nothing),
+            ("billing/db", "all.web.db", Found::Addresses(vec![address_of(1, 5)])),
+            ("billing/db", "all.api.db", Found::Nothing),
+            ("store/shop", "all.web.db.billing.tenant", Found::Addresses(vec![address_of(1, 5)])),
+            ("store/cart", "all.web.db.billing.tenant", Found::Nothing),
             // An ambiguous host name belongs to the caller's own app, or else to none.
             ("billing/a-b", "a-b-c-2", instance(2)),
             ("billing/a", "a-b-c-2", instance(3)),

@@ -6,7 +6,7 @@
 //!                                    │           └──────── not ours ► upstream.rs: the host's servers
 //!                                    └ UDP, and tcp.rs
 //! ```
-//! Answers never go stale: a name resolves to the app's address, which does not change, and the proxy picks
+//! An app's name never goes stale: it resolves to the app's address, which does not change, and the proxy picks
 //! an instance for each connection. The decisions are pure, in `names.rs` and `answer.rs`. This module does
 //! not know which addresses it listens on or how packets reach them.
 

@@ -2,7 +2,7 @@
 //!
 //! An app of another tenant has a name only for callers that it allows or that depend on it.
 
-use super::instances::{Instances, split_host_name};
+use super::instances::{ALL, Instances, Reach, split_host_name};
 use super::projects::Projects;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
@@ -17,6 +17,7 @@ pub struct Names {
     apps: BTreeMap<AppKey, App>,
     by_number: BTreeMap<u16, AppKey>,
     projects: Projects,
+    reach: Reach,
     /// Stands in for an unknown source while all apps are in the default tenant.
     unknown: Option<Caller>,
 }
@@ -40,6 +41,8 @@ pub enum Found {
     /// `internal.` itself, or the apps' addresses' reverse zone.
     Apex,
     Address(Ipv4Addr),
+    /// The instances of a process.
+    Addresses(Vec<Ipv4Addr>),
     Service {
         port: u16,
         target: String,
@@ -50,7 +53,8 @@ pub enum Found {
 impl Names {
     pub fn of(table: &RoutingTable) -> Self {
         let unknown = (!table.has_tenants()).then(|| Caller::of_tenant(TenantName::default_tenant()));
-        let mut names = Self { unknown, projects: Projects::of(table), ..Self::default() };
+        let mut names =
+            Self { unknown, projects: Projects::of(table), reach: Reach::of(table), ..Self::default() };
         for (key, internal) in &table.internal {
             let app = App {
                 address: internal.address(),
@@ -102,7 +106,7 @@ impl Names {
             [below @ .., app] => (below, *app, None),
         };
         match caller.and_then(|caller| self.visible_app(caller, tenant, app)) {
-            Some((app, host)) => Some(app.find(below, host).unwrap_or(Found::Nothing)),
+            Some((app, host)) => Some(app.find(below, host, &self.reach).unwrap_or(Found::Nothing)),
             None if below.is_empty() => {
                 let address = caller.and_then(|caller| self.host_name_address(caller, tenant, app));
                 Some(address.map_or(Found::Nothing, Found::Address))
@@ -111,6 +115,17 @@ impl Names {
             // `internal` stays ours: an upstream denial would be cached long after the app is deployed.
             None if tenant.is_none() => None,
             None => Some(Found::Nothing),
+        }
+    }
+
+    /// Lists the caller under the address that it asks `from`. A member looks for its peers before the table has its
+    /// address, and would take itself for one of them.
+    pub fn correct_own_address(&self, addresses: &mut [Ipv4Addr], caller: &Caller, from: Ipv4Addr) {
+        let Some((app, instance)) = caller.app.clone().zip(caller.instance) else { return };
+        let app = self.apps.get(&AppKey { tenant: caller.tenant.clone(), app });
+        let listed = app.and_then(|app| app.instances.local_address(instance));
+        if let Some(own) = addresses.iter_mut().find(|address| Some(**address) == listed) {
+            *own = from;
         }
     }
 
@@ -167,7 +182,7 @@ impl Names {
 
 impl App {
     /// Looks up the labels before the app's own name, which is `host`.
-    fn find(&self, labels: &[&str], host: String) -> Option<Found> {
+    fn find(&self, labels: &[&str], host: String, reach: &Reach) -> Option<Found> {
         match labels {
             [] => Some(Found::Address(self.address)),
             ["_tcp"] => Some(Found::Empty),
@@ -179,6 +194,10 @@ impl App {
             [service, "_tcp"] => {
                 let port = (*self.processes.get(service.strip_prefix('_')?)?)?;
                 Some(Found::Service { port, target: host })
+            }
+            [ALL, process] => {
+                let exists = self.instances.has_process(process) || self.processes.contains_key(*process);
+                exists.then(|| Found::Addresses(self.instances.all(process, reach)))
             }
             [slot, process] => self.instances.address(process, slot).map(Found::Address),
             _ => None,

@@ -138,7 +138,7 @@ impl Resolver {
     pub fn judge(&self, from: IpAddr, query: &[u8], stream: bool) -> Verdict {
         let names = self.names.borrow().clone();
         let caller = self.callers.borrow().get(&from).cloned();
-        answer::answer(names.as_deref(), caller.as_deref(), query, stream)
+        answer::answer(names.as_deref(), caller.as_deref(), from, query, stream)
     }
 
     /// Returns the response of the host's name servers, or SERVFAIL if there is none.

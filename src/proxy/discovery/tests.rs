@@ -42,7 +42,7 @@ mod support {
 
     /// The verdict for a source that is not a known container.
     pub fn answer(names: Option<&Names>, query: &[u8], stream: bool) -> Verdict {
-        crate::discovery::answer::answer(names, None, query, stream)
+        crate::discovery::answer::answer(names, None, [10, 209, 0, 9].into(), query, stream)
     }
 
     pub fn build_query(name: &str, kind: Rtype) -> Vec<u8> {
@@ -84,6 +84,35 @@ fn internal_names_resolve_to_app_addresses() {
         assert!(response.header().aa() && response.header().qr(), "{name}");
         assert_eq!(first(&response).trim_end_matches('.'), expected, "{name}");
         assert_eq!(response.header().id(), 4711);
+    }
+}
+
+#[test]
+fn a_long_list_of_instances_is_truncated_over_udp_and_complete_over_tcp() {
+    use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
+    use nodectl_model::routes::instances::NamedSlot;
+
+    let named = |index: u16| NamedSlot {
+        process: ProcessName::new("web").unwrap(),
+        slot: u32::from(index) + 1,
+        is_wanted: true,
+        instance: Some((InstanceId(index.into()), NodeId(1))),
+        address: None,
+    };
+    let mut table = table();
+    let key = table.internal.keys().find(|key| key.app.as_str() == "shop").unwrap().clone();
+    let slots = (0..2048).map(|index| (index, named(index))).collect();
+    table.internal.get_mut(&key).unwrap().slots = std::sync::Arc::new(slots);
+
+    let query = build_query("ALL.web.shop.internal.", Rtype::A);
+    for (is_tcp, expected) in [(false, (true, 28)), (true, (false, 2048))] {
+        let Verdict::Answer(bytes) = answer(Some(&Names::of(&table)), &query, is_tcp) else {
+            panic!("no answer")
+        };
+        let response = Message::from_octets(bytes).unwrap();
+        let records = response.answer().unwrap().limit_to::<A>();
+        let addresses: std::collections::BTreeSet<_> = records.map(|it| it.unwrap().data().addr()).collect();
+        assert_eq!((response.header().tc(), addresses.len()), expected);
     }
 }
 

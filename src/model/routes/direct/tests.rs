@@ -39,7 +39,7 @@ fn backend(instance: u64, place: BackendLocation) -> Backend {
 impl Node {
     fn new() -> Self {
         let instance = Some((InstanceId(7), NodeId(1)));
-        let slot = NamedSlot { process: process(), slot: 1, is_wanted: true, instance };
+        let slot = NamedSlot { process: process(), slot: 1, is_wanted: true, instance, address: None };
         let project = AppName::new("shop").unwrap();
         let app = Internal {
             number: 1,

@@ -172,6 +172,8 @@ pub struct Slot {
     /// 16 bytes; empty until an instance is placed.
     #[prost(bytes = "vec", tag = "6")]
     pub node: Vec<u8>,
+    #[prost(fixed32, optional, tag = "105")]
+    pub address: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
