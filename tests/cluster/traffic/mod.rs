@@ -6,4 +6,5 @@ mod dns;
 pub(super) mod https;
 mod names;
 mod on_demand;
+mod paths;
 mod routing;
