@@ -36,7 +36,13 @@ impl Vault {
                 .settings_under(CHALLENGES)
                 .filter_map(|(_, setting)| setting.readable(&ACME_CHALLENGE))
                 .collect(),
-            tcp: state.apps.keys().flat_map(|app| state.public_ports(app)).collect(),
+            // The last entry for a port wins.
+            tcp: state
+                .apps
+                .keys()
+                .chain(state.apps.keys().filter(|app| state.serves_public_ports(app)))
+                .flat_map(|app| state.public_ports(app))
+                .collect(),
             trusted_proxies: trusted.map(str::to_owned).collect(),
             proxy_protocol: IngressOption::ProxyProtocol.get(state) == Some("on"),
             is_draining: is_draining(state, node),

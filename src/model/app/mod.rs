@@ -173,6 +173,11 @@ pub struct AppSpec {
 }
 
 impl AppSpec {
+    /// The release's `image`, or the one that it was rebuilt from. A rebuild on a newer stack brings no new code.
+    pub(crate) fn source_image<'a>(&'a self, image: &'a Digest) -> &'a Digest {
+        self.provenance.as_ref().and_then(|it| it.rebuilt_from.as_ref()).unwrap_or(image)
+    }
+
     /// The process that runs once, before anything else of the release does.
     pub fn release_command(&self) -> Option<(&ProcessName, &ProcessSpec)> {
         self.processes.iter().find(|(_, process)| process.once)

@@ -66,6 +66,7 @@ pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> boo
         || crate::sign_in::edge::differs(old, new, node)
         || differing(&old.apps, &new.apps).any(|(app, _)| {
             old.public_ports(app) != new.public_ports(app)
+                || old.serves_public_ports(app) != new.serves_public_ports(app)
                 || old.has_on_demand_route(app) != new.has_on_demand_route(app)
                 || old.acme_hosts_of(app) != new.acme_hosts_of(app)
         })
@@ -219,9 +220,9 @@ impl ClusterState {
     pub(super) fn check_ingress(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let others = || self.live_specs().filter(|(other, _)| *other != key);
         for (kind, port) in claimed_ports(spec) {
-            if let Some((other, _)) =
-                others().find(|(_, spec)| claimed_ports(spec).any(|it| it == (kind, port)))
-            {
+            let has_port = |spec: &AppSpec| claimed_ports(spec).any(|it| it == (kind, port));
+            let is_rival = |other: &AppKey| !self.may_share_port(key, spec, other, has_port);
+            if let Some((other, _)) = others().find(|(other, spec)| has_port(spec) && is_rival(other)) {
                 let owner =
                     if other.tenant == key.tenant { format!("app {other}") } else { "another tenant".into() };
                 return Err(Rejection::Conflict(format!(
@@ -279,7 +280,7 @@ fn root_hosts(spec: &AppSpec) -> impl Iterator<Item = &str> {
 }
 
 /// Each public port, with its kind as messages name it.
-fn claimed_ports(spec: &AppSpec) -> impl Iterator<Item = (&'static str, u16)> {
+pub(crate) fn claimed_ports(spec: &AppSpec) -> impl Iterator<Item = (&'static str, u16)> {
     let tcp = spec.tcp.iter().filter_map(|tcp| Some(("port", tcp.public_port?)));
     let udp = spec.processes.values().flat_map(|process| process.container.public_udp.keys());
     tcp.chain(udp.map(|port| ("UDP port", *port)))

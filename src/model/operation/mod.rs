@@ -193,12 +193,17 @@ impl Operation {
     }
 
     pub fn conflicts_with(&self, other: &Operation) -> bool {
-        // The last step of a project's copy starts a rollout.
+        // The last step of a project's copy starts a rollout, and the first step of a deploy a backup.
         let is_own_rollout = matches!(
             (&self.plan, self.step(), &other.plan),
             (Plan::ProjectData(_), Some(Step::DeployServices), Plan::ProjectRollout(_))
         );
-        self.tenant == other.tenant && !is_own_rollout && self.plan.conflicts_with(&other.plan)
+        let is_own_backup = self.step() == Some(Step::BackUpProject)
+            && matches!(&other.plan, Plan::ProjectData(plan) if !plan.is_restore);
+        self.tenant == other.tenant
+            && !is_own_rollout
+            && !is_own_backup
+            && self.plan.conflicts_with(&other.plan)
     }
 
     /// Whether `rights` suffice to start it.

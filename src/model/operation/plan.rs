@@ -325,7 +325,7 @@ impl Plan {
             Plan::DatabaseReplacement(upgrade) => vec![&upgrade.source, &upgrade.target],
             Plan::DatabasePassword(password) => vec![&password.database],
             Plan::ProjectData(plan) => plan.services.values().chain(&plan.removed).collect(),
-            Plan::ProjectRollout(project) => project.services.iter().map(|service| &service.app).collect(),
+            Plan::ProjectRollout(project) => project.apps(),
             Plan::VolumeMove(plan) => plan.apps.iter().collect(),
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => Vec::new(),
         }

@@ -3,7 +3,7 @@
 
 use crate::ids::AppName;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A plain `depends_on` waits for the start, and then at most this long for readiness. Many services crash if
@@ -17,6 +17,40 @@ pub struct ProjectRollout {
     pub services: Vec<Service>,
     /// It ends once the last rollouts have started.
     pub detaches: bool,
+    /// `None` if the client takes the steps around the rollouts, as it does below level 6.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deploy: Option<Box<Deploy>>,
+}
+
+/// The steps before and after the rollouts. The secrets and the record are in the encrypted input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deploy {
+    /// The log index at which the client began to plan and build.
+    pub began_at_index: u64,
+    /// The apps as of that index.
+    pub seen: BTreeMap<AppName, Seen>,
+    pub backup: Option<Backup>,
+    pub stages_secrets: bool,
+    /// False if the author has a role only for single apps, and so for neither the record nor other secrets.
+    pub has_record: bool,
+    /// The apps to remove at the end.
+    pub orphans: Vec<AppName>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seen {
+    /// The app's latest deployment; 0 if it did not exist.
+    pub deployment: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_stopped: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Backup {
+    /// It never stops the project, and its failure is only a warning.
+    Optional,
+    Required,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +139,12 @@ impl Service {
 }
 
 impl ProjectRollout {
+    /// The apps of its services, and those that it removes.
+    pub fn apps(&self) -> Vec<&AppName> {
+        let orphans = self.deploy.iter().flat_map(|deploy| &deploy.orphans);
+        self.services.iter().map(|service| &service.app).chain(orphans).collect()
+    }
+
     pub(super) fn skip_pending(&mut self) {
         for service in self.services.iter_mut().filter(|service| service.state == State::Pending) {
             service.state = State::Skipped;

@@ -28,6 +28,12 @@ pub enum Step {
     /// Gives a database's apps its present URL.
     RollOutApps,
 
+    BackUpProject,
+    StageSecrets,
+    RestoreSecrets,
+    CommitRecord,
+    Prune,
+
     DeployServices,
     StopServices,
     BackUpVolumes,

@@ -50,7 +50,8 @@ impl Action {
         match self {
             Action::Deploy { app, image, spec, .. } => {
                 let base = state.app(app).and_then(|app| state.base_release(app));
-                let is_edit = base.is_some_and(|base| base.image == *image)
+                let is_edit = base
+                    .is_some_and(|base| base.spec.source_image(&base.image) == spec.source_image(image))
                     && spec.basis.as_ref().is_some_and(|it| !it.is_manifest && it.rollback_to.is_none());
                 of_app(app, if is_edit { Aspect::Settings } else { Aspect::Code })
             }

@@ -1,12 +1,13 @@
 //! Moves a route between two apps of a tenant without a gap.
 //!
 //! The app that takes the route is deployed first, and names the giver in `takes_routes_from`. Both then
-//! have the route, and one of them serves it, until the giver's next release drops it.
+//! have the route, and one of them serves it, until the giver's next release drops it. Public ports move in the same way.
 
 use crate::ClusterState;
 use crate::app::{App, AppSpec, RouteSpec};
-use crate::cluster::features::LEVEL_3;
+use crate::cluster::features::{LEVEL_3, LEVEL_6};
 use crate::ids::AppKey;
+use crate::ingress::claimed_ports;
 use crate::ingress::on_demand::takes_any_name;
 
 impl ClusterState {
@@ -19,6 +20,43 @@ impl ClusterState {
 
         let wanted = || taker_spec.routes.iter().filter(|route| is_exclusive(taker, route));
         wanted().any(|route| self.has_route(app, route)) && !wanted().any(|route| contains(giver_spec, route))
+    }
+
+    /// Like [`Self::is_route_handover`], for a public port that moves within a project.
+    #[doc(hidden)]
+    pub fn is_port_handover(&self, giver: (&AppKey, &AppSpec), taker: &AppSpec) -> bool {
+        let (giver, giver_spec) = giver;
+        let project = |spec: &AppSpec| spec.network.project.as_ref().map(|it| it.name.clone());
+        let overlaps =
+            |spec: &AppSpec| claimed_ports(spec).any(|port| claimed_ports(taker).any(|it| it == port));
+
+        self.feature_level >= LEVEL_6
+            && project(taker).is_some()
+            && project(taker) == project(giver_spec)
+            && !overlaps(giver_spec)
+            && self.app(giver).is_some_and(|app| self.current_releases(app).any(|it| overlaps(&it.spec)))
+    }
+
+    /// Whether the app takes a port from `other`, or an unfinished handover has left it with both.
+    pub(crate) fn may_share_port(
+        &self,
+        key: &AppKey,
+        spec: &AppSpec,
+        other: &AppKey,
+        has_port: impl Fn(&AppSpec) -> bool,
+    ) -> bool {
+        let is_kept =
+            self.app(key).is_some_and(|app| self.current_releases(app).any(|it| has_port(&it.spec)));
+        self.feature_level >= LEVEL_6
+            && other.tenant == key.tenant
+            && (is_kept || spec.takes_routes_from.contains(&other.app))
+    }
+
+    /// Whether the app has public TCP ports and can answer on them. During a handover, such an app gets the connections.
+    #[doc(hidden)]
+    pub fn serves_public_ports(&self, key: &AppKey) -> bool {
+        self.app(key).is_some_and(|app| app.serving.is_some() && !app.stopped)
+            && !self.public_ports(key).is_empty()
     }
 
     /// Whether a handover left the route with this app, perhaps beside another. If the giver's deploy

@@ -88,6 +88,7 @@ fn read_plan(tenant: &TenantName, request: &v1::ProjectRolloutRequest) -> Result
         name: target::app_name(&request.project)?.to_string(),
         services,
         detaches: request.detach,
+        deploy: None,
     })
 }
 

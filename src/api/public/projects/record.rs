@@ -49,6 +49,7 @@ impl v1::project_records_server::ProjectRecords for Api {
             variables: record.variables.into_keys().collect(),
             overrides,
             problem,
+            ..Default::default()
         }))
     }
 }

@@ -148,6 +148,7 @@ async fn submit(
         services,
         detach,
         is_from_record,
+        deploy: None,
     };
     operation::if_supported(ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await)
 }

@@ -196,7 +196,7 @@ fn for_comparison(app: &AppName, spec: &AppSpec) -> Keyed {
     Keyed::new(app, spec, true)
 }
 
-fn revert(mut manifest: Keyed, edits: &[Edit]) -> Keyed {
+pub(super) fn revert(mut manifest: Keyed, edits: &[Edit]) -> Keyed {
     for edit in edits.iter().filter(|edit| !edit.is_image() && !edit.is_adopted()) {
         manifest.put(&edit.path, edit.original.as_deref());
     }

@@ -4,6 +4,8 @@
 mod domains;
 mod keyed;
 pub mod merge;
+#[doc(hidden)]
+pub mod patch;
 mod path;
 
 pub use domains::{add_host, check_host, remove_host};

@@ -279,13 +279,21 @@ fn rollout_yields_to_a_hotfix_a_stop_or_a_removal_but_not_to_a_new_variable() {
         first_deployment: None,
         error: String::new(),
     };
-    let rollout = ProjectRollout { name: "shop".into(), services: vec![service], detaches: false };
+    let mut rebuild = deploy("web", "b", basis.clone().map(|basis| Basis { keeps_stopped: true, ..basis }));
+    if let Action::Deploy { spec, .. } = &mut rebuild {
+        let rebuilt_from = state.releases_of(&key("web")).next().map(|release| release.image.clone());
+        Arc::make_mut(spec).provenance =
+            Some(Arc::new(nodectl_model::stack::Provenance { rebuilt_from, ..Default::default() }));
+    }
+    let rollout =
+        ProjectRollout { name: "shop".into(), services: vec![service], detaches: false, deploy: None };
 
     for (commands, expected) in [
         (vec![deploy("web", "b", basis.clone())], true),
         (vec![set_stopped(true)], true),
         (vec![Action::RemoveApp { app: key("web"), volumes: false }], true),
         (vec![set_stopped(true), set_stopped(false)], false),
+        (vec![rebuild], false),
         (vec![deploy("web", "a", basis)], false),
     ] {
         let mut world = full_node(Extent::Count);
