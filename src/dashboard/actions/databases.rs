@@ -246,7 +246,8 @@ async fn replace(
     let engine = if is_valkey { Engine::Valkey } else { Engine::Postgres };
     let variable =
         if request.variable.is_empty() { engine.variable() } else { request.variable.as_str() }.to_owned();
-    let held = v1::DatabaseAttachment { app: request.app.clone(), variable: variable.clone() };
+    let held =
+        v1::DatabaseAttachment { app: request.app.clone(), variable: variable.clone(), is_explicit: true };
     let request = v1::AttachDatabaseRequest { variable, ..request };
     let Some(old) = databases.iter().find(|it| it.name != request.name && it.attachments.contains(&held))
     else {

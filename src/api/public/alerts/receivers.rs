@@ -53,21 +53,29 @@ impl Api {
         &self,
         request: v1::SetAlertReceiverRequest,
     ) -> Result<v1::AlertReceiver, Fault> {
+        let (write, view) = Self::receiver_write(&self.view(false).await?.state, request)?;
+        self.write_settings(vec![write]).await?;
+        Ok(view)
+    }
+
+    /// Validates a receiver, and returns its write and its description.
+    pub(crate) fn receiver_write(
+        state: &ClusterState,
+        request: v1::SetAlertReceiverRequest,
+    ) -> Result<(SettingWrite, v1::AlertReceiver), Fault> {
         let (name, written) = (Name::resolve(&request.name)?, request.name.clone());
         AppName::new(&name.short)
             .map_err(|error| Fault::Invalid(NameError { kind: "receiver", ..error }.to_string()))?;
 
         let (receiver, endpoint) = parse(request).map_err(Fault::Invalid)?;
-        let state = self.view(false).await?.state;
-        check_room(&Records::of(&state), &name)?;
+        check_room(&Records::of(state), &name)?;
         if name.tenant.is_some() {
-            check_destination(&state, &receiver, &endpoint)?;
+            check_destination(state, &receiver, &endpoint)?;
         }
 
         let write =
             SettingWrite::json(receiver_key(&name.qualified()), &receiver).with_secret(endpoint.to_secret());
-        self.write_settings(vec![write]).await?;
-        Ok(to_wire(&written, &receiver))
+        Ok((write, to_wire(&written, &receiver)))
     }
 
     /// All receivers for an administrator, and those of the current tenant for an owner.
@@ -205,5 +213,13 @@ fn to_wire(name: &str, receiver: &Receiver) -> v1::AlertReceiver {
         interval_ms: receiver.interval_ms,
         to: receiver.to.clone(),
         error: String::new(),
+        from: receiver.from.clone(),
+        tls: String::from(match receiver.tls {
+            None => "",
+            Some(SmtpTls::Starttls) => "starttls",
+            Some(SmtpTls::Tls) => "tls",
+            Some(SmtpTls::Plain) => "none",
+        }),
+        ca_pem: receiver.ca_pem.clone(),
     }
 }

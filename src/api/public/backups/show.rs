@@ -21,6 +21,8 @@ pub(super) fn store(store: &Store) -> v1::BackupStoreView {
         endpoint: store.endpoint.clone(),
         region: store.region.clone(),
         has_ca: !store.ca_pem.is_empty(),
+        ca_pem: store.ca_pem.clone(),
+        path_style: store.path_style,
         is_on: store.is_on,
         schedule: store.schedule.clone(),
         retention_ms: store.retention_ms,

@@ -1,8 +1,9 @@
 //! Creates a database: its record, its passwords and its app, in one command.
 
 use super::release::{self, EngineImage};
+use super::{database_name, parse_engine};
 use crate::public::workloads::capacity;
-use crate::{Api, Fault, StoreError};
+use crate::{Api, Fault, StoreError, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
@@ -97,6 +98,24 @@ impl Api {
         })
     }
 
+    /// The command that would create the database, for a simulation. It pulls the image, and does not authorize.
+    pub(crate) async fn plan_creation(
+        &self,
+        state: &ClusterState,
+        new: &NewDatabase,
+    ) -> Result<Action, Fault> {
+        let members = new.check(state)?;
+        let (image, _pins) = Box::pin(self.image_for_data(new)).await?;
+        let id = format!("{:032x}", clock::random_u128());
+        let database =
+            Database::new(new.key.clone(), id, new.engine, image.version.major, members, new.origin.clone());
+
+        let action = self.creation(state, &database, new.size(), members, &image, None)?;
+        capacity::check_capacity(state, &new.key, &action, "`nodectl node ls` shows the free capacity")
+            .await?;
+        Ok(action)
+    }
+
     fn creation(
         &self,
         state: &ClusterState,
@@ -136,6 +155,19 @@ impl Api {
 }
 
 impl NewDatabase {
+    pub(crate) fn of_request(request: v1::CreateDatabaseRequest) -> Result<Self, Fault> {
+        Ok(Self {
+            key: AppKey { tenant: tenant(&request.tenant)?, app: database_name(&request.name)? },
+            engine: parse_engine(&request.engine)?,
+            members: request.members,
+            image: Some(request.image).filter(|image| !image.is_empty()),
+            memory_bytes: request.memory_bytes,
+            cpu_milli: request.cpu_milli,
+            origin: if request.reuse_volumes { Origin::Volumes } else { Origin::Empty },
+            like: None,
+        })
+    }
+
     /// Returns the number of members.
     fn check(&self, state: &ClusterState) -> Result<u32, Fault> {
         state.refuse_in_trial("databases")?;

@@ -29,7 +29,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, Command, Reply};
-use nodectl_model::database::{Change, Database, Engine, Origin};
+use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
@@ -42,17 +42,7 @@ impl v1::databases_server::Databases for Api {
         &self,
         request: Request<v1::CreateDatabaseRequest>,
     ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
-        let request = request.into_inner();
-        let new = NewDatabase {
-            key: AppKey { tenant: tenant(&request.tenant)?, app: database_name(&request.name)? },
-            engine: parse_engine(&request.engine)?,
-            members: request.members,
-            image: Some(request.image).filter(|image| !image.is_empty()),
-            memory_bytes: request.memory_bytes,
-            cpu_milli: request.cpu_milli,
-            origin: if request.reuse_volumes { Origin::Volumes } else { Origin::Empty },
-            like: None,
-        };
+        let new = NewDatabase::of_request(request.into_inner())?;
         Ok(Response::new(self.create_database(new).await?))
     }
 

@@ -246,7 +246,11 @@ fn attachments(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseAtt
     let users = state.users_of_database(database).into_iter();
     users
         .filter(|(app, _)| auth::sees_app(&AppKey { tenant: database.key.tenant.clone(), app: app.clone() }))
-        .map(|(app, variable)| v1::DatabaseAttachment { app: app.to_string(), variable })
+        .map(|(app, variable)| v1::DatabaseAttachment {
+            app: app.to_string(),
+            variable,
+            is_explicit: database.attachments.contains_key(&app),
+        })
         .collect()
 }
 

@@ -14,8 +14,17 @@ use nodectl_model::command::{Action, Reply};
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::{Change, Database, Engine};
+use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use std::time::Duration;
+
+/// A change that has passed its checks.
+pub(crate) struct Update {
+    pub key: AppKey,
+    /// `None` if the request has no effect.
+    pub action: Option<Action>,
+    notes: Vec<String>,
+}
 
 impl Api {
     pub(super) fn update_database(
@@ -23,10 +32,25 @@ impl Api {
         request: v1::UpdateDatabaseRequest,
     ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
         Box::pin(async move {
-            let tenant = tenant(&request.tenant)?;
             let _naming = self.naming.read().await;
             let state = self.view(false).await?.state;
-            let database = find(&state, &tenant, &request.name)?.clone();
+            let Update { key, action, notes } = self.plan_update(&state, request).await?;
+            let reply = match action {
+                Some(action) => self.store.propose(&self.by(), action).await?,
+                None => Reply::Unchanged,
+            };
+            self.database_change_reply(&key, &reply, notes).await
+        })
+    }
+
+    pub(crate) fn plan_update<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        request: v1::UpdateDatabaseRequest,
+    ) -> BoxFuture<'a, Result<Update, Fault>> {
+        Box::pin(async move {
+            let tenant = tenant(&request.tenant)?;
+            let database = find(state, &tenant, &request.name)?.clone();
             let key = &database.key;
 
             let app = state.app(key).filter(|app| !app.removing);
@@ -51,7 +75,7 @@ impl Api {
             let members = request.members.unwrap_or(database.members);
             database.engine.check_members(members)?;
             if members > database.members {
-                release::check_nodes(&state, members)?;
+                release::check_nodes(state, members)?;
             }
 
             let current = Size::of(&base.spec).unwrap_or_else(|| Size::default_of(database.engine));
@@ -60,28 +84,28 @@ impl Api {
                 cpu_milli: request.cpu_milli.unwrap_or(current.cpu_milli),
             };
             let image = self.next_database_image(&database, base, request.image.as_deref()).await?;
-            let spec = image.spec(&state, &database, size)?;
+            let spec = image.spec(state, &database, size)?;
 
             // Adding members restarts none, even if this version would build another spec.
             let is_new = content_hash(&image.record.digest, &spec) != base.hash
                 && (size != current || request.image.is_some());
             let (mut steps, mut notes) = (Vec::new(), Vec::new());
             if is_new || app.target.is_none() {
-                notes = self.prefetch_for_rollout(&state, key, &image.record.digest, &spec).await?;
+                notes = self.prefetch_for_rollout(state, key, &image.record.digest, &spec).await?;
                 notes.extend(
                     (members == 1).then(|| format!("{key} is unavailable while its member restarts")),
                 );
-                steps.push(image.deploy(&state, &database, spec));
+                steps.push(image.deploy(state, &database, spec));
             }
             if members != database.members {
                 steps.push(release::scale(&database, members));
             }
             if steps.is_empty() {
-                return self.database_change_reply(key, &Reply::Unchanged, notes).await;
+                return Ok(Update { key: key.clone(), action: None, notes });
             }
 
             let change = if members < database.members {
-                notes.push(self.check_shrink(&state, &database).await?);
+                notes.push(self.check_shrink(state, &database).await?);
                 let regrowth = SettingChange::remove(format!("{REGROWTH_PREFIX}{}", database.id));
                 steps.push(Action::ChangeSettings(vec![regrowth]));
                 Change::KeepPrimary { modified: database.modified }
@@ -90,10 +114,9 @@ impl Api {
             };
 
             let action = change.of(key, steps);
-            capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
+            capacity::check_capacity(state, key, &action, "`nodectl node ls` shows the free capacity")
                 .await?;
-            let reply = self.store.propose(&self.by(), action).await?;
-            self.database_change_reply(key, &reply, notes).await
+            Ok(Update { key: key.clone(), action: Some(action), notes })
         })
     }
 

@@ -14,7 +14,7 @@ use nodectl_model::task::Kind;
 use nodectl_proto::v1;
 
 impl Api {
-    pub(super) async fn export_app(&self, key: &AppKey) -> Result<v1::ExportReply, Fault> {
+    pub(super) async fn export_app(&self, key: &AppKey, names_image: bool) -> Result<v1::ExportReply, Fault> {
         let state = self.view(false).await?.state;
         let release = without_replaced_values(&state, &*base_release(&state, key)?);
         let image = self.host.image(&release.image).await?;
@@ -22,6 +22,9 @@ impl Api {
         let reference = self.image_reference(&state, &release);
         let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
         let notes = self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
+        if names_image {
+            return Ok(v1::ExportReply { release: release.number.0, manifest: draft.to_string(), notes });
+        }
 
         let mut comments = vec![format!("App {key}, exported from v{}.", release.number)];
         let has_labels = [PROCESSES_LABEL, REVISION_LABEL].iter().any(|it| image.labels.contains_key(*it));

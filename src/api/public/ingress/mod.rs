@@ -107,13 +107,7 @@ impl v1::ingress_server::Ingress for Api {
         request: Request<v1::IngressOptions>,
     ) -> Result<Response<v1::IngressOptions>, Status> {
         let state = self.view(false).await?.state;
-        let mut values = request.into_inner().values;
-        if values.get(IngressOption::DashboardHost.name()).is_some_and(|host| !host.is_empty()) {
-            self.gatekeeper()?;
-            options::add_dashboard_port(&state, &mut values, self.host.ingress().https_port);
-        }
-
-        let writes = options::writes(&state, values).map_err(Fault::Invalid)?;
+        let writes = self.option_writes(&state, request.into_inner().values)?;
         if !writes.is_empty() {
             self.write_settings(writes).await?;
         }
@@ -126,11 +120,26 @@ impl Api {
         IngressReport::new(state, self.host.http_port(), self.host.ingress(), self.store.now())
     }
 
+    /// Validates new values of options, and returns the writes for those that change.
+    pub(crate) fn option_writes(
+        &self,
+        state: &ClusterState,
+        mut values: BTreeMap<String, String>,
+    ) -> Result<Vec<SettingWrite>, Fault> {
+        if values.get(IngressOption::DashboardHost.name()).is_some_and(|host| !host.is_empty()) {
+            self.gatekeeper()?;
+            options::add_dashboard_port(state, &mut values, self.host.ingress().https_port);
+        }
+        options::writes(state, values).map_err(Fault::Invalid)
+    }
+
     fn ingress_options(&self, state: &ClusterState) -> v1::IngressOptions {
         let report = self.ingress_report(state);
         let account_url =
             report.directory().and_then(|url| acme_account_url(self.vault.as_ref()?, state, url));
+        let set = IngressOption::all().filter(|option| option.get(state).is_some());
         v1::IngressOptions {
+            set_names: set.map(|option| option.name().to_owned()).collect(),
             values: report.options(),
             acme_account_url: account_url.unwrap_or_default(),
             warnings: report.limit_warnings(),

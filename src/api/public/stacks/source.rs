@@ -36,7 +36,13 @@ pub(super) fn recipe(
         ));
     }
 
-    let mut kept = v1::BuildSpec { tags: Vec::new(), no_cache: false, pull: false, ..spec.clone() };
+    let mut kept = v1::BuildSpec {
+        tags: Vec::new(),
+        no_cache: false,
+        pull: false,
+        assumed_configs: Vec::new(),
+        ..spec.clone()
+    };
     if let (Some(build_spec::Method::Buildpack(wanted)), Method::Buildpack(request)) =
         (&mut kept.method, method)
     {

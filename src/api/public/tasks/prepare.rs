@@ -213,8 +213,9 @@ impl Api {
                 Method::Dockerfile { file_name, text }
             }
             (Some(build_spec::Method::Buildpack(wanted)), _) => {
+                let assumed = Box::new(self.with_configs(state, &spec.assumed_configs)?);
                 let mut request =
-                    super::buildpack::request(&*self.host, state, &tenant, &owner, wanted).await?;
+                    super::buildpack::request(&*self.host, &assumed, &tenant, &owner, wanted).await?;
                 self.add_app_secrets(state, &mut request, &mut options)?;
                 let mirror = std::env::var_os(buildpack::MIRROR_VARIABLE).unwrap_or_default();
                 request.downloads.mirror = mirror.to_string_lossy().into_owned();

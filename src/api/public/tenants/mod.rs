@@ -125,7 +125,7 @@ fn caller_rights() -> Rights {
     auth::current().map_or(Rights::Member(Vec::new()), |call| call.rights.clone())
 }
 
-fn parse_name(name: &str) -> Result<TenantName, Fault> {
+pub(crate) fn parse_name(name: &str) -> Result<TenantName, Fault> {
     TenantName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
 }
 

@@ -87,7 +87,7 @@ impl v1::apps_server::Apps for Api {
         }
 
         let weights = weights.into_iter().map(|(release, weight)| (ReleaseNumber(release), weight)).collect();
-        let request = Request::new(v1::AppRequest { tenant, app, volumes: false });
+        let request = Request::new(v1::AppRequest { tenant, app, ..Default::default() });
         self.change_app(request, |app| Action::SetTraffic { app, weights }).await
     }
 

@@ -224,7 +224,7 @@ fn changed_variables(
 }
 
 /// Merges the variables to set and unset. Unsetting a missing variable is an error: it is probably a typo.
-fn wanted(
+pub(super) fn wanted(
     state: &ClusterState,
     key: &ConfigKey,
     set: BTreeMap<String, String>,
@@ -300,7 +300,7 @@ pub(crate) fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> 
 }
 
 /// The apps whose releases use the config.
-fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
+pub(super) fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
     match &key.owner {
         Owner::Set(set) => state.apps_with_set(&key.tenant, set),
         Owner::App(app) => {
@@ -314,7 +314,7 @@ fn users(state: &ClusterState, tenant: &TenantName, set: &ConfigSetName) -> Vec<
     state.apps_with_set(tenant, set).iter().map(ToString::to_string).collect()
 }
 
-fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
+pub(super) fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
     let key = key.unwrap_or_default();
     let tenant = tenant(&key.tenant)?;
     let owner = match key.owner {

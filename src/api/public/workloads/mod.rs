@@ -1,6 +1,7 @@
 //! Apps, with their releases, configuration, instances and volumes.
 
 pub(crate) mod apps;
+mod assumed;
 pub(crate) mod build_secrets;
 pub mod capacity;
 mod command_output;

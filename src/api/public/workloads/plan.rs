@@ -49,7 +49,7 @@ pub(crate) async fn foresee(state: &ClusterState, key: &AppKey, action: Action) 
     Ok(foresee_state(state, key, action).await?.0)
 }
 
-async fn foresee_state(
+pub(super) async fn foresee_state(
     state: &ClusterState,
     key: &AppKey,
     action: Action,
@@ -118,9 +118,16 @@ fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -
 
 impl Api {
     pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
-        if !request.batch.is_empty() {
-            let batch = self.plan_batch(request.batch).await?;
-            return Ok(v1::PlanReply { batch, supports_overrides: true, ..v1::PlanReply::default() });
+        if !request.batch.is_empty() || !request.assumed.is_empty() {
+            let mut state = self.view(false).await?.state;
+            let assumed = self.assume_all(&mut state, request.assumed).await?;
+            let batch = self.plan_batch(state, request.batch).await?;
+            return Ok(v1::PlanReply {
+                batch,
+                assumed,
+                supports_overrides: true,
+                ..v1::PlanReply::default()
+            });
         }
 
         let values = request.values;

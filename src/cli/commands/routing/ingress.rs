@@ -179,7 +179,7 @@ fn read_eab_key(file: Option<&Path>) -> anyhow::Result<String> {
 }
 
 fn show(out: &Out, options: v1::IngressOptions) -> anyhow::Result<()> {
-    let v1::IngressOptions { mut values, acme_account_url, warnings } = options;
+    let v1::IngressOptions { mut values, acme_account_url, warnings, .. } = options;
     values.insert("acme-account-url".to_owned(), plain(&acme_account_url));
     print_warnings(&warnings);
 

@@ -32,10 +32,10 @@ impl Api {
     /// A deploy is invalid, or conflicts wherever it comes.
     pub(in crate::public::workloads) async fn plan_batch(
         &self,
+        mut state: ClusterState,
         requests: Vec<v1::DeployRequest>,
     ) -> Result<Vec<v1::PlanReply>, Fault> {
         let mut waiting = read_entries(requests)?;
-        let mut state = self.view(false).await?.state;
         find_givers(&state, &mut waiting);
 
         let mut plans = Vec::new();
@@ -140,8 +140,8 @@ fn candidates(waiting: &[Entry]) -> Vec<usize> {
     };
 
     let mut indexes: Vec<usize> = (0..waiting.len()).filter(|index| !is_blocked(&waiting[*index])).collect();
-    indexes
-        .sort_by_cached_key(|index| waiting.iter().any(|taker| taker.givers.contains(&waiting[*index].key)));
+    let givers: Vec<&AppKey> = waiting.iter().flat_map(|taker| &taker.givers).collect();
+    indexes.sort_by_key(|index| givers.contains(&&waiting[*index].key));
     indexes
 }
 

@@ -105,6 +105,9 @@ pub struct BuildOptions {
     /// The variables that the deploy sets, which buildpacks see too.
     #[arg(skip)]
     pub env: BTreeMap<String, String>,
+    /// Changes of configs that will precede the deploy, which buildpacks see too.
+    #[arg(skip)]
+    pub assumed_configs: Vec<v1::ChangeConfigRequest>,
     /// Build secrets that are already read, by id.
     #[arg(skip)]
     pub secret_values: BTreeMap<String, bytes::Bytes>,

@@ -125,6 +125,7 @@ impl Project {
             stored_secrets: self.settings.secrets.clone(),
             no_cache: options.no_cache,
             pull: options.pull,
+            assumed_configs: options.assumed_configs.clone(),
             revision: options
                 .revision
                 .clone()

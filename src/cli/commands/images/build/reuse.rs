@@ -50,6 +50,7 @@ fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<Stri
     let (mut spec, context) = project.request(options, &[])?;
     spec.revision.clear();
     spec.pull = false;
+    spec.assumed_configs.clear();
 
     match &mut spec.method {
         Some(Method::Dockerfile(build)) => build.file_name.clear(),
