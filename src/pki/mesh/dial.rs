@@ -33,7 +33,8 @@ impl Timing {
     /// Round trips of up to 100 ms.
     pub const LAN: Timing = Timing {
         connect: Duration::from_secs(1),
-        ping_every: Duration::from_millis(500),
+        // Just above the pace of heartbeats, so that they and the usage reports take the place of pings.
+        ping_every: Duration::from_millis(550),
         ping_timeout: Duration::from_secs(1),
     };
     /// Round trips of up to a second, with losses.
