@@ -119,6 +119,12 @@ pub fn spawn<C: Containers, G: Gate>(
     (agent, run)
 }
 
+/// The time between two steps if nothing happens.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// Events that change nothing, such as the probes of healthy instances, share one step within this time. A step
+/// examines every instance, so one for each probe would take quadratic time.
+const IDLE_STEP_DELAY: Duration = Duration::from_secs(1);
+
 impl<C: Containers, G: Gate> Loop<C, G> {
     async fn run(
         mut self,
@@ -134,9 +140,14 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         tracing::debug!(count = adopted.len(), "adopting containers");
         self.engine.adopt(adopted, now);
 
+        // `None` if a step is due now.
+        let mut step_at = None;
         loop {
-            let pause = self.take_step().unwrap_or(Duration::from_secs(3600));
-            settled.send_replace(true);
+            let due = step_at.take().unwrap_or_else(|| {
+                let pause = self.take_step().map_or(PAUSE_MAX, |pause| pause.min(PAUSE_MAX));
+                settled.send_replace(true);
+                tokio::time::Instant::now() + pause
+            });
             tokio::select! {
                 changed = assignments.changed() => {
                     if changed.is_err() { return }
@@ -151,8 +162,14 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 Some(end) = ended.recv() => {
                     self.see(end.instance, end.attempt, Seen::Exited { exit: end.exit, log_tail: end.log_tail });
                 }
-                Some((instance, attempt, what)) = seen.recv() => self.see(instance, attempt, what),
-                () = tokio::time::sleep(pause) => {}
+                Some((instance, attempt, what)) = seen.recv() => {
+                    let before = self.engine.tracks().get(&instance).cloned();
+                    self.see(instance, attempt, what);
+                    if self.engine.tracks().get(&instance) == before.as_ref() {
+                        step_at = Some(due.min(tokio::time::Instant::now() + IDLE_STEP_DELAY));
+                    }
+                }
+                () = tokio::time::sleep_until(due) => {}
             }
         }
     }
