@@ -20,7 +20,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -229,7 +229,7 @@ impl CgroupPath {
             Layout::V2 => self.file("memory", "memory.events"),
             Layout::V1 => self.file("memory", "memory.oom_control"),
         };
-        value_of(&fs::read_to_string(file).unwrap_or_default(), "oom_kill").unwrap_or(0)
+        value_of(&read_counters(file).unwrap_or_default(), "oom_kill").unwrap_or(0)
     }
 
     /// Bytes in use, without page cache that could be dropped (as `docker stats` counts).
@@ -238,17 +238,17 @@ impl CgroupPath {
             Layout::V2 => ("memory.current", "inactive_file"),
             Layout::V1 => ("memory.usage_in_bytes", "total_inactive_file"),
         };
-        let used: u64 = fs::read_to_string(self.file("memory", usage)).ok()?.trim().parse().ok()?;
-        let stat = fs::read_to_string(self.file("memory", "memory.stat")).unwrap_or_default();
+        let used: u64 = read_counters(self.file("memory", usage)).ok()?.trim().parse().ok()?;
+        let stat = read_counters(self.file("memory", "memory.stat")).unwrap_or_default();
         Some(used.saturating_sub(value_of(&stat, inactive).unwrap_or(0)))
     }
 
     /// CPU time used, in microseconds.
     pub fn cpu_us(&self) -> Option<u64> {
         match self.layout {
-            Layout::V2 => value_of(&fs::read_to_string(self.file("cpu", "cpu.stat")).ok()?, "usage_usec"),
+            Layout::V2 => value_of(&read_counters(self.file("cpu", "cpu.stat")).ok()?, "usage_usec"),
             Layout::V1 => {
-                let text = fs::read_to_string(self.file("cpuacct", "cpuacct.usage")).ok()?;
+                let text = read_counters(self.file("cpuacct", "cpuacct.usage")).ok()?;
                 Some(text.trim().parse::<u64>().ok()? / 1000)
             }
         }
@@ -256,7 +256,7 @@ impl CgroupPath {
 
     /// The time for which the CPU limit has held the group back.
     pub(crate) fn throttled_us(&self) -> Option<u64> {
-        let stat = fs::read_to_string(self.file("cpu", "cpu.stat")).ok()?;
+        let stat = read_counters(self.file("cpu", "cpu.stat")).ok()?;
         match self.layout {
             Layout::V2 => value_of(&stat, "throttled_usec"),
             Layout::V1 => Some(value_of(&stat, "throttled_time")? / 1000),
@@ -286,7 +286,7 @@ impl CgroupPath {
 
     /// Processes and threads in the group.
     pub fn pids_current(&self) -> Option<u64> {
-        fs::read_to_string(self.file("pids", "pids.current")).ok()?.trim().parse().ok()
+        read_counters(self.file("pids", "pids.current")).ok()?.trim().parse().ok()
     }
 
     /// Whether the cgroup is frozen or freezing.
@@ -374,6 +374,14 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     }
     groups_below(dir).try_for_each(|below| remove_tree(&below))?;
     fs::remove_dir(dir)
+}
+
+/// Reads a file that is sampled every second. It reports a size of 0, so `fs::read_to_string` would ask for the size
+/// and then read in pieces that start at 32 bytes.
+fn read_counters(path: PathBuf) -> io::Result<String> {
+    let mut text = String::with_capacity(4096);
+    fs::File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
+    Ok(text)
 }
 
 /// The number behind `key` in a file of `key value` lines.
