@@ -60,8 +60,10 @@ impl v1::agents_server::Agents for Api {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
-        let node = node_of(&request)?;
-        let (state, session) = (self.store.view().state, session_of(&request));
+        let state = self.store.view().state;
+        let node = super::heartbeat_relay::origin(&state, &request)?;
+        let session = session_of(&request);
+        self.relay_heartbeat(&state, &request);
         let beat = request.into_inner();
 
         // A clone's heartbeats must not keep a dead holder up.

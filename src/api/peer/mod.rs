@@ -10,6 +10,7 @@ pub(super) mod disks;
 pub(super) mod drills;
 pub(super) mod edge_feed;
 pub(super) mod edges;
+mod heartbeat_relay;
 pub(super) mod identity;
 pub(super) mod logs;
 pub(super) mod machine;

@@ -4,6 +4,7 @@ use crate::harness::wait_for;
 use crate::stage::{SOON, Stage, with_nodes};
 use crate::workers::{deploy, wait_until_it_serves, worker};
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 /// The server that sends the worker its projection.
 fn followed_server(stage: &Stage, worker: &str) -> Result<String, String> {
@@ -32,6 +33,29 @@ fn worker_leaves_its_server_and_the_leader_when_they_are_cut_off() {
 
         deploy(stage, &majority[0], "shop", &format!("where.node = '{worker}'"), "");
         wait_until_it_serves(stage, stage.addresses()[&worker], "shop.localhost");
+        stage.chaos("heal");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn worker_that_reaches_only_followers_is_up() {
+    with_nodes(6, |stage| {
+        let worker = worker(stage);
+        let leader = stage.leader();
+        stage.chaos(&format!("partition {worker} from {leader}"));
+
+        // The failure detector tolerates a silence of at most ten seconds.
+        let cut_at = Instant::now();
+        wait_for("the worker to be up after the detector's timeout", SOON, || {
+            let nodes = stage.nodes_at(&leader)?;
+            let is_up = nodes.iter().any(|(name, status, _)| *name == worker && status != "down");
+            if is_up && cut_at.elapsed() > Duration::from_secs(12) {
+                Ok(())
+            } else {
+                Err(format!("{nodes:?}"))
+            }
+        });
         stage.chaos("heal");
     });
 }
