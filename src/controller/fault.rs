@@ -93,6 +93,38 @@ impl From<Unreadable> for Fault {
     }
 }
 
+#[doc(hidden)]
+impl From<nodectl_operations::Error> for Fault {
+    fn from(error: nodectl_operations::Error) -> Self {
+        use nodectl_operations::Error;
+        match error {
+            Error::Unavailable(text) => Fault::Unavailable(text),
+            Error::Conflict(text) => Fault::Conflict(text),
+            Error::NotFound(text) => Fault::NotFound(text),
+            Error::Invalid(text) => Fault::Invalid(text),
+            Error::TooLarge(text) => Fault::TooLarge(text),
+            Error::Internal(text) => Fault::Internal(text),
+            Error::Cancelled { .. } => Fault::Conflict(error.to_string()),
+            Error::TimedOut | Error::Pending => Fault::Unavailable(error.to_string()),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl From<Fault> for nodectl_operations::Error {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::Unavailable(text) => Self::Unavailable(text),
+            Fault::Conflict(text) => Self::Conflict(text),
+            Fault::NotFound(text) => Self::NotFound(text),
+            Fault::Invalid(text) => Self::Invalid(text),
+            Fault::TooLarge(text) => Self::TooLarge(text),
+            Fault::Internal(text) => Self::Internal(text),
+            Fault::Manifest(_) | Fault::Denied(_) | Fault::Command { .. } => Self::Invalid(fault.to_string()),
+        }
+    }
+}
+
 impl From<StoreError> for Fault {
     fn from(error: StoreError) -> Self {
         let text = error.to_string();

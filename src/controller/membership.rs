@@ -3,7 +3,10 @@
 //! removed server, or one that lost its store, is demoted first because it counts against every
 //! quorum.
 
-use nodectl_model::cluster::servers::five_survive_a_zone;
+#[doc(inline)]
+pub use nodectl_model::cluster::servers::voters_wanted;
+#[doc(hidden)]
+pub use nodectl_model::cluster::servers::voters_wanted_in;
 use nodectl_model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,28 +49,6 @@ pub enum Change {
     HandOver {
         to: u64,
     },
-}
-
-/// The number of voters for a server count. Always odd, except that two servers both vote so that both hold
-/// every acknowledged write.
-pub fn voters_wanted(servers: usize) -> usize {
-    match servers {
-        0..=2 => servers,
-        3 | 4 => 3,
-        _ => VOTERS_MAX,
-    }
-}
-
-/// The number of voters for servers in these zones. With zones a, a, a, b and c, five voters would lose their
-/// quorum with zone a, and three survive any zone.
-#[doc(hidden)]
-pub fn voters_wanted_in(zones: &[&Zone]) -> usize {
-    let has_three_zones = zones.iter().collect::<BTreeSet<_>>().len() >= 3;
-    if has_three_zones && !five_survive_a_zone(zones.iter().copied()) {
-        3
-    } else {
-        voters_wanted(zones.len())
-    }
 }
 
 /// Whether the server `raft_id` has yet to get a vote that the cluster needs, or to become a learner. Until

@@ -208,8 +208,7 @@ mod tests {
         });
         let author =
             Author { name: "ann".into(), credential: Credential::Login(1), rights: Rights::Administrator };
-        let mut operation = Operation::new("ab".into(), None, plan, author, 1, world.now);
-        operation.position = operation.steps.iter().position(|other| *other == step).unwrap();
+        let operation = Operation::new("ab".into(), None, plan, vec![step], author, 1, world.now);
         let changes = operation.write(&world.state);
         world.act(Action::ChangeSettings(changes)).into_result().unwrap();
         world.act(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down });

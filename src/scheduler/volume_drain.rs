@@ -211,7 +211,7 @@ mod tests {
     use nodectl_model::app::{AppSpec, ProcessSpec};
     use nodectl_model::command::{Action, Change, ChangeKind};
     use nodectl_model::ids::ProcessName;
-    use nodectl_model::operation::Author;
+    use nodectl_model::operation::{Author, Step};
     use nodectl_model::resources::Resources;
     use nodectl_model::tenant::credential::Credential;
     use nodectl_model::tenant::rights::Rights;
@@ -262,8 +262,15 @@ mod tests {
         let author =
             Author { name: "drain".into(), credential: Credential::Local, rights: Rights::Administrator };
         let id = world.state.index.to_string();
-        let operation =
-            Operation::new(id, Some(tenant), Plan::VolumeMove(plan.clone()), author, 1, world.now);
+        let operation = Operation::new(
+            id,
+            Some(tenant),
+            Plan::VolumeMove(plan.clone()),
+            vec![Step::CopyVolumes],
+            author,
+            1,
+            world.now,
+        );
         world.act(Action::ChangeSettings(operation.write(&world.state)));
         (world.state.operation(&operation.id).unwrap(), plan)
     }

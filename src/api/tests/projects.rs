@@ -9,7 +9,7 @@ use nodectl_model::backup::project::{INDEX, ProjectBackup, path};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber, TenantName};
-use nodectl_model::operation::{Author, Operation, Plan, ProjectData};
+use nodectl_model::operation::{Author, Plan, ProjectData};
 use nodectl_model::tenant::rights::Rights;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -27,8 +27,14 @@ fn store_with_restore_at(position: usize) -> Memory {
         ..ProjectData::default()
     }));
     let author = Author { name: "ann".into(), credential: Credential::Local, rights: Rights::Administrator };
-    let mut operation =
-        Operation::new("ab".into(), Some(TenantName::default_tenant()), plan, author, 1, store.now());
+    let mut operation = nodectl_operations::start::new_operation(
+        &store.state(),
+        "ab".into(),
+        Some(TenantName::default_tenant()),
+        plan,
+        author,
+        store.now(),
+    );
     operation.position = position;
     store.apply("test", Action::ChangeSettings(operation.write(&store.state()))).unwrap();
     store

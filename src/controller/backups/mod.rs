@@ -14,7 +14,6 @@ pub mod operation;
 mod orphans;
 mod plan;
 mod record;
-pub mod restore;
 pub mod retention;
 pub mod series;
 #[cfg(test)]
@@ -23,6 +22,8 @@ mod tests;
 pub use access::Access;
 pub use plan::{JOBS_PER_NODE, is_reading_store, take_group};
 pub use record::read_snapshot;
+
+pub use nodectl_operations::backups::restore;
 
 use crate::services;
 use crate::store::{Store, StoreError};

@@ -5,9 +5,8 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::backup::{Backup, Failure, Policy, Provenance, Repository, Store, Subject};
-use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::Engine;
-use nodectl_model::ids::NodeId;
+pub use nodectl_operations::backups::is_up;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -203,9 +202,4 @@ pub(crate) fn retry_at_ms(failure: &Failure, store: &Store, now_ms: u64) -> u64 
         return now_ms;
     }
     failure.at_ms.saturating_add(RETRY.delay_ms(failure.count.saturating_sub(1)))
-}
-
-#[doc(hidden)]
-pub fn is_up(state: &ClusterState, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
 }

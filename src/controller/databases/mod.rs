@@ -3,11 +3,12 @@
 
 mod conditions;
 mod regrowth;
-pub mod relocation;
 mod replacement;
 mod supervise;
 #[cfg(test)]
 mod tests;
+
+pub use nodectl_operations::database::relocation;
 
 use crate::store::Store;
 use futures_util::StreamExt;

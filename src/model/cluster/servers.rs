@@ -13,7 +13,7 @@ use crate::command::{Rejection, Reply};
 use crate::ids::{NodeId, Zone};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub const TWO_VOTERS_WARNING: &str =
@@ -23,6 +23,28 @@ pub const TWO_VOTERS_WARNING: &str =
 const VOTERS_PER_ZONE_MAX: usize = SERVERS_WANTED / 2;
 /// A promotion is never undone, so it waits for much longer than a reboot takes.
 const SERVER_LOST_AFTER: Duration = Duration::from_secs(600);
+
+/// The number of voters for a server count. Always odd, except that two servers both vote so that both hold
+/// every acknowledged write.
+pub fn voters_wanted(servers: usize) -> usize {
+    match servers {
+        0..=2 => servers,
+        3 | 4 => 3,
+        _ => SERVERS_WANTED,
+    }
+}
+
+/// The number of voters for servers in these zones. With zones a, a, a, b and c, five voters would lose their
+/// quorum with zone a, and three survive any zone.
+#[doc(hidden)]
+pub fn voters_wanted_in(zones: &[&Zone]) -> usize {
+    let has_three_zones = zones.iter().collect::<BTreeSet<_>>().len() >= 3;
+    if has_three_zones && !five_survive_a_zone(zones.iter().copied()) {
+        3
+    } else {
+        voters_wanted(zones.len())
+    }
+}
 
 /// Whether five of the servers, given by their zones, can be chosen so that they survive the loss of any zone.
 pub fn five_survive_a_zone<'a>(zones: impl IntoIterator<Item = &'a Zone>) -> bool {

@@ -7,9 +7,8 @@
 //!    └──────────► blocked ◄──────┘ ──abandon───► abandoned      (resume repeats the step)
 //! ```
 //!
-//! This file has the record and its transitions. To add a kind, give it a [`Plan`] and its [`Step`]s, declare its
-//! holds in `holds.rs`, perform the steps in `api::public::operations`, and add a row to
-//! `tests/cluster/operations/interruptions.rs`.
+//! This file has the record and its transitions. The crate `operations` has the steps of each kind, and decides
+//! which transition is due.
 
 mod holds;
 mod plan;
@@ -71,6 +70,9 @@ pub struct Operation {
     pub waiting: String,
     /// The reason for the undo, or for [`Status::Failed`].
     pub failure: String,
+    /// Set when the undo begins, or by a cancellation. Version 0.5 does not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
     /// The reason that it waits for a person.
     pub blocked: Option<String>,
     pub notes: Vec<String>,
@@ -92,6 +94,14 @@ pub enum Status {
     Abandoned,
     /// Every step has run and nothing is undone, but the result needs a repair.
     Failed,
+}
+
+/// The kind of event that has stopped an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    Failure,
+    Cancellation,
 }
 
 /// The caller that started an operation. The steps act with its rights.
@@ -118,6 +128,7 @@ impl Operation {
         id: String,
         tenant: Option<TenantName>,
         plan: Plan,
+        steps: Vec<Step>,
         author: Author,
         incarnation: u64,
         now: Timestamp,
@@ -126,7 +137,7 @@ impl Operation {
             id,
             version: 0,
             tenant,
-            steps: plan.steps(),
+            steps,
             plan,
             author,
             incarnation,
@@ -134,6 +145,7 @@ impl Operation {
             position: 0,
             waiting: String::new(),
             failure: String::new(),
+            cause: None,
             blocked: None,
             notes: Vec::new(),
             omitted_notes: 0,
@@ -154,11 +166,29 @@ impl Operation {
     }
 
     pub fn can_undo(&self) -> bool {
-        self.status == Status::Running && self.undo_steps().is_some()
+        let has_changed_data = match &self.plan {
+            Plan::VolumeMove(plan) => plan.has_moved,
+            Plan::ProjectData(plan) => plan.swap.as_ref().is_some_and(VolumeSwap::has_changed_data),
+            _ => false,
+        };
+        self.status == Status::Running
+            && !has_changed_data
+            && !self.begun_steps().iter().any(|step| step.is_point_of_no_return())
+    }
+
+    /// The steps that may have taken effect, including the current one.
+    pub fn begun_steps(&self) -> &[Step] {
+        let had_no_effect = matches!(&self.plan, Plan::ProjectData(plan) if plan.has_failed_cleanly);
+        let count = self.position + usize::from(!had_no_effect);
+        &self.steps[..count.min(self.steps.len())]
     }
 
     pub fn was_cancelled(&self) -> bool {
-        self.failure.starts_with("cancelled by ")
+        match self.cause {
+            Some(cause) => cause == Cause::Cancellation,
+            // A record of version 0.5 has only the message.
+            None => self.failure.starts_with("cancelled by "),
+        }
     }
 
     pub fn state_name(&self) -> &'static str {
@@ -246,17 +276,16 @@ impl Operation {
         self.go_to(if repeats { 0 } else { self.position + 1 }, now);
     }
 
-    /// The step has failed or was cancelled: starts the undo, or else waits for a person.
-    pub fn fail(&mut self, cause: &str, now: Timestamp) {
-        let cause = shorten(cause, ERROR_BYTES_MAX);
-        let Some(undo) = self.undo_steps().filter(|_| self.status == Status::Running) else {
-            self.waiting.clear();
-            self.blocked = Some(cause);
-            return;
-        };
+    /// The step has failed, and the operation waits for a person.
+    pub fn block(&mut self, message: &str) {
+        self.waiting.clear();
+        self.blocked = Some(shorten(message, ERROR_BYTES_MAX));
+    }
 
+    pub fn begin_undo(&mut self, undo: Vec<Step>, cause: Cause, message: &str, now: Timestamp) {
         self.status = Status::Undoing;
-        self.failure = cause;
+        self.failure = shorten(message, ERROR_BYTES_MAX);
+        self.cause = Some(cause);
         self.blocked = None;
         self.steps = undo;
         self.go_to(0, now);
@@ -281,47 +310,8 @@ impl Operation {
         self.finish(Status::Abandoned, now);
     }
 
-    /// The record is from a backup, so its progress may not match the machines or the restored data.
-    pub fn handle_restore(&mut self, incarnation: u64, now: Timestamp) {
-        const CAUSE: &str = "the cluster was restored during the operation";
-        self.incarnation = incarnation;
-
-        match self.plan {
-            // Starting over gives the database and its apps one password, whichever each of them has now.
-            Plan::DatabasePassword(_) => {
-                self.status = Status::Running;
-                self.failure.clear();
-                self.steps = vec![Step::ChangePassword, Step::RollOutApps, Step::DropTemporaryLogin];
-                self.go_to(0, now);
-                self.blocked = Some(CAUSE.to_owned());
-            }
-            Plan::DatabaseReplacement(_) => {
-                self.fail(CAUSE, now);
-                self.blocked.get_or_insert_with(|| "the new database may have newer data".to_owned());
-            }
-            // The move may have finished after the backup, so an undo could delete the newest data.
-            Plan::VolumeMove(_) => self.abandon(CAUSE, now),
-            _ if self.can_undo() => self.fail(CAUSE, now),
-            _ if self.status == Status::Running => self.abandon(CAUSE, now),
-            _ => {}
-        }
-    }
-
-    /// Includes the undo of the current step, which may have taken effect. `None` if it is too late.
-    fn undo_steps(&self) -> Option<Vec<Step>> {
-        if matches!(&self.plan, Plan::VolumeMove(plan) if plan.has_moved) {
-            return None;
-        }
-        if matches!(&self.plan, Plan::ProjectData(plan) if plan.swap.as_ref().is_some_and(VolumeSwap::has_changed_data))
-        {
-            return None;
-        }
-        let had_no_effect = matches!(&self.plan, Plan::ProjectData(plan) if plan.has_failed_cleanly);
-        let begun = self.steps.iter().take(self.position + usize::from(!had_no_effect)).rev();
-        begun.map(|step| step.undo()).collect::<Option<Vec<_>>>().map(|steps| steps.concat())
-    }
-
-    fn go_to(&mut self, position: usize, now: Timestamp) {
+    /// Begins the step at `position`, or ends the operation if there is none.
+    pub fn go_to(&mut self, position: usize, now: Timestamp) {
         self.position = position;
         self.waiting.clear();
         self.earlier_rollouts = self.rollouts.len();

@@ -1,8 +1,8 @@
-//! The kinds of operation: the arguments and the progress of each, its steps, and their deadlines.
+//! The kinds of operation: the arguments and the progress of each.
 
 use super::project_rollout::ProjectRollout;
 use super::start_order::Dependencies;
-use super::{Step, VolumeMove, VolumeSwap};
+use super::{VolumeMove, VolumeSwap};
 use crate::backup::project::ProjectBackup;
 use crate::database::admin::LogicalDatabase;
 use crate::database::{Database, origin};
@@ -10,12 +10,6 @@ use crate::ids::{AppName, NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-/// Outlasts a failover, a reboot or the pull of an image.
-const STEP_TIMEOUT: Duration = Duration::from_mins(15);
-const IMAGES_TIMEOUT: Duration = Duration::from_hours(2);
-/// For steps that grow with the data, or that wait for rollouts, which have deadlines of their own.
-const LONG_TIMEOUT: Duration = Duration::from_hours(48);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -86,21 +80,6 @@ impl DatabaseReplacement {
             restore: None,
         }
     }
-
-    fn steps(&self) -> Vec<Step> {
-        use Step::*;
-        let mut steps = match &self.restore {
-            None => vec![CreateDatabase, CopySettings, CloseDatabase, CopyData],
-            Some(restore) if restore.closes_first => vec![CloseDatabase, RestoreData],
-            Some(_) => vec![RestoreData],
-        };
-        if self.keeps_name {
-            steps.extend([StopDatabases, SwapData, StartDatabase, StartPrevious]);
-        } else {
-            steps.extend([MoveAttachments, RollOutApps]);
-        }
-        steps
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,22 +138,6 @@ pub struct ProjectData {
 }
 
 impl ProjectData {
-    fn restore_steps(&self) -> Vec<Step> {
-        use Step::*;
-        let mut steps = vec![StopServices];
-        if let Some(swap) = &self.swap {
-            steps.extend(swap.undo.is_some().then_some(BackUpVolumes));
-            steps.push(CreateServices);
-            steps.extend(swap.is_in_place.then_some(DeleteVolumes));
-            steps.push(SwapVolumes);
-        } else {
-            steps.extend([CreateServices, RestoreVolumes]);
-        }
-        steps.extend([RestoreReleases, StartServices]);
-        steps.extend(self.needs_urls.then_some(DeployServices));
-        steps
-    }
-
     /// Whether it restores the volume backup with this id, or relies on it for an undo.
     pub(super) fn needs_backup(&self, id: &str) -> bool {
         let undo = self.swap.iter().flat_map(|swap| &swap.undo);
@@ -245,47 +208,6 @@ impl Plan {
             Plan::NodeRestart(restart) => restart.node(),
             Plan::NodeLeave(leave) => leave.name.as_str(),
             Plan::VolumeMove(plan) => &plan.name,
-        }
-    }
-
-    pub(super) fn steps(&self) -> Vec<Step> {
-        use Step::*;
-        match self {
-            Plan::DatabaseReplacement(plan) => plan.steps(),
-            Plan::DatabasePassword(password) if password.revokes_first => {
-                vec![ChangePassword, RollOutApps, DropTemporaryLogin]
-            }
-            Plan::DatabasePassword(_) => {
-                vec![AddTemporaryLogin, RollOutApps, ChangePassword, RollOutApps, DropTemporaryLogin]
-            }
-            Plan::ProjectData(plan) if plan.is_restore => plan.restore_steps(),
-            Plan::ProjectData(plan) if plan.stopped.is_empty() => vec![BackUpVolumes],
-            Plan::ProjectData(_) => vec![StopServices, BackUpVolumes, StartServices],
-            Plan::ProjectRollout(_) => vec![DeployServices],
-            // Instances keep running while a node replaces its binary.
-            Plan::NodeRestart(restart) if restart.sha256.is_some() => vec![AwaitJobs, Restart, Uncordon],
-            Plan::NodeRestart(_) => vec![AwaitJobs, SwitchOver, Restart, Uncordon, AwaitRecovery],
-            Plan::NodeLeave(_) => vec![Drain, MoveImages, AwaitClients, MoveVote, RemoveNode],
-            Plan::VolumeMove(_) => vec![CopyVolumes, StopInstances, SwitchVolumes, StartInstances],
-        }
-    }
-
-    /// The time after which a step that still waits has failed.
-    pub fn timeout(&self, step: Step) -> Duration {
-        match (self, step) {
-            (Plan::NodeRestart(restart), Step::AwaitJobs) => restart.job_timeout.unwrap_or(STEP_TIMEOUT),
-            (Plan::NodeRestart(restart), Step::SwitchOver | Step::Restart | Step::AwaitRecovery) => {
-                restart.timeout
-            }
-            (_, Step::CopyData | Step::RollOutApps | Step::DeployServices | Step::Drain) => LONG_TIMEOUT,
-            (_, Step::BackUpVolumes | Step::RestoreVolumes | Step::DeleteVolumes | Step::SwapVolumes) => {
-                LONG_TIMEOUT
-            }
-            (_, Step::RestoreData | Step::CopyVolumes | Step::StopInstances | Step::SwitchVolumes) => {
-                LONG_TIMEOUT
-            }
-            (_, Step::MoveImages) => IMAGES_TIMEOUT,
-            _ => STEP_TIMEOUT,
         }
     }
 

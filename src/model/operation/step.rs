@@ -1,5 +1,4 @@
-//! The steps of all kinds of operation, each with its undo. A new leader repeats the current step, so each must be
-//! safe to repeat.
+//! The steps of all kinds of operation, by their stored names. The crate `operations` declares their undo.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -68,25 +67,17 @@ pub enum Step {
 }
 
 impl Step {
-    /// The steps that undo it. `None` if the operation can only go forward once this step has begun.
-    pub fn undo(self) -> Option<&'static [Step]> {
-        match self {
-            Step::MoveAttachments | Step::ChangePassword | Step::RemoveNode => None,
-            Step::SwapData | Step::RestoreVolumes => None,
-            Step::StopServices => Some(&[Step::StartServices]),
-            Step::CreateServices => Some(&[Step::RemoveServices]),
-            Step::StopDatabases => Some(&[Step::RestartDatabase]),
-            Step::CreateDatabase | Step::RestoreData => Some(&[Step::RemoveCopy]),
-            Step::CloseDatabase => Some(&[Step::ReopenDatabase]),
-            Step::AddTemporaryLogin => {
-                Some(&[Step::RestoreLogin, Step::RollOutApps, Step::DropTemporaryLogin])
-            }
-            Step::AwaitJobs => Some(&[Step::Uncordon]),
-            Step::Drain => Some(&[Step::EndDrain]),
-            Step::CopyVolumes | Step::SwapVolumes => Some(&[Step::DiscardCopies]),
-            Step::StopInstances => Some(&[Step::ReleaseVolumes]),
-            _ => Some(&[]),
-        }
+    /// Whether the operation can only go forward once this step has begun. A refusal in `apply` advises a
+    /// cancellation only before that point.
+    pub fn is_point_of_no_return(self) -> bool {
+        matches!(
+            self,
+            Step::MoveAttachments
+                | Step::ChangePassword
+                | Step::RemoveNode
+                | Step::SwapData
+                | Step::RestoreVolumes
+        )
     }
 }
 

@@ -5,14 +5,14 @@ use crate::public::workloads::redeploy::Roll;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::Action;
 use nodectl_model::database::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::database::{APP_USER, Change, Credential, Database, Engine};
 use nodectl_model::ids::AppKey;
+use nodectl_operations::database::password::{apps_with_login, secret_id};
 use nodectl_proto::v1;
-use std::collections::BTreeSet;
 
 impl Api {
     pub(crate) fn database_login(
@@ -124,15 +124,6 @@ impl Api {
     }
 }
 
-/// The apps whose releases have the database's password or one of its URLs.
-pub(crate) fn apps_with_login(state: &ClusterState, database: &Database) -> Vec<AppKey> {
-    let mut apps = BTreeSet::new();
-    for credential in [Credential::Password, Credential::Url, Credential::ReplicaUrl] {
-        apps.extend(state.apps_with_secret(&secret_id(database, credential)).into_keys());
-    }
-    apps.into_iter().filter(|app| *app != database.key).collect()
-}
-
 fn check_changeable(state: &ClusterState, database: &Database) -> Result<(), Fault> {
     let key = &database.key;
     if database.engine != Engine::Postgres {
@@ -140,10 +131,6 @@ fn check_changeable(state: &ClusterState, database: &Database) -> Result<(), Fau
     }
     state.require_level(LEVEL_4, "changing a database's password")?;
     Ok(())
-}
-
-fn secret_id(database: &Database, credential: Credential) -> SecretId {
-    SecretId { tenant: database.key.tenant.clone(), name: database.secret(credential) }
 }
 
 /// Both go into URLs and SQL unescaped.

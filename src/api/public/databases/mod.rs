@@ -18,8 +18,6 @@ mod update;
 
 pub(crate) use attach::check_rollback;
 pub(crate) use create::NewDatabase;
-pub(crate) use login::apps_with_login;
-pub(crate) use show::named_by;
 
 use super::workloads::storage::volume_warnings;
 use crate::{Api, Fault, auth, tenant};
@@ -208,7 +206,7 @@ pub(crate) fn find<'a>(
 
 /// Databases and apps share their names.
 pub(crate) fn database_name(text: &str) -> Result<AppName, Fault> {
-    AppName::new(text).map_err(|error| Fault::Invalid(format!("database name {text:?} {}", error.problem)))
+    Ok(nodectl_operations::database::parse_name(text)?)
 }
 
 fn parse_engine(text: &str) -> Result<Engine, Fault> {

@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use nodectl_controller::backups::series::Series;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
+use nodectl_model::app::DeploymentStatus;
 use nodectl_model::app::volume::VolumeKey;
-use nodectl_model::app::{App, DeploymentStatus};
 use nodectl_model::backup::Subject;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::manifest::Size;
@@ -230,16 +230,9 @@ pub(super) fn user_to_wire(user: &User) -> v1::DatabaseUser {
     v1::DatabaseUser { name: user.name.clone(), read_only: user.read_only, can_log_in: user.can_log_in }
 }
 
-pub(crate) fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
-    let names_it = |app: &App| {
-        state.base_release(app).map(|release| &release.spec.network).is_some_and(|network| {
-            network.databases.iter().any(|entry| entry.database == key.app)
-                || network.depends_on.iter().any(|dependency| dependency.key(&key.tenant) == *key)
-        })
-    };
-    let apps =
-        state.apps_of(&key.tenant).filter(|app| !app.removing && auth::sees_app(&app.key) && names_it(app));
-    apps.map(|app| app.key.app.to_string()).collect()
+fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
+    let apps = nodectl_operations::database::replacement::named_by(state, key);
+    apps.into_iter().filter(auth::sees_app).map(|key| key.app.to_string()).collect()
 }
 
 fn attachments(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseAttachment> {

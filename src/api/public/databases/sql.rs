@@ -46,15 +46,12 @@ impl Session {
             return Err(Fault::Invalid(format!("{key} is a Valkey database, which has only one login")));
         }
 
+        let primary = nodectl_operations::database::primary_of(state, database)?;
         let mut members = state.member_instances(database);
-        members.retain(|_, instance| instance.is_ready());
-        let primary = database.roles.serving_slot().and_then(|slot| members.remove(&slot));
-        let primary = primary.ok_or_else(|| {
-            Fault::Unavailable(format!("database {key} has no primary: see `nodectl db show {key}`"))
-        })?;
+        members.retain(|_, instance| instance.is_ready() && instance.id != primary.id);
         Ok(Self {
             host: api.host.clone(),
-            member: primary.clone(),
+            member: primary,
             standbys: members.into_values().cloned().collect(),
         })
     }

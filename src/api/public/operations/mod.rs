@@ -1,20 +1,19 @@
-//! Stored operations: the RPCs that start them, and the effects of their steps. Each kind has a file with both.
-//! `model::operation` has the rules, and `controller::operations` the loop that calls [`Performer::perform`].
+//! Stored operations: the RPCs that start them, and the effects that their steps request. The crate `operations` has
+//! the decisions, and `controller::operations` the loop that calls [`Performer::perform`].
 
+mod database_effects;
 mod database_password;
 mod database_restore;
-mod database_swap;
 mod database_upgrade;
-mod node_leave;
 mod node_restart;
 mod project_data;
 mod project_rollout;
-mod roll_out;
 mod service;
 pub(crate) mod show;
 mod standby;
 mod start;
 mod volume_copy;
+mod volume_effects;
 pub(crate) mod volume_move;
 
 pub use node_restart::Restarter;
@@ -23,46 +22,56 @@ use crate::auth::{self, Call, Credential, Requirement, Rule};
 use crate::listen::Origin;
 use crate::{Api, Fault};
 use futures_util::FutureExt;
-use nodectl_controller::operations::{Attempt, Performer, Progress};
+use nodectl_controller::operations::Performer;
 use nodectl_model::ClusterState;
-use nodectl_model::app::standby::Standby;
-use nodectl_model::database::Database;
-use nodectl_model::ids::{AppName, TenantName};
-use nodectl_model::operation::{Operation, Plan, Step};
+use nodectl_model::ids::{NodeId, TenantName};
+use nodectl_model::operation::Operation;
 use nodectl_model::tenant::rights::{Rights, Role};
+use nodectl_operations::{Effect, Reply, Request};
 use nodectl_pki::mesh::Caller;
-use nodectl_scheduler::standby::Step as StandbyStep;
 use std::sync::Arc;
 
 #[nodectl_macros::async_impl]
 impl Performer for Api {
-    async fn perform(&self, attempt: &mut Attempt, step: Step) -> Result<Progress, Fault> {
-        let call = Arc::new(call_of(&attempt.operation));
-        let work = match attempt.operation.plan.clone() {
-            Plan::DatabaseReplacement(plan) => database_upgrade::perform(self, attempt, plan, step).boxed(),
-            Plan::DatabasePassword(plan) => database_password::perform(self, attempt, plan, step).boxed(),
-            Plan::ProjectRollout(plan) => project_rollout::perform(self, attempt, plan).boxed(),
-            Plan::ProjectData(plan) => project_data::perform(self, attempt, plan, step).boxed(),
-            Plan::NodeRestart(plan) => node_restart::perform(self, attempt, plan, step).boxed(),
-            Plan::NodeLeave(plan) => node_leave::perform(self, attempt, plan, step).boxed(),
-            Plan::VolumeMove(plan) => volume_move::perform(self, attempt, plan, step).boxed(),
+    fn node_id(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    async fn perform(&self, request: Box<Request>) -> Result<Reply, Fault> {
+        let Request { effect, state, operation, .. } = *request;
+        let work = match (effect, &operation) {
+            (Effect::Authorize, Some(operation)) => {
+                return Ok(Reply::Flag(self.is_authorized(&state, operation)));
+            }
+            (Effect::Database(database, effect), Some(operation)) => {
+                database_effects::perform(self, &state, operation, database, effect).boxed()
+            }
+            (Effect::Project(project, effect), Some(operation)) => {
+                project_data::perform(self, &state, operation, project, effect).boxed()
+            }
+            (Effect::Rollout(effect), Some(operation)) => {
+                project_rollout::perform(self, &state, operation, effect).boxed()
+            }
+            (Effect::Roll { app, force }, _) => database_effects::roll(self, &state, app, force).boxed(),
+            (Effect::Node(effect), _) => node_restart::perform(self, &state, effect).boxed(),
+            (Effect::Volume(effect), _) => volume_effects::perform(self, &state, *effect).boxed(),
+            (Effect::Standby(standby, effect), _) => standby::perform(self, &state, *standby, effect).boxed(),
+            _ => return Err(Fault::Internal("the API cannot perform this effect".into())),
         };
-        auth::scope(call, Some(self.store.clone()), work).await
+        match &operation {
+            Some(operation) => {
+                auth::scope(Arc::new(call_of(operation)), Some(self.store.clone()), work).await
+            }
+            None => work.await,
+        }
     }
 
     async fn record_project_backups(&self) {
         project_data::scheduled::run(self).await;
     }
+}
 
-    async fn perform_for_standby(
-        &self,
-        state: &ClusterState,
-        standby: &Standby,
-        step: &StandbyStep,
-    ) -> Result<(), Fault> {
-        standby::perform(self, state, standby, step).await
-    }
-
+impl Api {
     fn is_authorized(&self, state: &ClusterState, operation: &Operation) -> bool {
         let author = &operation.author;
         let suffice = |rights: Rights| match author.rights {
@@ -92,19 +101,4 @@ fn call_of(operation: &Operation) -> Call {
         rule: Rule::write(Requirement::App(Role::Deployer)),
         ..Call::anonymous(Origin { caller: Caller::Stranger, source: None }, &method)
     }
-}
-
-/// The database with this name and id.
-fn database_of(attempt: &Attempt, name: &AppName, id: &str) -> Result<Arc<Database>, Fault> {
-    let database =
-        attempt.state.database(&attempt.operation.app_key(name)).filter(|database| database.id == id);
-    database.cloned().ok_or_else(|| Fault::NotFound(format!("database {name} was removed")))
-}
-
-fn waiting(reason: impl Into<String>) -> Result<Progress, Fault> {
-    Ok(Progress::Waiting(reason.into()))
-}
-
-fn unknown_step(step: Step) -> Result<Progress, Fault> {
-    Err(Fault::Internal(format!("this kind of operation has no step {step}")))
 }

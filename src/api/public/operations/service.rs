@@ -5,9 +5,9 @@ use crate::public::scope::Scope;
 use crate::stream::{Reply, stopped};
 use crate::{Api, Fault, Watch, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
-use nodectl_model::operation::{self, ACTIVE, Cancellation, Operation, Plan};
+use nodectl_model::operation::{ACTIVE, Cancellation, Operation, Plan};
+use nodectl_operations::transitions;
 use nodectl_proto::v1;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -55,27 +55,9 @@ impl v1::operations_server::Operations for Api {
     ) -> Result<Response<v1::Operation>, Status> {
         let request = request.into_inner();
         let (state, mut operation) = self.operation_to_change(&request.tenant, &request.id).await?;
-        let is_blocked = operation.blocked.is_some();
-        let is_leave = matches!(operation.plan, Plan::NodeLeave(_));
-
-        let changes = if is_blocked && request.abandon {
-            operation.abandon("", self.store.now());
-            operation.write(&state)
-        } else if is_blocked {
-            return Err(Fault::Conflict(format!(
-                "{operation}, and cannot be undone now: resume it, or end it as it is with --abandon"
-            ))
-            .into());
-        } else if request.abandon && !is_leave {
-            return Err(
-                Fault::Conflict(format!("{operation}, and only a blocked one can be abandoned")).into()
-            );
-        } else if operation.can_undo() || operation.status == operation::Status::Undoing {
-            let cancellation = Cancellation { by: self.by(), abandons: request.abandon };
-            vec![SettingChange::json(operation.cancellation_key(), &cancellation)]
-        } else {
-            return Err(Fault::Conflict(format!("{operation}, and can no longer be undone")).into());
-        };
+        let cancellation = Cancellation { by: self.by(), abandons: request.abandon };
+        let changes = transitions::cancel(&state, &mut operation, cancellation, self.store.now())
+            .map_err(Fault::from)?;
 
         self.store.propose(&self.by(), Action::ChangeSettings(changes)).await.map_err(Fault::from)?;
         Ok(Response::new(self.operation_to_wire(&state, &operation)))

@@ -3,6 +3,7 @@
 use crate::{Api, Fault};
 use nodectl_base::clock;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_operations::effect::Round;
 use nodectl_proto::v1;
 use nodectl_proto::v1::volume_copy_request::Action;
 use prost::Message;
@@ -11,78 +12,51 @@ use tokio::time::Instant;
 
 /// A request may sync a disk or list a whole volume. Keepalive pings detect a dead node much sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(10);
-/// The time that a batch may spend in the network's queues, where heartbeats and requests wait behind it.
-const QUEUE_DELAY: Duration = Duration::from_millis(50);
-const BATCH_BYTES_MIN: u64 = 16 << 10;
-const BATCH_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) struct Round {
-    pub is_complete: bool,
-    id: u64,
-    original: VolumeRecord,
-    copy: VolumeRecord,
-    wanted_offsets: Vec<u64>,
-    pacer: Pacer,
-    standby: Option<v1::VolumeStandby>,
+/// The two ends of a copy.
+pub(super) struct Relay {
+    pub original: VolumeRecord,
+    pub copy: VolumeRecord,
+    pub standby: Option<v1::VolumeStandby>,
 }
 
-impl Round {
-    pub async fn start(
-        api: &Api,
-        original: VolumeRecord,
-        copy: VolumeRecord,
-        is_final: bool,
-    ) -> Result<Self, Fault> {
-        Self::start_for(api, original, copy, is_final, None).await
-    }
-
+impl Relay {
     /// In the round of a standby, `is_complete` marks the end of each volume.
-    pub async fn start_for(
-        api: &Api,
-        original: VolumeRecord,
-        copy: VolumeRecord,
-        is_final: bool,
-        standby: Option<v1::VolumeStandby>,
-    ) -> Result<Self, Fault> {
+    pub async fn start(&self, api: &Api, is_final: bool) -> Result<Round, Fault> {
+        let Self { original, copy, standby } = self;
         let id = u64::from_le_bytes(clock::random_bytes::<8>()).max(1);
-        let reply = request_for(api, &copy, id, Action::StartReceiving(true), standby.as_ref()).await?;
+        let reply = request_for(api, copy, id, Action::StartReceiving(true), standby.as_ref()).await?;
         if !reply.is_sealed {
             let start = v1::VolumeCopyStart { base_round: reply.completed_round, is_final };
-            request_for(api, &original, id, Action::StartSending(start), standby.as_ref()).await?;
+            request_for(api, original, id, Action::StartSending(start), standby.as_ref()).await?;
         }
-        Ok(Self {
-            is_complete: reply.is_sealed,
-            id,
-            original,
-            copy,
-            wanted_offsets: Vec::new(),
-            pacer: Pacer::new(),
-            standby,
-        })
+        Ok(Round { id, is_complete: reply.is_sealed, ..Round::default() })
     }
 
-    /// Relays one batch, and returns its size. After an error, only a new round can continue the copy.
-    pub async fn advance(&mut self, api: &Api) -> Result<u64, Fault> {
+    /// Relays one batch. After an error, only a new round can continue the copy.
+    pub async fn advance(&self, api: &Api, round: &mut Round) -> Result<(), Fault> {
         let began = Instant::now();
-        let wanted_offsets = std::mem::take(&mut self.wanted_offsets);
-        let read = v1::VolumeCopyRead { bytes_max: self.pacer.batch_bytes, wanted_offsets };
-        let batch =
-            request_for(api, &self.original, self.id, Action::Read(read), self.standby.as_ref()).await?.batch;
+        let wanted_offsets = std::mem::take(&mut round.wanted_offsets);
+        let read = v1::VolumeCopyRead { bytes_max: round.pacer.batch_bytes, wanted_offsets };
+        let batch = request_for(api, &self.original, round.id, Action::Read(read), self.standby.as_ref())
+            .await?
+            .batch;
         let batch = batch.ok_or_else(|| Fault::Internal("the volume's node sent no batch".into()))?;
 
         let bytes = batch.encoded_len() as u64;
         let is_last = batch.is_last;
-        self.wanted_offsets =
-            request_for(api, &self.copy, self.id, Action::Write(batch), self.standby.as_ref())
+        round.wanted_offsets =
+            request_for(api, &self.copy, round.id, Action::Write(batch), self.standby.as_ref())
                 .await?
                 .wanted_offsets;
-        self.is_complete = is_last;
-        self.pacer.observe(bytes, began.elapsed());
-        Ok(bytes)
+        round.is_complete = is_last;
+        round.pacer.observe(bytes, began.elapsed());
+        round.sent_bytes += bytes;
+        Ok(())
     }
 
-    pub async fn seal(&self, api: &Api) -> Result<(), Fault> {
-        request_for(api, &self.copy, self.id, Action::Seal(true), self.standby.as_ref()).await.map(drop)
+    pub async fn seal(&self, api: &Api, round: &Round) -> Result<(), Fault> {
+        request_for(api, &self.copy, round.id, Action::Seal(true), self.standby.as_ref()).await.map(drop)
     }
 }
 
@@ -127,52 +101,5 @@ pub(super) async fn request_for(
         Ok(Ok(reply)) => Err(Fault::Conflict(describe(&reply.failure))),
         Ok(Err(error)) => Err(Fault::Unavailable(describe(&error.to_string()))),
         Err(_) => Err(Fault::Unavailable(describe("the node does not answer"))),
-    }
-}
-
-/// Sizes the batches. Only one is in flight, so its size bounds the queue that the copy builds on a slow link.
-struct Pacer {
-    batch_bytes: u64,
-    /// Approximates the latency without a queue.
-    fastest: Duration,
-}
-
-impl Pacer {
-    fn new() -> Self {
-        Self { batch_bytes: BATCH_BYTES_MIN, fastest: Duration::MAX }
-    }
-
-    fn observe(&mut self, bytes: u64, elapsed: Duration) {
-        self.fastest = self.fastest.min(elapsed);
-        // A short batch says little about the link.
-        if bytes < self.batch_bytes / 2 {
-            return;
-        }
-        let factor = (self.fastest + QUEUE_DELAY).div_duration_f64(elapsed).min(2.0);
-        self.batch_bytes = ((bytes as f64 * factor) as u64).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn largest_batch(megabits_per_second: u64, latency_ms: u64) -> u64 {
-        let mut pacer = Pacer::new();
-        let mut largest = 0;
-        for _ in 0..100 {
-            let bytes = pacer.batch_bytes;
-            largest = bytes.max(largest);
-            pacer.observe(bytes, Duration::from_micros(latency_ms * 1000 + bytes * 8 / megabits_per_second));
-        }
-        largest
-    }
-
-    #[test]
-    fn batches_fill_a_fast_link_but_queue_less_than_100_ms_on_a_slow_one() {
-        for latency_ms in [1, 150] {
-            assert!(largest_batch(4, latency_ms) < 50_000);
-            assert_eq!(largest_batch(1000, latency_ms), 1 << 20);
-        }
     }
 }

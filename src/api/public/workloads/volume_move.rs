@@ -11,6 +11,7 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::resources::Bytes;
+use nodectl_operations::volume_move::warnings;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::{companions, obstacle};
 
@@ -156,13 +157,4 @@ pub(crate) fn plan_move(
 pub(crate) fn companion_notes(record: &VolumeRecord, volumes: &[VolumeRecord]) -> Vec<String> {
     let others = volumes.iter().filter(|other| other.key != record.key);
     others.map(|other| format!("volume {} moved too, since the same instance mounts it", other.key)).collect()
-}
-
-/// The obstacles to starting the volume's instance, now that the volume is on `node`.
-pub(crate) fn warnings(state: &ClusterState, record: &VolumeRecord, node: &Node) -> Vec<String> {
-    let apart = companions(state, &record.key).into_iter().filter(|other| other.node != node.id);
-    let apart = apart.map(|other| {
-        format!("its instance also needs volume {} on {}: see `nodectl volume move`", other.key, node.name)
-    });
-    apart.chain(obstacle(state, &record.key, node)).map(|text| format!("warning: {text}")).collect()
 }

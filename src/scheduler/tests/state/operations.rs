@@ -67,9 +67,8 @@ fn ready(world: &World, app: &str) -> Vec<InstanceId> {
 
 fn begin(world: &mut World, plan: Plan, step: Step) -> Operation {
     let author = Author { name: "ann".into(), credential: Credential::Local, rights: Rights::Administrator };
-    let mut operation =
-        Operation::new(ID.into(), Some(TenantName::default_tenant()), plan, author, 1, world.now);
-    operation.position = operation.steps.iter().position(|other| *other == step).unwrap();
+    let operation =
+        Operation::new(ID.into(), Some(TenantName::default_tenant()), plan, vec![step], author, 1, world.now);
     world.act(Action::ChangeSettings(operation.write(&world.state)));
     world.state.operation(ID).unwrap()
 }

@@ -1,15 +1,14 @@
-//! The ProjectBackups service, which plans the backup or the restore of a project. `steps.rs` performs both, and
-//! `content.rs` saves and installs everything but the volumes, which `prepare.rs` and `swap.rs` replace.
+//! The ProjectBackups service, which plans the backup or the restore of a project. `operations::project_data` has
+//! their steps, and `content.rs` saves and installs everything but the volumes.
 
 mod content;
+mod effects;
 mod index;
 mod order;
 mod prepare;
 pub(super) mod scheduled;
-mod steps;
-mod swap;
 
-pub(super) use steps::perform;
+pub(super) use effects::perform;
 
 use super::start::check_size;
 use crate::public::projects::record::{self, project_key};
@@ -26,6 +25,8 @@ use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::operation::{Plan, ProjectData, SwapTarget};
+use nodectl_operations::backups::project::{catalogue, stored};
+use nodectl_operations::project_data;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
@@ -169,7 +170,7 @@ impl Api {
             })?;
         }
         content.install(self, &mut transaction, project, &Vec::from_iter(plan.services.values().cloned()))?;
-        for app in steps::apps_to_start(plan) {
+        for app in project_data::apps_to_start(plan) {
             transaction.add(set_suspended(&app, false))?;
         }
 
@@ -195,7 +196,7 @@ impl Api {
                     .push(unmounted().map_or_else(|| volume.name.clone(), |key| key.to_string()));
             }
         }
-        prepare::targets(with_new_apps, project, plan, self.store.now().unix_ms)
+        Ok(project_data::targets(with_new_apps, project, plan, self.store.now().unix_ms)?)
     }
 }
 
@@ -228,7 +229,7 @@ fn plan_backup(
 
     let mut nodes = BTreeSet::new();
     for (key, volume) in &volumes {
-        let earlier = index::catalogue(state, volume);
+        let earlier = catalogue(state, volume);
         if let Some(limit) = reached_manual_limit(&earlier, auth::is_administrator(), now_ms) {
             return Err(Fault::Conflict(format!("{key} has {limit} manual backups, which is the limit")));
         }
@@ -240,7 +241,7 @@ fn plan_backup(
     if needs_stop(request, nodes.len()) {
         let running =
             content.services.values().filter(|service| !service.is_stopped && !service.has_completed);
-        let unready = running.clone().filter(|service| !steps::is_ready(state, &service.release.app));
+        let unready = running.clone().filter(|service| !project_data::is_ready(state, &service.release.app));
         plan.already_unready = unready.map(|service| service.release.app.app.clone()).collect();
         plan.stopped = running.map(|service| service.release.app.app.clone()).collect();
     }
@@ -295,7 +296,7 @@ fn plan_removal(state: &ClusterState, project: &AppKey, backup: &ProjectBackup) 
     let mut tasks = Vec::new();
     for volume in &backup.volumes {
         if let Some(subject) = state.repository_subject(&volume.repository)
-            && index::stored(state, volume).is_some()
+            && stored(state, volume).is_some()
         {
             tasks.push(Task::Remove { subject, ids: vec![volume.backup_id.clone()] });
         }

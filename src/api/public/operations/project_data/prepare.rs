@@ -1,82 +1,24 @@
-//! Plans the swap of a project's volumes before anything stops: their nodes, the backup for an undo, and disk space.
+//! Plans the swap of a project's volumes before anything stops: the backup for an undo, and disk space.
 
 use super::index;
 use crate::host::{HostError, VolumeUsage};
 use crate::public::projects::record;
 use crate::{Api, Fault, auth};
-use nodectl_controller::backups::operation::Task;
-use nodectl_controller::backups::restore;
 use nodectl_controller::backups::retention::reached_manual_limit;
-use nodectl_controller::backups::series::is_up;
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::program;
-use nodectl_model::app::volume::VolumeKey;
-use nodectl_model::backup::Subject;
-use nodectl_model::backup::project::{Kind, ProjectBackup, Volume};
-use nodectl_model::ids::{AppKey, NodeId, ProcessName};
-use nodectl_model::operation::{ProjectData, SwapTarget, VolumeSwap};
+use nodectl_model::backup::project::{Kind, ProjectBackup};
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_model::operation::{SwapTarget, VolumeSwap};
 use nodectl_model::resources::Bytes;
-use nodectl_model::time::Timestamp;
+use nodectl_operations::backups::is_up;
+use nodectl_operations::backups::project::catalogue;
+use nodectl_operations::project_data::{needed_bytes, undo_entry};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// The most that a restore leaves free. A deletion that gains this much suffices even on a full disk.
 const RESERVE_BYTES_MAX: u64 = 256_000_000;
-
-/// `state` has the apps that the restore creates.
-pub(super) fn targets(
-    mut state: ClusterState,
-    project: &AppKey,
-    plan: &ProjectData,
-    now_ms: u64,
-) -> Result<Vec<SwapTarget>, Fault> {
-    let mut targets = Vec::new();
-    for (volume, owner) in plan.backup.volumes.iter().zip(&plan.owners) {
-        let app = AppKey { tenant: project.tenant.clone(), app: owner.clone() };
-        let key = VolumeKey { app, name: volume.name.clone(), slot: volume.slot };
-        let old = state.volumes.get(&key);
-        let is_lost = old.is_some_and(|old| !is_up(&state, old.node));
-        let (node, process) = match old {
-            Some(old) if !is_lost => (old.node, old.process.clone()),
-            _ => place(&state, volume, &key)?,
-        };
-        // The creation time tells the new content from the old.
-        let created_at = Timestamp::from_unix_ms(now_ms.max(old.map_or(0, |old| old.created_at.unix_ms + 1)));
-        let target = SwapTarget {
-            key,
-            process,
-            node,
-            created_at,
-            replaces: old.map_or(0, |old| old.modified),
-            is_lost,
-        };
-
-        // The next volumes of its instance are placed beside it.
-        state.volumes.insert(target.key.clone(), Arc::new(target.record()));
-        targets.push(target);
-    }
-    Ok(targets)
-}
-
-fn place(state: &ClusterState, volume: &Volume, key: &VolumeKey) -> Result<(NodeId, ProcessName), Fault> {
-    match restore_task(state, volume, key)? {
-        Task::Restore(all) if !all.is_empty() => Ok((all[0].node, all[0].process.clone())),
-        _ => Err(Fault::Internal(format!("no restore of {key} was planned"))),
-    }
-}
-
-pub(super) fn restore_task(state: &ClusterState, volume: &Volume, target: &VolumeKey) -> Result<Task, Fault> {
-    let subject = state.repository_subject(&volume.repository).unwrap_or_default();
-    let request = restore::Request {
-        sources: Vec::from_iter(subject.volume().cloned()),
-        backup_id: volume.backup_id.clone(),
-        to: Some(target.clone()),
-        ..Default::default()
-    };
-    let mut planned = restore::plan(state, &state.backup_store().unwrap_or_default(), &request)?;
-    planned.tasks.pop().ok_or_else(|| Fault::NotFound(format!("the backups of {target} are gone")))
-}
 
 pub(super) async fn swap(
     api: &Api,
@@ -138,8 +80,7 @@ async fn plan_undo(
     for (key, volume) in volumes {
         let Some(present) = state.volumes.get(&key) else { continue };
         let is_at_limit =
-            reached_manual_limit(&index::catalogue(state, &volume), auth::is_administrator(), now_ms)
-                .is_some();
+            reached_manual_limit(&catalogue(state, &volume), auth::is_administrator(), now_ms).is_some();
         let has_data = is_up(state, present.node)
             && !matches!(api.host.volume_usage(present).await, Ok(None) | Err(HostError::NotFound(_)));
         if has_data && !is_at_limit {
@@ -152,32 +93,6 @@ async fn plan_undo(
     let undo = index::new_backup(state, &store, project, &included, now_ms);
     omitted.extend(undo.omitted_volumes.iter().cloned());
     Some(ProjectBackup { kind: Kind::Undo, omitted_volumes: Vec::from_iter(omitted), ..undo })
-}
-
-/// The volume's entry in the backup of the replaced data.
-pub(super) fn undo_entry<'a>(
-    state: &ClusterState,
-    swap: &'a VolumeSwap,
-    key: &VolumeKey,
-) -> Option<&'a Volume> {
-    let repository = state.repository_path(&Subject::Volume(key.clone()));
-    swap.undo.as_ref()?.volumes.iter().find(|it| it.repository == repository)
-}
-
-pub(super) fn size_bytes(state: &ClusterState, volume: &Volume) -> u64 {
-    index::stored(state, volume).map_or(0, |it| it.size_bytes)
-}
-
-pub(super) fn needed_bytes(
-    state: &ClusterState,
-    backup: &ProjectBackup,
-    targets: &[SwapTarget],
-) -> BTreeMap<NodeId, u64> {
-    let mut needed = BTreeMap::new();
-    for (volume, target) in backup.volumes.iter().zip(targets) {
-        *needed.entry(target.node).or_default() += size_bytes(state, volume);
-    }
-    needed
 }
 
 /// Lowers `needed` by the volumes that a restore in place deletes, which are those that it backs up.
@@ -201,7 +116,7 @@ async fn subtract_deletions(
 }
 
 /// Describes a node that is known to lack the space.
-pub(super) async fn shortage(
+async fn shortage(
     api: &Api,
     state: &ClusterState,
     targets: &[SwapTarget],

@@ -103,7 +103,7 @@ impl v1::volume_data_server::VolumeData for Api {
         };
         self.commit_staged(&[copy], change).await?;
 
-        let mut notes = crate::public::workloads::volume_move::warnings(&state, &record, node);
+        let mut notes = nodectl_operations::volume_move::warnings(&state, &record, node);
         let undo = self.store.view().state.undo_command(&record.key);
         notes.extend(undo.map(|command| format!("to undo: {command}")));
         let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &record.key));

@@ -3,10 +3,10 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::copies::program;
-use nodectl_model::app::trash::DeletedVolume;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
+pub(crate) use nodectl_operations::node_leave::{irreplaceable, last_copy};
 use nodectl_proto::UNMOUNT_WARNING;
 use nodectl_scheduler::standby::{groups, last_copies_on};
 use std::collections::BTreeSet;
@@ -115,28 +115,6 @@ pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
         state.volumes_on(node.id).cloned().chain(last_copies_on(state, node.id).into_iter().map(Arc::new))
     });
     only_copies.map(warning).collect()
-}
-
-/// For a volume of [`last_copies_on`] the node `name`.
-pub(crate) fn last_copy(name: &NodeName, record: &VolumeRecord) -> String {
-    format!(
-        "volume {} is unavailable on its own node, and {name} has its standby: fail over first, with `{} backups \
-         restore {}`",
-        record.key,
-        program(&record.key.app),
-        record.key
-    )
-}
-
-/// For an entry of [`ClusterState::irreplaceable_trash_on`] the node `name`.
-pub(crate) fn irreplaceable(name: &NodeName, deleted: &DeletedVolume) -> String {
-    let key = &deleted.record.key;
-    format!(
-        "the copy of {key} in the trash of {name} may have writes that exist nowhere else: undelete it, or delete it \
-         with `{} volume rm {key} --purge --id {}`",
-        program(&key.app),
-        deleted.id
-    )
 }
 
 /// For a volume that came back on another node than its instance's other volumes.

@@ -4,29 +4,27 @@
 //! back up the present data ─► (in place: verify both backups, delete) ─► stage every volume ─► swap in one command
 //! ```
 
-use super::content::Content;
-use super::{index, prepare, steps};
-use crate::public::operations::waiting;
-use crate::{Api, Fault};
-use nodectl_controller::backups::Runner;
-use nodectl_controller::backups::operation::{Operation as Job, Task};
-use nodectl_controller::backups::series::is_up;
-use nodectl_controller::operations::{Attempt, Progress};
+use super::{copy_volumes, placement, queue};
+use crate::attempt::{Attempt, Progress, waiting};
+use crate::backups::is_up;
+use crate::backups::job::{Operation as Job, Task};
+use crate::backups::project::stored;
+use crate::effect::{ProjectEffect, Usage, VolumeEffect};
+use crate::{Effect, Error};
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::program;
 use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::backup::{Subject, source};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::operation::{Plan, ProjectData, SwapTarget, VolumeSwap};
-use nodectl_proto::v1;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A node deletes a staged copy after ten minutes without a renewal.
-const RENEWAL_INTERVAL: Duration = Duration::from_mins(1);
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For the nodes to delete volumes. After that, the copy itself reports a lack of space.
 const DELETION_WAIT: Duration = Duration::from_mins(5);
@@ -47,22 +45,21 @@ pub(super) fn awaited_node(attempt: &Attempt, plan: &ProjectData) -> Option<Stri
 }
 
 /// If the store refuses the backup, as when it is full, the restore goes on, and the trash keeps the data.
-pub(super) async fn back_up_replaced(
-    api: &Api,
+pub(super) fn back_up_replaced(
     attempt: &mut Attempt,
     project: &AppKey,
     plan: &mut ProjectData,
-) -> Result<Progress, Fault> {
+) -> Result<Progress, Error> {
     let mut swap = swap_of(plan)?;
     let Some(undo) = &mut swap.undo else { return Ok(Progress::Done) };
-    let result = match back_up(api, attempt, project, plan, undo).await {
-        Err(Fault::Conflict(cause)) if plan.failed_jobs < BACKUP_RETRIES => {
-            tracing::warn!(%cause, "could not back up the data that a restore replaces; retrying");
+    let result = match back_up(attempt, project, plan, undo) {
+        Err(Error::Conflict(cause)) if plan.failed_jobs < BACKUP_RETRIES => {
+            attempt.warn(format!("could not back up the data that a restore replaces; retrying: {cause}"))?;
             plan.failed_jobs += 1;
             waiting("backing up the present data")
         }
-        Err(fault) if !swap.is_in_place && !matches!(fault, Fault::Unavailable(_)) => {
-            attempt.operation.note(format!("warning: the present data has no backup: {fault}"));
+        Err(error) if !swap.is_in_place && !matches!(error, Error::Unavailable(_)) => {
+            attempt.operation.note(format!("warning: the present data has no backup: {error}"));
             swap.undo = None;
             Ok(Progress::Done)
         }
@@ -72,47 +69,40 @@ pub(super) async fn back_up_replaced(
     result
 }
 
-async fn back_up(
-    api: &Api,
-    attempt: &Attempt,
+fn back_up(
+    attempt: &mut Attempt,
     project: &AppKey,
     plan: &ProjectData,
     undo: &mut ProjectBackup,
-) -> Result<Progress, Fault> {
+) -> Result<Progress, Error> {
     let job_prefix = format!("{}-{}", attempt.operation.id, plan.failed_jobs);
-    if steps::copy_volumes(api, attempt, &job_prefix, undo).await? != Progress::Done {
+    if copy_volumes(attempt, &job_prefix, undo)? != Progress::Done {
         return waiting("backing up the present data");
     }
     undo.id.clone_from(&attempt.operation.id);
-    let restored = Content::decode(&api.operation_input(attempt)?)?;
-    let content = Content::capture_replaced(api, &attempt.state, project, plan, restored)?;
-    api.write_settings(index::writes(&attempt.state, project, undo.clone(), &content)?).await?;
+    attempt.perform(Effect::Project(project.clone(), ProjectEffect::RecordUndo(Box::new(undo.clone()))))?;
     Ok(Progress::Done)
 }
 
 /// Deletes the volumes that were just backed up, and waits for their space.
-pub(super) async fn delete_replaced(
-    api: &Api,
-    attempt: &mut Attempt,
-    plan: &mut ProjectData,
-) -> Result<Progress, Fault> {
+pub(super) fn delete_replaced(attempt: &mut Attempt, plan: &mut ProjectData) -> Result<Progress, Error> {
     let mut swap = swap_of(plan)?;
     if swap.has_deleted {
         return Ok(Progress::Done);
     }
-    if verify(api, attempt, plan, &swap).await? != Progress::Done {
+    if verify(attempt, plan, &swap)? != Progress::Done {
         return waiting("verifying both backups");
     }
 
     let mut actions = Vec::new();
     for position in 0..swap.targets.len() {
         let key = swap.targets[position].key.clone();
-        if prepare::undo_entry(&attempt.state, &swap, &key).is_none() {
+        if placement::undo_entry(&attempt.state, &swap, &key).is_none() {
             continue;
         }
         let replaces = std::mem::take(&mut swap.targets[position].replaces);
         if attempt.state.volumes.get(&key).is_none_or(|present| present.modified != replaces) {
-            return Err(Fault::Conflict(format!("volume {key} was replaced meanwhile")));
+            return Err(Error::Conflict(format!("volume {key} was replaced meanwhile")));
         }
         actions.push(change(VolumeChange::Purge(Selection {
             app: key.app,
@@ -122,36 +112,28 @@ pub(super) async fn delete_replaced(
         })));
     }
     swap.has_deleted = true;
-    commit(attempt, plan, swap.clone(), actions).await?;
+    commit(attempt, plan, swap.clone(), actions)?;
     attempt
-        .announce(format!("deleted the present volumes; backup {} has their data", attempt.operation.id))
-        .await?;
+        .announce(format!("deleted the present volumes; backup {} has their data", attempt.operation.id))?;
 
-    let needed = prepare::needed_bytes(&attempt.state, &plan.backup, &swap.targets);
+    let needed = placement::needed_bytes(&attempt.state, &plan.backup, &swap.targets);
     let deadline = attempt.elapsed() + DELETION_WAIT;
-    while attempt.elapsed() < deadline
-        && prepare::shortage(api, &attempt.state, &swap.targets, &needed).await.is_some()
-    {
-        tokio::time::sleep(NODE_POLL_INTERVAL).await;
+    while attempt.elapsed() < deadline && lacks_space(attempt, &swap.targets, &needed)? {
+        attempt.perform(Effect::Sleep(NODE_POLL_INTERVAL))?;
     }
     Ok(Progress::Done)
 }
 
 /// Reads the repositories of both backups in full. Damage to another backup is no obstacle.
-async fn verify(
-    api: &Api,
-    attempt: &Attempt,
-    plan: &ProjectData,
-    swap: &VolumeSwap,
-) -> Result<Progress, Fault> {
-    let state = &attempt.state;
+fn verify(attempt: &mut Attempt, plan: &ProjectData, swap: &VolumeSwap) -> Result<Progress, Error> {
+    let state = &attempt.state.clone();
     let store = state.backup_store().unwrap_or_default();
     let mut volumes = plan.backup.volumes.clone();
-    volumes.extend(swap.targets.iter().filter_map(|it| prepare::undo_entry(state, swap, &it.key)).cloned());
+    volumes.extend(swap.targets.iter().filter_map(|it| placement::undo_entry(state, swap, &it.key)).cloned());
 
     for (position, volume) in volumes.iter().enumerate() {
         let damaged = || {
-            Fault::Conflict(format!("a backup of volume {} is damaged, so nothing was deleted", volume.name))
+            Error::Conflict(format!("a backup of volume {} is damaged, so nothing was deleted", volume.name))
         };
         let subject = state.source_of_backup(volume).ok_or_else(damaged)?;
         // The leader's clock gives both times, and the backup of the present data ended before this step.
@@ -163,29 +145,28 @@ async fn verify(
 
         let id = format!("{}-verify-{position}", attempt.operation.id);
         match Job::get(state, &id) {
-            None => steps::queue(api, attempt, &id, Task::Verify(subject)).await?,
+            None => queue(attempt, &id, Task::Verify(subject))?,
             Some(job) if job.finished_at_ms.is_none() => {}
             Some(job) if job.error.is_empty() => continue,
-            Some(job) => return Err(Fault::Conflict(format!("could not verify {subject}: {}", job.error))),
+            Some(job) => return Err(Error::Conflict(format!("could not verify {subject}: {}", job.error))),
         }
         return waiting("verifying");
     }
     Ok(Progress::Done)
 }
 
-pub(super) async fn swap_volumes(
-    api: &Api,
+pub(super) fn swap_volumes(
     attempt: &mut Attempt,
     project: &AppKey,
     plan: &mut ProjectData,
-) -> Result<Progress, Fault> {
+) -> Result<Progress, Error> {
     let swap = swap_of(plan)?;
     if !swap.has_swapped {
-        match stage_all(api, attempt, plan, &swap).await {
-            Err(Fault::Conflict(cause)) if swap.has_deleted => {
+        match stage_all(attempt, plan, &swap) {
+            Err(Error::Conflict(cause)) if swap.has_deleted => {
                 let id = &attempt.operation.id;
                 let program = program(project);
-                return Err(Fault::Conflict(format!(
+                return Err(Error::Conflict(format!(
                     "{cause}; to return to the deleted data instead, run `{program} operation cancel {id} --abandon` and `{program} project restore {} --id {id}`",
                     plan.name
                 )));
@@ -193,94 +174,64 @@ pub(super) async fn swap_volumes(
             staged => staged?,
         }
 
-        attempt.refresh().await?;
+        attempt.refresh()?;
         if is_being_backed_up(&attempt.state, &swap) {
             return waiting("a backup of the present volumes is running");
         }
         let actions = swap_actions(&attempt.state, &plan.backup, &swap)?;
-        commit(attempt, plan, VolumeSwap { has_swapped: true, ..swap.clone() }, actions).await?;
-        attempt.refresh().await?;
+        commit(attempt, plan, VolumeSwap { has_swapped: true, ..swap.clone() }, actions)?;
+        attempt.refresh()?;
     }
-    note_undo(api, attempt, project, &swap).await;
+    note_undo(attempt, project, &swap)?;
     Ok(Progress::Done)
 }
 
-async fn stage_all(
-    api: &Api,
-    attempt: &mut Attempt,
-    plan: &ProjectData,
-    swap: &VolumeSwap,
-) -> Result<(), Fault> {
-    let all: Vec<(&Volume, &SwapTarget)> = plan.backup.volumes.iter().zip(&swap.targets).collect();
-    for (position, &(volume, target)) in all.iter().enumerate() {
-        attempt.announce(format!("restoring {}", target.key)).await?;
-        let work = Box::pin(async {
-            tokio::select! {
-                result = stage(api, volume, target) => result,
-                fault = keep_staged(api, &all[..position]) => Err(fault),
-            }
-        });
-        let warnings = if swap.has_deleted { work.await? } else { attempt.unless_cancelled(work).await? };
+fn stage_all(attempt: &mut Attempt, plan: &ProjectData, swap: &VolumeSwap) -> Result<(), Error> {
+    let all: Vec<(Volume, SwapTarget)> =
+        plan.backup.volumes.iter().cloned().zip(swap.targets.clone()).collect();
+    for (position, (volume, target)) in all.iter().cloned().enumerate() {
+        attempt.announce(format!("restoring {}", target.key))?;
+        check_target_node(attempt.local_state(), &target, attempt.now())?;
+        let stage = VolumeEffect::Stage { volume, target, earlier: all[..position].to_vec() };
+        let warnings: Vec<String> =
+            if swap.has_deleted { attempt.query(stage)? } else { attempt.unless_cancelled(stage)? };
         for warning in warnings {
             attempt.operation.note(format!("warning: {warning}"));
         }
     }
-    renew(api, &all).await
-}
 
-/// Returns the job's warnings. For a copy that is already staged, the job only renews it.
-async fn stage(api: &Api, volume: &Volume, target: &SwapTarget) -> Result<Vec<String>, Fault> {
-    if !is_node_up(api, target.node) {
-        let outage = api.store.shared_view().state.outage_of(target.node);
-        let cause = format!("could not restore {}: its node is down", target.key);
-        let may_return = outage.is_some_and(|since| api.store.now().since(since) < NODE_WAIT);
-        return Err(if may_return { Fault::Unavailable(cause) } else { Fault::Conflict(cause) });
-    }
-
-    let request = v1::backup_job::Operation::RestoreVolume(v1::RestoreVolumeJob {
-        repository: volume.repository.clone(),
-        snapshot: volume.backup_id.clone(),
-        record: Some((&target.record()).into()),
-    });
-    let job = api.open_backup_store(&api.store.view().state)?.unchecked_job(request);
-    let cause = tokio::select! {
-        outcome = api.host.run_backup_job(Some(target.node), job) => match outcome {
-            Ok(reply) => return Ok(reply.warnings),
-            // The node may be restarting, and then continues the copy.
-            Err(failure) if failure.kind() == v1::backup_job_failure::Kind::Node => {
-                return Err(Fault::Unavailable(failure.message));
-            }
-            Err(failure) => failure.message,
-        },
-        () = until_down(api, target.node) => return Err(Fault::Unavailable("a node went down".into())),
-    };
-    Err(Fault::Conflict(format!("could not restore {}: {cause}", target.key)))
-}
-
-async fn until_down(api: &Api, node: NodeId) {
-    while is_node_up(api, node) {
-        tokio::time::sleep(NODE_POLL_INTERVAL).await;
-    }
-}
-
-fn is_node_up(api: &Api, node: NodeId) -> bool {
-    is_up(&api.store.shared_view().state, node)
-}
-
-async fn keep_staged(api: &Api, staged: &[(&Volume, &SwapTarget)]) -> Fault {
-    loop {
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
-        if let Err(fault) = renew(api, staged).await {
-            return fault;
-        }
-    }
-}
-
-async fn renew(api: &Api, staged: &[(&Volume, &SwapTarget)]) -> Result<(), Fault> {
-    for &(volume, target) in staged {
-        stage(api, volume, target).await?;
+    // Renews the copies, so that none expires before the swap.
+    for (volume, target) in all {
+        attempt.perform(VolumeEffect::Stage { volume, target, earlier: Vec::new() })?;
     }
     Ok(())
+}
+
+/// Fails if the node that gets a volume is down, and for good once it has had time to return.
+pub fn check_target_node(state: &ClusterState, target: &SwapTarget, now: Timestamp) -> Result<(), Error> {
+    if is_up(state, target.node) {
+        return Ok(());
+    }
+    let cause = format!("could not restore {}: its node is down", target.key);
+    let may_return = state.outage_of(target.node).is_some_and(|since| now.since(since) < NODE_WAIT);
+    Err(if may_return { Error::Unavailable(cause) } else { Error::Conflict(cause) })
+}
+
+/// Whether a node is known to have less space than `needed`.
+fn lacks_space(
+    attempt: &mut Attempt,
+    targets: &[SwapTarget],
+    needed: &BTreeMap<NodeId, u64>,
+) -> Result<bool, Error> {
+    let Some(first) = targets.first() else { return Ok(false) };
+    for (&node, &bytes) in needed {
+        let check =
+            VolumeEffect::CheckSpace(VolumeRecord { node, ..first.record() }, Usage { bytes, files: 0 });
+        if attempt.state.nodes.contains_key(&node) && attempt.query::<Option<String>>(check)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The swap would fail such a backup, and raise an alert.
@@ -293,11 +244,11 @@ fn swap_actions(
     state: &ClusterState,
     backup: &ProjectBackup,
     swap: &VolumeSwap,
-) -> Result<Vec<Action>, Fault> {
+) -> Result<Vec<Action>, Error> {
     let mut actions = Vec::new();
     for SwapTarget { key, is_lost, .. } in &swap.targets {
         if *is_lost && !swap.has_deleted && state.volumes.get(key).is_some_and(|old| is_up(state, old.node)) {
-            return Err(Fault::Conflict(format!(
+            return Err(Error::Conflict(format!(
                 "the node of volume {key} is back with newer data, so nothing was replaced"
             )));
         }
@@ -305,7 +256,7 @@ fn swap_actions(
         if state.is_rehearsal() {
             let path = state.repository_path(&Subject::Volume(key.clone()));
             let volume = backup.volumes.iter().find(|it| it.repository == path);
-            let copy = volume.and_then(|volume| index::stored(state, volume));
+            let copy = volume.and_then(|volume| stored(state, volume));
             actions.push(Action::ChangeSettings(vec![source::set_restored(
                 &path,
                 copy.map_or(backup.at_ms, |it| it.at_ms),
@@ -319,27 +270,27 @@ fn swap_actions(
 }
 
 /// Stores the progress and changes the volumes in one command, unless the restore was cancelled in time.
-async fn commit(
+fn commit(
     attempt: &mut Attempt,
     plan: &mut ProjectData,
     swap: VolumeSwap,
     actions: Vec<Action>,
-) -> Result<(), Fault> {
+) -> Result<(), Error> {
     if attempt.operation.can_undo() && attempt.state.cancellation_of(&attempt.operation).is_some() {
-        return Err(Fault::Unavailable("it is being cancelled".into()));
+        return Err(Error::Unavailable("it is being cancelled".into()));
     }
     let next = ProjectData { swap: Some(swap), ..plan.clone() };
-    attempt.commit(Plan::ProjectData(Box::new(next.clone())), actions).await?;
+    attempt.commit(Plan::ProjectData(Box::new(next.clone())), actions)?;
     *plan = next;
     Ok(())
 }
 
-async fn note_undo(api: &Api, attempt: &mut Attempt, project: &AppKey, swap: &VolumeSwap) {
-    let state = &attempt.state;
+fn note_undo(attempt: &mut Attempt, project: &AppKey, swap: &VolumeSwap) -> Result<(), Error> {
+    let state = &attempt.state.clone();
     let mut needed = BTreeMap::<NodeId, u64>::new();
     for SwapTarget { key, node, replaces, .. } in &swap.targets {
-        if let Some(volume) = prepare::undo_entry(state, swap, key) {
-            *needed.entry(*node).or_default() += prepare::size_bytes(state, volume);
+        if let Some(volume) = placement::undo_entry(state, swap, key) {
+            *needed.entry(*node).or_default() += placement::size_bytes(state, volume);
         } else if let Some(command) = state.undo_command(key) {
             attempt.operation.note(format!("to get the replaced data back: {command}"));
         } else if *replaces != 0 {
@@ -349,8 +300,8 @@ async fn note_undo(api: &Api, attempt: &mut Attempt, project: &AppKey, swap: &Vo
         }
     }
 
-    let Some(undo) = &swap.undo else { return };
-    let is_short = swap.is_in_place || prepare::shortage(api, state, &swap.targets, &needed).await.is_some();
+    let Some(undo) = &swap.undo else { return Ok(()) };
+    let is_short = swap.is_in_place || lacks_space(attempt, &swap.targets, &needed)?;
     let flag = if is_short { " --in-place" } else { "" };
     attempt.operation.note(format!(
         "to undo the restore: {} project restore {} --id {}{flag}",
@@ -358,21 +309,22 @@ async fn note_undo(api: &Api, attempt: &mut Attempt, project: &AppKey, swap: &Vo
         project.app,
         undo.id
     ));
+    Ok(())
 }
 
 /// A node that cannot be reached deletes its copies later by itself.
-pub(super) async fn discard(api: &Api, attempt: &Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
-    tokio::time::sleep(EXIT_WAIT).await;
+pub(super) fn discard(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
+    attempt.perform(Effect::Sleep(EXIT_WAIT))?;
     for target in swap_of(plan)?.targets {
         if is_up(&attempt.state, target.node) {
-            Runner::discard_staged(api, &target.record()).await;
+            attempt.perform(VolumeEffect::DiscardStaged(target.record()))?;
         }
     }
     Ok(Progress::Done)
 }
 
-fn swap_of(plan: &ProjectData) -> Result<VolumeSwap, Fault> {
-    plan.swap.clone().ok_or_else(|| Fault::Internal("this operation swaps no volumes".into()))
+fn swap_of(plan: &ProjectData) -> Result<VolumeSwap, Error> {
+    plan.swap.clone().ok_or_else(|| Error::Internal("this operation swaps no volumes".into()))
 }
 
 fn change(change: VolumeChange) -> Action {

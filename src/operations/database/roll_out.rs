@@ -1,15 +1,12 @@
 //! The step that gives apps their database's present URL, and waits for their rollouts.
 
-use crate::public::workloads::redeploy::Roll;
-use crate::{Api, Fault};
-use nodectl_controller::operations::{Attempt, Progress};
+use crate::attempt::{Attempt, Progress, waiting};
+use crate::effect::Rolled;
+use crate::{Effect, Error};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, DeploymentStatus, Stage};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, DeploymentId};
-use nodectl_model::operation::Rollout;
-use nodectl_model::reason::Reason;
-use nodectl_proto::v1::{self, rolled_app::What};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
@@ -19,32 +16,28 @@ pub(super) enum Urgency {
     OldUrlIsDead,
 }
 
-pub(super) async fn perform(
-    api: &Api,
-    attempt: &mut Attempt,
-    apps: &[AppKey],
-    urgency: Urgency,
-) -> Result<Progress, Fault> {
+pub(super) fn next(attempt: &mut Attempt, apps: &[AppKey], urgency: Urgency) -> Result<Progress, Error> {
     // One app's failure must not leave the others with a URL that no longer works.
     let mut failure = None;
     let mut pending = Vec::new();
     for key in apps {
-        match roll_out(api, attempt, key, urgency).await {
+        match roll_out(attempt, key, urgency) {
+            Err(Error::Pending) => return Err(Error::Pending),
             Ok(true) => {}
             Ok(false) => pending.push(key.to_string()),
-            Err(fault) => failure = failure.or(Some(fault)),
+            Err(error) => failure = failure.or(Some(error)),
         }
     }
 
     if !pending.is_empty() {
-        return super::waiting(format!("rolling out {}", pending.join(", ")));
+        return waiting(format!("rolling out {}", pending.join(", ")));
     }
     failure.map_or(Ok(Progress::Done), Err)
 }
 
 /// Returns whether the app is done.
-async fn roll_out(api: &Api, attempt: &mut Attempt, key: &AppKey, urgency: Urgency) -> Result<bool, Fault> {
-    let state = &attempt.state;
+fn roll_out(attempt: &mut Attempt, key: &AppKey, urgency: Urgency) -> Result<bool, Error> {
+    let state = &attempt.state.clone();
     let Some(app) = state.app(key).filter(|app| !app.removing) else { return Ok(true) };
     let supersedes = urgency == Urgency::OldUrlIsDead;
     let own = attempt.operation.rollout_of(&key.app).map(|rollout| DeploymentId(rollout.deployment));
@@ -54,12 +47,12 @@ async fn roll_out(api: &Api, attempt: &mut Attempt, key: &AppKey, urgency: Urgen
         return match last.status {
             DeploymentStatus::Running => {
                 if supersedes && last.stage == Stage::Trial && !last.promoted && last.paused_at.is_none() {
-                    api.store.propose(&api.by(), Action::Promote { app: key.clone() }).await?;
+                    attempt.propose(Action::Promote { app: key.clone() })?;
                 }
                 Ok(false)
             }
             DeploymentStatus::Done => Ok(true),
-            _ => Err(Fault::Conflict(format!(
+            _ => Err(Error::Conflict(format!(
                 "the rollout of {key} v{} failed: {}",
                 last.release, last.message
             ))),
@@ -71,28 +64,22 @@ async fn roll_out(api: &Api, attempt: &mut Attempt, key: &AppKey, urgency: Urgen
     // A release on top of somebody's canary would promote their code too. A restart also gives the present URL.
     if has_unpromoted_release(state, app) {
         if !has_restarted(attempt, app) {
-            api.store
-                .propose(&api.by(), Action::Restart { app: key.clone(), process: None, slot: None })
-                .await?;
+            attempt.propose(Action::Restart { app: key.clone(), process: None, slot: None })?;
         }
         return Ok(false);
     }
 
-    let apps = std::slice::from_ref(key);
-    let roll =
-        Roll::new(Some(v1::RollRequest { deploy: true, force: supersedes, ..Default::default() }), "", apps)?;
-    match api.roll(&roll, state, apps).await?.pop().and_then(|rolled| rolled.what) {
-        Some(What::Started(v1::RollStarted { release, deployment, reused, .. })) => {
-            let rollout = Rollout { app: key.app.clone(), release, deployment, reused, may_retry: false };
+    match attempt.query::<Rolled>(Effect::Roll { app: key.clone(), force: supersedes })? {
+        Rolled::Started(rollout) => {
             attempt.operation.rollouts.push(rollout);
             // A new leader would take an unrecorded canary for somebody else's.
-            attempt.save().await?;
+            attempt.save()?;
             Ok(false)
         }
-        Some(What::Refused(reason)) => Err(Fault::Conflict(format!("app {key} {reason}"))),
+        Rolled::Refused(reason) => Err(Error::Conflict(format!("app {key} {reason}"))),
         // Its instances get the present URL when they start.
-        Some(What::Skipped(reason)) if Reason::AppStopped.is_in(&reason) => Ok(true),
-        _ => Ok(app.deployment.is_none()),
+        Rolled::AppIsStopped => Ok(true),
+        Rolled::Unchanged => Ok(app.deployment.is_none()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Plans a restore: which backups, onto which nodes, and in which groups. Pure.
 
-use super::operation::{Replacement, Task};
-use super::series::is_up;
+use super::is_up;
+use super::job::{Replacement, Task};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};

@@ -1,17 +1,24 @@
 //! The steps of a project's backup and restore. The leader's backup loop copies the volumes.
 
-use super::content::Content;
-use super::{index, order, prepare, swap};
-use crate::public::operations::{unknown_step, waiting};
-use crate::public::workloads::target;
-use crate::{Api, Fault, StoreError};
-use nodectl_controller::backups::operation::{Operation as Job, Task, enqueue};
-use nodectl_controller::operations::{Attempt, Progress};
+mod order;
+mod placement;
+mod swap;
+
+pub use placement::{needed_bytes, targets, undo_entry};
+pub use swap::check_target_node;
+
+use crate::attempt::{Attempt, Progress, unknown_step, waiting};
+use crate::backups::is_up;
+use crate::backups::job::{Operation as Job, Task, enqueue};
+use crate::backups::project::describe_moment;
+use crate::effect::ProjectEffect;
+use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
+use crate::{Effect, Error};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::Subject;
 use nodectl_model::backup::project::ProjectBackup;
-use nodectl_model::command::{Action, Rejection};
+use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, NodeId};
 use nodectl_model::operation::{Plan, ProjectData, Status, Step};
 use std::collections::BTreeMap;
@@ -22,15 +29,52 @@ const ORDER_WAIT: Duration = Duration::from_mins(4);
 /// It is shorter than the step's timeout, since a blocked operation would keep the user from deploying a fix.
 const READY_WAIT: Duration = Duration::from_mins(9);
 
-pub(crate) async fn perform(
-    api: &Api,
-    attempt: &mut Attempt,
-    mut plan: Box<ProjectData>,
-    step: Step,
-) -> Result<Progress, Fault> {
-    let project = attempt.operation.app_key(&target::app_name(&plan.name)?);
+pub(crate) const STEPS: &[Declaration] = &[
+    (Step::StopServices, Undo::Steps(&[Step::StartServices]), STEP_TIMEOUT),
+    (Step::BackUpVolumes, Undo::Nothing, LONG_TIMEOUT),
+    (Step::CreateServices, Undo::Steps(&[Step::RemoveServices]), STEP_TIMEOUT),
+    // These two can be undone only until their command has changed the data.
+    (Step::DeleteVolumes, Undo::Nothing, LONG_TIMEOUT),
+    (Step::SwapVolumes, Undo::Steps(&[Step::DiscardCopies]), LONG_TIMEOUT),
+    (Step::RestoreVolumes, Undo::Impossible, LONG_TIMEOUT),
+    (Step::RestoreReleases, Undo::Impossible, STEP_TIMEOUT),
+    (Step::StartServices, Undo::Nothing, STEP_TIMEOUT),
+    (Step::DeployServices, Undo::Impossible, LONG_TIMEOUT),
+    (Step::DiscardCopies, Undo::Impossible, STEP_TIMEOUT),
+    (Step::RemoveServices, Undo::Impossible, STEP_TIMEOUT),
+];
+
+pub(crate) fn steps(plan: &ProjectData) -> Vec<Step> {
+    if plan.is_restore {
+        restore_steps(plan)
+    } else if plan.stopped.is_empty() {
+        vec![Step::BackUpVolumes]
+    } else {
+        vec![Step::StopServices, Step::BackUpVolumes, Step::StartServices]
+    }
+}
+
+fn restore_steps(plan: &ProjectData) -> Vec<Step> {
+    use Step::*;
+    let mut steps = vec![StopServices];
+    if let Some(swap) = &plan.swap {
+        steps.extend(swap.undo.is_some().then_some(BackUpVolumes));
+        steps.push(CreateServices);
+        steps.extend(swap.is_in_place.then_some(DeleteVolumes));
+        steps.push(SwapVolumes);
+    } else {
+        steps.extend([CreateServices, RestoreVolumes]);
+    }
+    steps.extend([RestoreReleases, StartServices]);
+    steps.extend(plan.needs_urls.then_some(DeployServices));
+    steps
+}
+
+pub(crate) fn next(attempt: &mut Attempt, mut plan: Box<ProjectData>, step: Step) -> Result<Progress, Error> {
+    let name = AppName::new(&plan.name).map_err(|error| Error::Invalid(error.to_string()))?;
+    let project = attempt.operation.app_key(&name);
     if plan.is_restore && step == Step::StopServices && attempt.operation.notes.is_empty() {
-        for line in index::describe_moment(&attempt.state, &project, &plan.backup) {
+        for line in describe_moment(&attempt.state, &project, &plan.backup) {
             attempt.operation.note(line);
         }
     }
@@ -42,60 +86,52 @@ pub(crate) async fn perform(
     }
 
     let result = match step {
-        Step::StopServices => stop(attempt, &plan).await,
-        Step::BackUpVolumes if plan.is_restore => {
-            swap::back_up_replaced(api, attempt, &project, &mut plan).await
-        }
-        Step::BackUpVolumes => back_up(api, attempt, &project, &mut plan).await,
-        Step::DeleteVolumes => swap::delete_replaced(api, attempt, &mut plan).await,
-        Step::SwapVolumes => swap::swap_volumes(api, attempt, &project, &mut plan).await,
-        Step::DiscardCopies => swap::discard(api, attempt, &plan).await,
-        Step::RestoreVolumes => restore_volume(api, attempt, &mut plan).await,
-        Step::CreateServices | Step::RestoreReleases => install(api, attempt, &project, &plan, step).await,
-        Step::StartServices => start(attempt, &plan).await,
-        Step::DeployServices => give_urls(api, attempt, &project, &plan).await,
-        Step::RemoveServices => remove(api, attempt, &plan.created).await,
+        Step::StopServices => stop(attempt, &plan),
+        Step::BackUpVolumes if plan.is_restore => swap::back_up_replaced(attempt, &project, &mut plan),
+        Step::BackUpVolumes => back_up(attempt, &project, &mut plan),
+        Step::DeleteVolumes => swap::delete_replaced(attempt, &mut plan),
+        Step::SwapVolumes => swap::swap_volumes(attempt, &project, &mut plan),
+        Step::DiscardCopies => swap::discard(attempt, &plan),
+        Step::RestoreVolumes => restore_volume(attempt, &mut plan),
+        Step::CreateServices | Step::RestoreReleases => install(attempt, &project, &plan, step),
+        Step::StartServices => start(attempt, &plan),
+        Step::DeployServices => give_urls(attempt, &project, &plan),
+        Step::RemoveServices => remove(attempt, &plan.created),
         _ => unknown_step(step),
     };
     attempt.operation.plan = Plan::ProjectData(plan);
     result
 }
 
-async fn stop(attempt: &Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
-    let state = &attempt.state;
+fn stop(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
+    let state = &attempt.state.clone();
     let mut apps = attempt.operation.apps();
     apps.retain(|app| plan.is_restore || plan.stopped.contains(&app.app) || !state.has_completed(app));
 
     let mut progress = Progress::Done;
     for app in apps {
-        let is_up = |node: NodeId| nodectl_controller::backups::series::is_up(state, node);
-        if state.instances_of(&app).any(|it| is_up(it.node) && !it.observed.has_exited()) {
+        if state.instances_of(&app).any(|it| is_up(state, it.node) && !it.observed.has_exited()) {
             progress = Progress::Waiting(format!("stopping {app}"));
         }
         if state.app(&app).is_some_and(|it| !it.stopped && !it.removing) {
             progress = Progress::Waiting(format!("stopping {app}"));
-            attempt.set_suspended(&app, true).await?;
+            attempt.set_suspended(&app, true)?;
         }
     }
     Ok(progress)
 }
 
-async fn back_up(
-    api: &Api,
-    attempt: &mut Attempt,
-    project: &AppKey,
-    plan: &mut ProjectData,
-) -> Result<Progress, Fault> {
+fn back_up(attempt: &mut Attempt, project: &AppKey, plan: &mut ProjectData) -> Result<Progress, Error> {
     if let Some(key) = awaited_volume(attempt, &plan.backup) {
         return waiting(format!("the node of {key} is down"));
     }
 
     let prefix = backup_job_prefix(&attempt.operation.id, plan.failed_jobs);
-    let result = copy_volumes(api, attempt, &prefix, &mut plan.backup).await;
-    if let Err(Fault::Conflict(cause)) = &result
+    let result = copy_volumes(attempt, &prefix, &mut plan.backup);
+    if let Err(Error::Conflict(cause)) = &result
         && plan.failed_jobs < swap::BACKUP_RETRIES
     {
-        tracing::warn!(%cause, "could not back up a project; retrying");
+        attempt.warn(format!("could not back up a project; retrying: {cause}"))?;
         plan.failed_jobs += 1;
         return waiting("copying the volumes");
     }
@@ -104,10 +140,9 @@ async fn back_up(
     }
 
     let backup = ProjectBackup { id: attempt.operation.id.clone(), ..plan.backup.clone() };
-    let content = Content::decode(&api.operation_input(attempt)?)?;
-    api.write_settings(index::writes(&attempt.state, project, backup, &content)?).await?;
+    attempt.perform(Effect::Project(project.clone(), ProjectEffect::RecordBackup(Box::new(backup))))?;
 
-    note_limits(attempt, &plan.backup, &content);
+    note_limits(attempt, project, &plan.backup)?;
     Ok(Progress::Done)
 }
 
@@ -127,17 +162,16 @@ fn backup_job_prefix(operation_id: &str, failed_jobs: u32) -> String {
 }
 
 /// Gives each volume of `backup` its id. One job has all volumes of a node, and pauses their containers together.
-pub(super) async fn copy_volumes(
-    api: &Api,
-    attempt: &Attempt,
+pub(crate) fn copy_volumes(
+    attempt: &mut Attempt,
     job_prefix: &str,
     backup: &mut ProjectBackup,
-) -> Result<Progress, Fault> {
+) -> Result<Progress, Error> {
     let mut by_node = BTreeMap::<NodeId, Vec<Subject>>::new();
     for volume in backup.volumes.iter().filter(|it| it.backup_id.is_empty()) {
         let subject = attempt.state.repository_subject(&volume.repository).unwrap_or_default();
         let node = subject.volume().and_then(|key| attempt.state.volumes.get(key)).map(|it| it.node);
-        let node = node.ok_or_else(|| Fault::NotFound(format!("volume {} was removed", volume.name)))?;
+        let node = node.ok_or_else(|| Error::NotFound(format!("volume {} was removed", volume.name)))?;
         by_node.entry(node).or_default().push(subject);
     }
     if by_node.is_empty() {
@@ -152,14 +186,14 @@ pub(super) async fn copy_volumes(
     for (node, subjects) in by_node {
         let id = format!("{job_prefix}-{node}");
         let Some(job) = Job::get(&attempt.state, &id) else {
-            queue(api, attempt, &id, Task::BackUp(subjects)).await?;
+            queue(attempt, &id, Task::BackUp(subjects))?;
             break;
         };
         if job.finished_at_ms.is_none() {
             continue;
         }
         if job.backups.len() != subjects.len() || job.task.subjects() != subjects {
-            return Err(Fault::Conflict(format!(
+            return Err(Error::Conflict(format!(
                 "could not back up the volumes: {}{}",
                 job.error,
                 job.warnings.join("; ")
@@ -176,7 +210,7 @@ pub(super) async fn copy_volumes(
     waiting("copying the volumes")
 }
 
-fn note_limits(attempt: &mut Attempt, backup: &ProjectBackup, content: &Content) {
+fn note_limits(attempt: &mut Attempt, project: &AppKey, backup: &ProjectBackup) -> Result<(), Error> {
     if !backup.is_consistent {
         attempt
             .operation
@@ -187,14 +221,17 @@ fn note_limits(attempt: &mut Attempt, backup: &ProjectBackup, content: &Content)
             .operation
             .note(format!("warning: the backup lacks volume {volume}: see `nodectl backups ls {volume}`"));
     }
-    for warning in content.host_path_warnings() {
+    let warnings: Vec<String> =
+        attempt.query(Effect::Project(project.clone(), ProjectEffect::DescribeHostPaths))?;
+    for warning in warnings {
         attempt.operation.note(warning);
     }
+    Ok(())
 }
 
 /// Replaces one volume at a time, in a restore that began below level 6.
-async fn restore_volume(api: &Api, attempt: &Attempt, plan: &mut ProjectData) -> Result<Progress, Fault> {
-    let state = &attempt.state;
+fn restore_volume(attempt: &mut Attempt, plan: &mut ProjectData) -> Result<Progress, Error> {
+    let state = &attempt.state.clone();
     let index = plan.restored_volumes;
     let Some((volume, owner)) = plan.backup.volumes.get(index).zip(plan.owners.get(index)) else {
         return Ok(Progress::Done);
@@ -205,9 +242,9 @@ async fn restore_volume(api: &Api, attempt: &Attempt, plan: &mut ProjectData) ->
 
     match Job::get(state, &id) {
         None => {
-            let task = prepare::restore_task(state, volume, &target);
+            let task = placement::restore_task(state, volume, &target);
             plan.has_failed_cleanly = task.is_err() && index == 0 && plan.failed_jobs == 0;
-            queue(api, attempt, &id, task?).await?;
+            queue(attempt, &id, task?)?;
         }
         Some(job) if job.finished_at_ms.is_none() => {}
         Some(job) if job.error.is_empty() => plan.restored_volumes += 1,
@@ -217,54 +254,51 @@ async fn restore_volume(api: &Api, attempt: &Attempt, plan: &mut ProjectData) ->
                 matches!(&job.task, Task::Restore(all) if all.iter().all(|it| it.replaces == modified));
             plan.has_failed_cleanly = is_intact && index == 0 && plan.failed_jobs == 0;
             plan.failed_jobs += 1;
-            return Err(Fault::Conflict(format!("could not restore {target}: {}", job.error)));
+            return Err(Error::Conflict(format!("could not restore {target}: {}", job.error)));
         }
     }
     waiting(format!("restoring {target}"))
 }
 
 /// The id follows from the operation, so a new leader finds the job. After a lost race, the next attempt queues it.
-pub(super) async fn queue(api: &Api, attempt: &Attempt, id: &str, task: Task) -> Result<(), Fault> {
-    let (jobs, changes) = enqueue(&attempt.state, vec![task], || id.to_owned(), attempt.now().unix_ms)?;
+fn queue(attempt: &mut Attempt, id: &str, task: Task) -> Result<(), Error> {
+    let (jobs, changes) =
+        enqueue(&attempt.state, &attempt.actor(), vec![task], || id.to_owned(), attempt.now().unix_ms)?;
     if jobs.iter().any(|job| job.id != id) {
         return Ok(());
     }
-    match api.store.propose(&api.by(), Action::ChangeSettings(changes)).await {
-        Ok(_) | Err(StoreError::Rejected(Rejection::Conflict(_))) => Ok(()),
-        Err(error) => Err(error.into()),
+    match attempt.propose(Action::ChangeSettings(changes)) {
+        Err(Error::Conflict(_)) => Ok(()),
+        result => result,
     }
 }
 
 /// Missing apps are created before their volumes, and the others change only after theirs.
-async fn install(
-    api: &Api,
+fn install(
     attempt: &mut Attempt,
     project: &AppKey,
     plan: &ProjectData,
     step: Step,
-) -> Result<Progress, Fault> {
-    let content = Content::decode(&api.operation_input(attempt)?)?;
-    let mut transaction = api.transaction(&attempt.state);
+) -> Result<Progress, Error> {
     let mut apps = plan.created.clone();
     if step == Step::RestoreReleases {
-        if remove(api, attempt, &plan.removed).await? != Progress::Done {
+        if remove(attempt, &plan.removed)? != Progress::Done {
             return waiting("removing the services that the backup lacks");
         }
-        content.install_record(api, &mut transaction, project)?;
         apps = plan.services.values().cloned().collect();
-        note_limits(attempt, &plan.backup, &content);
+        note_limits(attempt, project, &plan.backup)?;
     }
-    content.install(api, &mut transaction, project, &apps)?;
-    api.commit(transaction).await?;
+    let install = ProjectEffect::Install { apps, includes_record: step == Step::RestoreReleases };
+    attempt.perform(Effect::Project(project.clone(), install))?;
     Ok(Progress::Done)
 }
 
-async fn remove(api: &Api, attempt: &mut Attempt, apps: &[AppName]) -> Result<Progress, Fault> {
+fn remove(attempt: &mut Attempt, apps: &[AppName]) -> Result<Progress, Error> {
     let mut progress = Progress::Done;
     for name in apps {
         let app = attempt.operation.app_key(name);
         if attempt.state.app(&app).is_some_and(|it| !it.removing) {
-            api.store.propose(&api.by(), Action::RemoveApp { app, volumes: false }).await?;
+            attempt.propose(Action::RemoveApp { app, volumes: false })?;
             attempt.operation.note(format!("removed {name}; its volumes stay"));
             progress = Progress::Waiting(format!("removing {name}"));
         }
@@ -272,7 +306,7 @@ async fn remove(api: &Api, attempt: &mut Attempt, apps: &[AppName]) -> Result<Pr
     Ok(progress)
 }
 
-async fn start(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Fault> {
+fn start(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
     let is_restored = plan.is_restore && attempt.operation.status == Status::Running;
     for app in plan.kept_stopped.iter().filter(|_| is_restored) {
         attempt.operation.note(format!("{app} stays stopped: `nodectl app start {app}` starts it"));
@@ -285,7 +319,7 @@ async fn start(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Fa
     for app in &unready {
         let is_due = !postponed.contains(&app.app) || attempt.elapsed() >= ORDER_WAIT;
         if is_due && attempt.state.app(app).is_some_and(|it| it.stopped) {
-            attempt.set_suspended(app, false).await?;
+            attempt.set_suspended(app, false)?;
         }
     }
     if attempt.elapsed() < READY_WAIT {
@@ -304,21 +338,18 @@ async fn start(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Fa
     Ok(Progress::Done)
 }
 
-async fn give_urls(
-    api: &Api,
-    attempt: &mut Attempt,
-    project: &AppKey,
-    plan: &ProjectData,
-) -> Result<Progress, Fault> {
-    let Some(gate) = api.push_gate.get().and_then(std::sync::Weak::upgrade) else {
+fn give_urls(attempt: &mut Attempt, project: &AppKey, plan: &ProjectData) -> Result<Progress, Error> {
+    let can_deploy: bool = attempt.query(Effect::Project(project.clone(), ProjectEffect::CanDeploy))?;
+    if !can_deploy {
         return waiting("the server is starting");
-    };
+    }
     let name = &project.app;
-    attempt.announce(format!("giving {name} its own URLs")).await?;
+    attempt.announce(format!("giving {name} its own URLs"))?;
 
-    let result = attempt.unless_cancelled(Box::pin(gate.deploy_record(project))).await;
+    let result =
+        attempt.unless_cancelled::<()>(Effect::Project(project.clone(), ProjectEffect::DeployRecord));
     // After a change of leader, the next one repeats the step.
-    attempt.refresh().await?;
+    attempt.refresh()?;
     // The deploy may have repaired a service that did not start.
     if result.is_err() || !attempt.operation.failure.is_empty() {
         record_outcome(attempt, plan, result.err());
@@ -331,7 +362,7 @@ async fn give_urls(
     Ok(Progress::Done)
 }
 
-fn record_outcome(attempt: &mut Attempt, plan: &ProjectData, url_error: Option<Fault>) {
+fn record_outcome(attempt: &mut Attempt, plan: &ProjectData, url_error: Option<Error>) {
     let unready = unready_apps(attempt, &apps_to_start(plan));
     let names: Vec<&str> = unready.iter().map(|key| key.app.as_str()).collect();
     match describe_failure(&plan.name, &names, url_error) {
@@ -340,7 +371,7 @@ fn record_outcome(attempt: &mut Attempt, plan: &ProjectData, url_error: Option<F
     }
 }
 
-fn describe_failure(project: &str, unready: &[&str], url_error: Option<Fault>) -> Option<String> {
+fn describe_failure(project: &str, unready: &[&str], url_error: Option<Error>) -> Option<String> {
     let mut problems = Vec::new();
     if let Some(first) = unready.first() {
         problems.push(format!(
@@ -358,7 +389,7 @@ fn describe_failure(project: &str, unready: &[&str], url_error: Option<Fault>) -
     })
 }
 
-pub(super) fn apps_to_start(plan: &ProjectData) -> Vec<AppName> {
+pub fn apps_to_start(plan: &ProjectData) -> Vec<AppName> {
     plan.services.values().filter(|app| !plan.kept_stopped.contains(app)).cloned().collect()
 }
 
@@ -370,7 +401,7 @@ fn unready_apps(attempt: &Attempt, names: &[AppName]) -> Vec<AppKey> {
 }
 
 /// Also true for an app that has nothing to start.
-pub(super) fn is_ready(state: &ClusterState, key: &AppKey) -> bool {
+pub fn is_ready(state: &ClusterState, key: &AppKey) -> bool {
     let Some(app) = state.app(key).filter(|app| !app.removing) else { return true };
     let Some(release) = app.target.and_then(|number| state.release(key, number)) else { return true };
     let wanted: u32 = release.spec.processes.iter().map(|(name, spec)| app.count(name, spec)).sum();
@@ -399,7 +430,7 @@ mod tests {
         assert_eq!(describe_failure("copy", &[], None), None);
 
         let text =
-            describe_failure("copy", &["copy-db", "copy-web"], Some(Fault::Invalid("no".into()))).unwrap();
+            describe_failure("copy", &["copy-db", "copy-web"], Some(Error::Invalid("no".into()))).unwrap();
         for part in [
             "are restored, but copy-db, copy-web did not",
             "`nodectl why copy-db`",

@@ -1,7 +1,7 @@
 //! Moves a database's single member off a draining node, and tells whether any member can follow a drain. Pure.
 //!
 //! The member gets a standby on another node, `failover` switches over to it, and the old member is removed.
-//! `replacement` moves the members of a larger database.
+//! `controller::databases::replacement` moves the members of a larger database.
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
@@ -70,7 +70,7 @@ pub fn obstacle(state: &ClusterState, database: &Database, node: NodeId) -> Opti
 }
 
 /// The command that begins or ends a move, if one is due. `unchanged_for` is the age of the database's record.
-pub(super) fn plan(
+pub fn plan(
     state: &ClusterState,
     database: &Database,
     inputs: &Inputs,

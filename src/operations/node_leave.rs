@@ -1,56 +1,67 @@
 //! Takes a node out of the cluster. It is removed last, when the cluster needs nothing from its machine.
 
-use super::{unknown_step, waiting};
-use crate::public::cluster::nodes;
-use crate::public::workloads::storage::volume_warnings;
-use crate::{Api, Fault};
-use nodectl_controller::databases::relocation;
-use nodectl_controller::membership::{voters_wanted, voters_wanted_in};
-use nodectl_controller::operations::{Attempt, Progress};
-use nodectl_controller::replicas;
+use crate::Error;
+use crate::attempt::{Attempt, Progress, unknown_step, waiting};
+use crate::database::relocation;
+use crate::effect::NodeEffect;
+use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
 use nodectl_model::ClusterState;
+use nodectl_model::app::copies::program;
+use nodectl_model::app::trash::DeletedVolume;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::servers::{voters_wanted, voters_wanted_in};
 use nodectl_model::command::Action;
-use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::ids::{Digest, NodeId, NodeName, RaftId};
 use nodectl_model::ingress::serving::LINGER_MS_MAX;
 use nodectl_model::operation::{NodeLeave, Plan, Step};
 use nodectl_model::time::Timestamp;
-use nodectl_proto::v1;
 use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::time::Duration;
-use tonic::Status;
 
 /// As long as a node waits before a planned stop.
 const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The node stops once it is removed. A client that watches through it must learn first that nothing else is left.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+const IMAGES_TIMEOUT: Duration = Duration::from_hours(2);
 
-pub(super) async fn start(api: &Api, request: v1::LeaveNodeRequest) -> Result<v1::Operation, Status> {
-    let state = api.state_for_operations().await?;
-    let node = nodes::find(&state, &request.node)?;
-    let mut movable = relocation::databases_on(&state, node.id);
-    movable.retain(|database| relocation::obstacle(&state, database, node.id).is_none());
+pub(crate) const STEPS: &[Declaration] = &[
+    (Step::Drain, Undo::Steps(&[Step::EndDrain]), LONG_TIMEOUT),
+    (Step::MoveImages, Undo::Nothing, IMAGES_TIMEOUT),
+    (Step::AwaitClients, Undo::Nothing, STEP_TIMEOUT),
+    (Step::MoveVote, Undo::Nothing, STEP_TIMEOUT),
+    (Step::RemoveNode, Undo::Impossible, STEP_TIMEOUT),
+    (Step::EndDrain, Undo::Impossible, STEP_TIMEOUT),
+];
 
-    let plan = NodeLeave {
+pub(crate) fn steps() -> Vec<Step> {
+    vec![Step::Drain, Step::MoveImages, Step::AwaitClients, Step::MoveVote, Step::RemoveNode]
+}
+
+/// `force` strands the volumes that cannot move.
+pub fn plan(state: &ClusterState, node: &Node, force: bool) -> NodeLeave {
+    let mut movable = relocation::databases_on(state, node.id);
+    movable.retain(|database| relocation::obstacle(state, database, node.id).is_none());
+
+    NodeLeave {
         node: node.id,
         name: node.name.clone(),
-        strands_volumes: request.force,
+        strands_volumes: force,
         was_cordoned: node.cordoned,
         was_draining: node.draining,
         databases: movable.iter().map(|database| database.id.clone()).collect(),
-    };
-    Ok(api.start_operation(None, Plan::NodeLeave(plan), &[]).await?)
+    }
 }
 
 /// Refuses a leave that would cost data or the quorum.
-pub(super) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
+pub(crate) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Error> {
     check_volumes(state, plan, &volume_groups(state, plan))?;
     check_quorum(state, plan)
 }
 
-fn check_quorum(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
+fn check_quorum(state: &ClusterState, plan: &NodeLeave) -> Result<(), Error> {
     if state.servers().all(|server| server.id != plan.node) {
         return Ok(());
     }
@@ -65,31 +76,26 @@ fn check_quorum(state: &ClusterState, plan: &NodeLeave) -> Result<(), Fault> {
         ),
         _ => return Ok(()),
     };
-    Err(Fault::Conflict(format!("{} cannot leave: {problem}", plan.name)))
+    Err(Error::Conflict(format!("{} cannot leave: {problem}", plan.name)))
 }
 
-pub(super) async fn perform(
-    api: &Api,
-    attempt: &mut Attempt,
-    plan: NodeLeave,
-    step: Step,
-) -> Result<Progress, Fault> {
+pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result<Progress, Error> {
     let Some(node) = attempt.state.nodes.get(&plan.node).cloned() else { return Ok(Progress::Done) };
     let action = match step {
-        Step::Drain => return drain(api, attempt, &plan, &node).await,
-        Step::MoveImages => return await_images(&attempt.state, &node, attempt.now()),
+        Step::Drain => return drain(attempt, &plan, &node),
+        Step::MoveImages => return await_images(attempt, &node),
         Step::AwaitClients => {
             check_volumes(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() }, &[])?;
             check_quorum(&attempt.state, &plan)?;
             return await_clients(attempt, &node);
         }
-        Step::MoveVote => return await_vote(api, &attempt.state, &node),
+        Step::MoveVote => return await_vote(attempt, &node),
         Step::RemoveNode if attempt.elapsed() < REMOVAL_DELAY => return waiting(""),
         Step::RemoveNode => Action::RemoveNode { node: node.id, leaving: true },
         Step::EndDrain => set_mode(&node, plan.was_cordoned, plan.was_draining, None),
         _ => return unknown_step(step),
     };
-    api.store.propose(&api.by(), action).await?;
+    attempt.propose(action)?;
     Ok(Progress::Done)
 }
 
@@ -98,17 +104,17 @@ fn volume_groups<'a>(state: &'a ClusterState, plan: &NodeLeave) -> Vec<Group<'a>
 }
 
 /// Refuses to strand a volume: each must move with one of the plan's databases, or with one of `groups`.
-fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Fault> {
+fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Error> {
     if let Some(obstacle) = groups.iter().find_map(Group::obstacle).filter(|_| !plan.strands_volumes) {
-        return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
+        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
     }
     if let Some(record) = last_copies_on(state, plan.node).first().filter(|_| !plan.strands_volumes) {
-        let obstacle = volume_warnings::last_copy(&plan.name, record);
-        return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
+        let obstacle = last_copy(&plan.name, record);
+        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
     }
     if let Some(deleted) = state.irreplaceable_trash_on(plan.node).first().filter(|_| !plan.strands_volumes) {
-        let obstacle = volume_warnings::irreplaceable(&plan.name, deleted);
-        return Err(Fault::Conflict(format!("not removed: {obstacle}; --force strands it")));
+        let obstacle = irreplaceable(&plan.name, deleted);
+        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
     }
 
     let mut staying = state.volumes_on(plan.node).filter(|volume| {
@@ -125,7 +131,7 @@ fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -
             plan.name, volume.key
         ),
     };
-    Err(Fault::Conflict(format!("not removed: {problem}")))
+    Err(Error::Conflict(format!("not removed: {problem}")))
 }
 
 fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
@@ -143,17 +149,17 @@ fn set_mode(node: &Node, cordoned: bool, draining: bool, drain_deadline: Option<
     }
 }
 
-async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Fault> {
+fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Error> {
     if !node.cordoned || !node.draining {
-        api.store.propose(&api.by(), set_mode(node, true, true, None)).await?;
-        for sentence in api.staying(&attempt.state, node.id).await? {
+        attempt.propose(set_mode(node, true, true, None))?;
+        for sentence in attempt.query::<Vec<String>>(NodeEffect::DescribeStaying(node.id))? {
             attempt.operation.note(sentence);
         }
-        attempt.refresh().await?;
+        attempt.refresh()?;
     }
 
     // A volume may have been created just before the cordon.
-    let state = &attempt.state;
+    let state = &attempt.state.clone();
     let groups = groups_on(state, node);
     if node.status != NodeStatus::Up && !groups.is_empty() && !plan.strands_volumes {
         return waiting(format!("{} is down, and still has volumes", node.name));
@@ -173,7 +179,7 @@ async fn drain(api: &Api, attempt: &mut Attempt, plan: &NodeLeave, node: &Node) 
     // The remaining volumes cannot move. A deadline stops their instances, once all others have moved.
     let has_volumes = state.volumes_on(node.id).next().is_some();
     if has_volumes && node.drain_deadline.is_none() && left <= unmovable_instances(state, node.id) {
-        api.store.propose(&api.by(), set_mode(node, true, true, Some(attempt.now()))).await?;
+        attempt.propose(set_mode(node, true, true, Some(attempt.now())))?;
     }
     let instances = if left == 1 { "instance is" } else { "instances are" };
     waiting(format!("{left} {instances} still on {}", node.name))
@@ -214,16 +220,16 @@ fn pending_database(state: &ClusterState, plan: &NodeLeave) -> Option<String> {
 }
 
 /// The replication loop copies the images of a draining node. It lets those of old releases go if disks are full.
-fn await_images(state: &ClusterState, node: &Node, now: Timestamp) -> Result<Progress, Fault> {
+fn await_images(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
     if node.status != NodeStatus::Up {
         return Ok(Progress::Done);
     }
 
-    let planned = replicas::steps(state, now, &replicas::Avoid::new());
+    let planned: Vec<Digest> = attempt.query(NodeEffect::ListImageCopies)?;
+    let state = &attempt.state;
     let expendable = state.expendable_images();
     let would_be_lost = |digest: &&Digest| {
-        let is_planned =
-            planned.iter().any(|step| matches!(step, replicas::Step::Copy { image, .. } if image == *digest));
+        let is_planned = planned.contains(*digest);
         state.holders_of(digest).any(|holder| holder.id == node.id)
             && state.holders_of(digest).all(|holder| holder.draining || holder.status != NodeStatus::Up)
             && (is_planned || !expendable.contains(*digest))
@@ -236,7 +242,7 @@ fn await_images(state: &ClusterState, node: &Node, now: Timestamp) -> Result<Pro
     }
 }
 
-fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Fault> {
+fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
     let departure = attempt.state.departure(node.id, attempt.now().unix_ms);
     if let Some(source) = departure.pending.first() {
         let problem = format!("{source} still sends clients to {}", node.name);
@@ -256,14 +262,36 @@ fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Fault> 
 
 /// The voters' loop sees this step, and moves the vote. The record of the step's end follows that change in the log,
 /// so the change is then committed too.
-fn await_vote(api: &Api, state: &ClusterState, node: &Node) -> Result<Progress, Fault> {
+fn await_vote(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
     let Some(own) = node.raft_id else { return Ok(Progress::Done) };
-    let voters = api.store.voters();
-    let staying = staying_servers(state, node.id);
+    let voters: Vec<RaftId> = attempt.query(NodeEffect::ListVoters)?;
+    let staying = staying_servers(&attempt.state, node.id);
     let up = staying.iter().filter(|server| server.status == NodeStatus::Up).count();
     let zones: Vec<_> = staying.iter().map(|server| &server.zone).collect();
     if voters.contains(&own) || voters.len() < voters_wanted(up).min(voters_wanted_in(&zones)) {
         return waiting(format!("the vote of {} is moving to the other servers", node.name));
     }
     Ok(Progress::Done)
+}
+
+/// For a volume of [`last_copies_on`] the node `name`.
+pub fn last_copy(name: &NodeName, record: &VolumeRecord) -> String {
+    format!(
+        "volume {} is unavailable on its own node, and {name} has its standby: fail over first, with `{} backups \
+         restore {}`",
+        record.key,
+        program(&record.key.app),
+        record.key
+    )
+}
+
+/// For an entry of [`ClusterState::irreplaceable_trash_on`] the node `name`.
+pub fn irreplaceable(name: &NodeName, deleted: &DeletedVolume) -> String {
+    let key = &deleted.record.key;
+    format!(
+        "the copy of {key} in the trash of {name} may have writes that exist nowhere else: undelete it, or delete it \
+         with `{} volume rm {key} --purge --id {}`",
+        program(&key.app),
+        deleted.id
+    )
 }

@@ -1,0 +1,14 @@
+//! The decisions about backups that operations share with the leader's backup loop and the API.
+
+pub mod job;
+pub mod project;
+pub mod restore;
+
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::NodeId;
+
+#[doc(hidden)]
+pub fn is_up(state: &ClusterState, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
+}
