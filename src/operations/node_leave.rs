@@ -17,7 +17,7 @@ use nodectl_model::ingress::serving::LINGER_MS_MAX;
 use nodectl_model::operation::{NodeLeave, Plan, Step};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::standby::last_copies_on;
-use nodectl_scheduler::volume_drain::{Group, groups_on};
+use nodectl_scheduler::volume_drain::{Group, Outlook, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ fn volume_groups<'a>(state: &'a ClusterState, plan: &NodeLeave) -> Vec<Group<'a>
 
 /// Refuses to strand a volume: each must move with one of the plan's databases, or with one of `groups`.
 fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Error> {
-    if let Some(obstacle) = groups.iter().find_map(Group::obstacle).filter(|_| !plan.strands_volumes) {
+    if let Some(obstacle) = groups.iter().find_map(lasting_obstacle).filter(|_| !plan.strands_volumes) {
         return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
     }
     if let Some(record) = last_copies_on(state, plan.node).first().filter(|_| !plan.strands_volumes) {
@@ -132,6 +132,11 @@ fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -
         ),
     };
     Err(Error::Conflict(format!("not removed: {problem}")))
+}
+
+/// The reason that the volumes cannot move, unless the drain is about to try again.
+fn lasting_obstacle(group: &Group<'_>) -> Option<String> {
+    group.obstacle().filter(|_| !matches!(group.outlook, Outlook::AwaitsRetry(_)))
 }
 
 fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
@@ -168,7 +173,7 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     if let Some(reason) = pending_volume(state, node, &groups).or_else(|| pending_database(state, plan)) {
         return waiting(reason);
     }
-    for obstacle in groups.iter().filter_map(Group::obstacle) {
+    for obstacle in groups.iter().filter_map(lasting_obstacle) {
         attempt.operation.note(obstacle);
     }
     let left = state.instances_on(node.id).count();
@@ -197,8 +202,12 @@ fn pending_volume(state: &ClusterState, node: &Node, groups: &[Group<'_>]) -> Op
         }
     }
 
-    let next = groups.iter().find(|group| group.obstacle().is_none())?;
-    Some(format!("volume {} is waiting for its move", next.volumes[0].key))
+    let next = groups.iter().find(|group| lasting_obstacle(group).is_none())?;
+    let key = &next.volumes[0].key;
+    Some(match &next.outlook {
+        Outlook::AwaitsRetry(reason) => format!("volume {key} is waiting for its move: {reason}"),
+        _ => format!("volume {key} is waiting for its move"),
+    })
 }
 
 /// Describes a database that still has a member on the node, or has yet to copy its data to the new member.

@@ -1,5 +1,7 @@
 //! The transitions of an operation, and its driver.
 
+mod moves;
+
 use crate::*;
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppName, TenantName};
@@ -94,4 +96,40 @@ fn restore_with_an_unready_service_runs_its_last_step_and_ends_as_failed() {
     assert_eq!(operation.state_name(), "failed");
     assert_eq!(operation.error(), "web is not ready");
     assert_eq!(operation.finished_at, Some(NOW));
+}
+
+#[test]
+fn every_step_declares_an_undo_that_agrees_with_the_advice_to_cancel() {
+    let Plan::DatabaseReplacement(upgrade) = upgrade_at(0).plan else { unreachable!() };
+    let password = DatabasePassword {
+        database: upgrade.source.clone(),
+        database_id: "1".into(),
+        revokes_first: false,
+        changed_at: None,
+    };
+    let backup = ProjectData { stopped: vec![upgrade.source.clone()], ..ProjectData::default() };
+    let restore = ProjectData { is_restore: true, needs_urls: true, ..ProjectData::default() };
+
+    for (plan, reversible_steps) in [
+        (Plan::DatabaseReplacement(upgrade.clone()), 4),
+        (Plan::DatabaseReplacement(DatabaseReplacement { keeps_name: true, ..upgrade }), 5),
+        (Plan::DatabasePassword(password), 2),
+        (Plan::ProjectData(Box::new(backup)), 3),
+        (Plan::ProjectData(Box::new(restore)), 2),
+        (Plan::NodeRestart(NodeRestart::default()), 5),
+    ] {
+        let steps = kinds::steps(&plan);
+        for position in 0..steps.len() {
+            let mut operation =
+                Operation { steps: steps.clone(), plan: plan.clone(), ..upgrade_at(position) };
+            assert_eq!(operation.can_undo(), position < reversible_steps, "{operation}");
+
+            transitions::fail(&mut operation, &Error::TimedOut, NOW);
+            assert_eq!(operation.blocked.is_none(), position < reversible_steps, "{operation}");
+            assert!(
+                operation.steps.iter().all(|step| kinds::declaration(&plan, *step).is_some()),
+                "{operation}"
+            );
+        }
+    }
 }

@@ -17,6 +17,8 @@ use std::time::Duration;
 /// The wait after the first failed move to a destination. It doubles, because each attempt may restart the app.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
+/// After this many failed moves to a destination, a leave no longer waits for it.
+const AWAITED_FAILURES_MAX: usize = 3;
 
 /// Volumes that must move together.
 pub struct Group<'a> {
@@ -29,6 +31,8 @@ pub enum Outlook<'a> {
     /// With the destination.
     Moving(NodeName),
     MovesTo(&'a Node),
+    /// A move has failed, and is retried soon. With the reason.
+    AwaitsRetry(String),
     /// With the reason.
     Stays(String),
 }
@@ -41,7 +45,7 @@ impl Group<'_> {
 
     /// Says why they cannot move; `None` if they can.
     pub fn obstacle(&self) -> Option<String> {
-        let Outlook::Stays(reason) = &self.outlook else { return None };
+        let (Outlook::Stays(reason) | Outlook::AwaitsRetry(reason)) = &self.outlook else { return None };
         let key = &self.volumes[0].key;
         Some(format!("volume {}/{}.{} cannot move: {reason}", key.app.qualified(), key.name, key.slot))
     }
@@ -103,7 +107,7 @@ pub(crate) fn moving_instances(state: &ClusterState) -> Vec<(&Instance, NodeName
             let destination = match &group.outlook {
                 Outlook::Moving(name) => name,
                 Outlook::MovesTo(other) => &other.name,
-                Outlook::Stays(_) => continue,
+                Outlook::Stays(_) | Outlook::AwaitsRetry(_) => continue,
             };
             for user in state.users_of_any(group.volumes.iter().map(|record| &record.key)) {
                 moving.push((user, destination.clone()));
@@ -169,8 +173,9 @@ fn outlook<'a>(
 
     let failures_on =
         |id: NodeId| Vec::from_iter(failures.iter().filter(|(to, _)| *to == id).map(|(_, at)| *at));
-    candidates.retain(|other| is_retry_due(&failures_on(other.id), now));
     candidates.sort_by_key(|other| failures_on(other.id).len());
+    let (due, delayed): (Vec<&Node>, Vec<&Node>) =
+        candidates.into_iter().partition(|other| is_retry_due(&failures_on(other.id), now));
 
     if let Err(refusal) = state.require_level(LEVEL_5, "a live move") {
         return Outlook::Stays(refusal.to_string());
@@ -185,13 +190,18 @@ fn outlook<'a>(
         return Outlook::Stays(tie);
     }
 
-    for candidate in candidates {
+    for candidate in due {
         let Some(obstacle) = group_obstacle(state, volumes, candidate) else {
             return Outlook::MovesTo(candidate);
         };
         problem.get_or_insert(obstacle);
     }
-    Outlook::Stays(problem.unwrap_or_else(|| "no other node accepts instances".to_owned()))
+
+    let problem = problem.unwrap_or_else(|| "no other node accepts instances".to_owned());
+    let is_retried_soon = delayed.into_iter().any(|other| {
+        failures_on(other.id).len() < AWAITED_FAILURES_MAX && group_obstacle(state, volumes, other).is_none()
+    });
+    if is_retried_soon { Outlook::AwaitsRetry(problem) } else { Outlook::Stays(problem) }
 }
 
 /// Whether a destination may be tried, given the times at which moves to it have failed.
