@@ -1,7 +1,8 @@
 //! Applies the network policy to the connections of this node's containers.
 //!
 //! The caller's own proxy decides, by the address that the container connected to. The Host header
-//! selects only among that app's processes, and a hop carries only what was admitted here.
+//! selects only among that app's processes, and a hop carries only what was admitted here. The exception is
+//! `by_address.rs`.
 
 use super::table::Inside;
 use super::worker::Worker;
@@ -31,7 +32,11 @@ impl Access {
             depends_on: [self.app.clone()].into(),
             ..Caller::of_tenant(from.tenant.clone())
         };
-        self.policy.check(&caller, &self.app).is_ok()
+        self.admits(&caller)
+    }
+
+    pub fn admits(&self, caller: &Caller) -> bool {
+        self.policy.check(caller, &self.app).is_ok()
     }
 
     /// # Errors

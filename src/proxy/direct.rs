@@ -20,6 +20,7 @@ pub struct Destination {
     pub app_number: u16,
     pub index: u16,
     pub port: u16,
+    pub source: Source,
 }
 
 /// Serves one client's connection until it ends. The caller has applied the network policy.
@@ -47,7 +48,7 @@ pub async fn serve(
         }
         Some((instance, Some(node))) => {
             if let Some(opened) =
-                hop::open_direct(worker, &worker.hops.peer(node), instance, to.port, None).await
+                hop::open_direct(worker, &worker.hops.peer(node), instance, to.port, to.source).await
             {
                 hop::join(client, opened, counters).await;
             }
@@ -63,6 +64,6 @@ pub async fn connect(worker: &Worker, instance: InstanceId, port: u16, source: S
     };
 
     let to = SocketAddr::new(address, port);
-    let app = client_address::connect(to, source, worker.limits().connect_timeout).await.ok()?;
+    let app = client_address::connect(worker, to, source).await.ok()?;
     stream::configure(app).ok()
 }

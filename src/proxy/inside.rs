@@ -1,12 +1,14 @@
 //! Accepts container connections to internal app addresses, redirected here by the firewall. The
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
 //! (`stream.rs`), as is every port of an instance's own address (`direct.rs`) and of an app's address in its
-//! project (`project.rs`). Connections that were not redirected are closed.
+//! project (`project.rs`). `by_address.rs` takes those to another node's container.
+//! Connections that were not redirected are closed.
 
+use super::client_address::Source;
 use super::http::connection;
 use super::http::headers::Peer;
 use super::worker::Worker;
-use super::{access, direct, stream};
+use super::{access, by_address, direct, stream};
 use nodectl_model::routes::instances;
 use nodectl_model::routes::internal::{HTTP_PORT, number_of};
 use nodectl_model::routes::policy::{Caller, Callers};
@@ -14,7 +16,7 @@ use socket2::SockRef;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +38,7 @@ pub struct ContainerConnections {
 /// An admitted container connection.
 #[derive(Debug)]
 pub struct Entered {
-    /// The number of the destination app.
+    /// The number of the destination app; 0 if only another node knows it.
     pub number: u16,
     from: IpAddr,
     caller: OnceCell<Arc<Caller>>,
@@ -76,7 +78,9 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
 }
 
 fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
-    let Some((number, index, port)) = destination(&stream) else { return stream::cut(&stream) };
+    let Some((number, index, port)) = destination(&stream) else {
+        return take_by_address(worker, stream, peer);
+    };
     let Some(entered) = worker.inside.enter(most(worker), number, peer.ip()) else {
         return stream::cut(&stream);
     };
@@ -96,14 +100,15 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
                     .is_some_and(|it| it.inside(number).is_some_and(|app| app.is_service_address(index)))
             };
             let instance_index = index.filter(|index| !is_service(*index));
+            let source = entered.source(&worker);
             let carry = async move {
                 match instance_index {
                     None => {
-                        let to = stream::Destination { app_number: number, index, port, source: None };
+                        let to = stream::Destination { app_number: number, index, port, source };
                         stream::serve_at(registration, stream, to, watched).await;
                     }
                     Some(index) => {
-                        let to = direct::Destination { app_number: number, index, port };
+                        let to = direct::Destination { app_number: number, index, port, source };
                         direct::serve(registration, stream, to, watched).await;
                     }
                 }
@@ -117,10 +122,32 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
+fn take_by_address(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
+    stream::resets_when_dropped(&stream);
+    let is_remote = |to: &SocketAddrV4| is_own_subnet(worker, *to.ip()) == Some(false);
+    let Some(to) = original_destination(&stream).filter(is_remote) else { return };
+    let Some(entered) = worker.inside.enter(most(worker), 0, peer.ip()) else { return };
+
+    worker.spawn_connection(move |registration, watched, _| async move {
+        watched.becomes_raw();
+        by_address::serve(&registration.worker, stream, &entered, to).await;
+        drop(registration);
+    });
+}
+
+/// `None` if the address is in no node's assigned subnet.
+fn is_own_subnet(worker: &Worker, address: Ipv4Addr) -> Option<bool> {
+    Some(worker.subnet_with(address)?.1 == worker.table()?.node?)
+}
+
+fn original_destination(stream: &TcpStream) -> Option<SocketAddrV4> {
+    SockRef::from(stream).original_dst_v4().ok()?.as_socket_ipv4()
+}
+
 /// Returns the original destination: the app's number, the slot's index if it is an instance's address, and the
-/// port. `None` if the connection was made directly to this listener.
+/// port. `None` for any other address.
 fn destination(stream: &TcpStream) -> Option<(u16, Option<u16>, u16)> {
-    let meant = SockRef::from(stream).original_dst_v4().ok()?.as_socket_ipv4()?;
+    let meant = original_destination(stream)?;
     match instances::parse_address(*meant.ip()) {
         Some((number, index)) => Some((number, Some(index), meant.port())),
         None => Some((number_of(*meant.ip())?, None, meant.port())),
@@ -159,6 +186,12 @@ impl ContainerConnections {
 }
 
 impl Entered {
+    /// The container's address, unless another node may have the same one.
+    pub fn source(&self, worker: &Worker) -> Source {
+        let IpAddr::V4(address) = self.from else { return None };
+        is_own_subnet(worker, address)?.then_some(address)
+    }
+
     /// Returns the container that connected. The first result is cached, since the address may be reassigned.
     pub fn caller(&self, callers: &watch::Receiver<Callers>) -> Option<&Caller> {
         if let Some(caller) = self.caller.get() {

@@ -18,6 +18,7 @@
 
 mod access;
 mod account;
+mod by_address;
 mod by_release;
 mod cancel;
 mod client_address;

@@ -58,7 +58,7 @@ impl Target {
         match (self.ready_service(), self.other_port) {
             (Some(service), None) => stream::connect_backend(worker, service, pinned, source).await,
             (Some(service), Some(port)) => connect_other_port(worker, service, port, source).await,
-            (None, _) => self.connect_unready(worker).await,
+            (None, _) => self.connect_unready(worker, source).await,
         }
     }
 
@@ -85,7 +85,7 @@ impl Target {
         self.service.as_deref().filter(|service| service.backends.iter().next().is_some())
     }
 
-    async fn connect_unready(&self, worker: &Rc<Worker>) -> Option<UpstreamConnection> {
+    async fn connect_unready(&self, worker: &Rc<Worker>, source: Source) -> Option<UpstreamConnection> {
         let (slots, process, port) = self.unready.as_ref()?;
         let wanted = slots.values().filter(|slot| slot.process == *process && slot.is_wanted);
         let mut instances: Vec<_> = wanted.filter_map(|slot| slot.instance).collect();
@@ -99,7 +99,7 @@ impl Target {
                     .await
                     .map(|app| UpstreamConnection::Here(app, None))
             } else {
-                let opened = hop::open_direct(worker, &worker.hops.peer(node), instance, *port, None).await;
+                let opened = hop::open_direct(worker, &worker.hops.peer(node), instance, *port, source).await;
                 opened.map(|opened| UpstreamConnection::There(opened, None))
             };
             if connection.is_some() {

@@ -158,7 +158,7 @@ pub fn ends_well(stream: &TcpStream) {
 /// As [`Backend::connect_port`].
 pub async fn connect(worker: &Worker, backend: &Backend, source: Source) -> std::io::Result<TcpStream> {
     let Way::Here(address) = backend.way else { return Err(std::io::ErrorKind::AddrNotAvailable.into()) };
-    configure(client_address::connect(address, source, worker.limits().connect_timeout).await?)
+    configure(client_address::connect(worker, address, source).await?)
 }
 
 /// Prepares a new connection to an instance for being joined with a client's.

@@ -2,6 +2,7 @@
 //! Rebuilt from each table; backends that remain keep their pools.
 
 use super::access::Access;
+use super::by_address::Subnets;
 use super::http::pages::Problem;
 use super::routing::access_log::AccessLog;
 use super::routing::{Index, InternalRoutes, Route, forward_auth, sign_in};
@@ -26,6 +27,7 @@ use std::time::Duration;
 pub struct Table {
     pub version: ViewVersion,
     pub node: Option<NodeId>,
+    pub subnets: Subnets,
     routes: Vec<Rc<Route>>,
     index: Index,
     services: Vec<Rc<Service>>,
@@ -131,6 +133,7 @@ impl Table {
         Self {
             version: table.version,
             node: table.node,
+            subnets: Subnets::of(table),
             routes,
             index: Index::new(&table.rules),
             services,
@@ -145,6 +148,10 @@ impl Table {
 
     pub fn inside(&self, number: u16) -> Option<&Inside> {
         self.inside.get(&number)
+    }
+
+    pub fn number_of(&self, app: &AppKey) -> Option<u16> {
+        self.numbers.get(app).copied()
     }
 
     pub fn inside_of(&self, app: &AppKey) -> Option<&Inside> {

@@ -414,7 +414,8 @@ impl Inner {
             .await
             .unwrap_or_else(|_| Err("the host took too long".to_owned()))
             .map_err(&failed)?;
-        let attachment = self.plug(&remains.key, snapshot.pid, connection).await.map_err(&failed)?;
+        let owner = (fills && order.identity().is_instance()).then(|| launch.name.clone());
+        let attachment = self.plug(&remains.key, snapshot.pid, connection, owner).await.map_err(&failed)?;
         let address = attachment.map(|a| a.address);
         if let Some(address) = address {
             let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
@@ -439,7 +440,13 @@ impl Inner {
         Ok(Container::new(self.clone(), order.clone(), remains.clone(), &snapshot, address, link))
     }
 
-    async fn plug(&self, key: &str, pid: i32, connection: Connection) -> Result<Option<Attachment>, String> {
+    async fn plug(
+        &self,
+        key: &str,
+        pid: i32,
+        connection: Connection,
+        owner: Option<String>,
+    ) -> Result<Option<Attachment>, String> {
         if let Connection::Offline(port) = connection {
             let set_up = tokio::task::spawn_blocking(move || {
                 crate::network::loopback::set_up(pid)?;
@@ -453,7 +460,7 @@ impl Inner {
         let netns =
             File::open(format!("/proc/{pid}/ns/net")).map_err(|e| format!("its network is gone: {e}"))?;
         self.wiring
-            .attach(key, netns.into())
+            .attach_for(key, netns.into(), owner)
             .await
             .map_err(|reason| format!("could not connect its network: {reason}"))
     }

@@ -21,6 +21,11 @@ pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 
 pub trait Wiring: Send + Sync {
     /// Called between create and start: the namespace exists and nothing runs in it.
     fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>>;
+    /// As `attach`. Successive containers of one `owner` should get the same address.
+    #[doc(hidden)]
+    fn attach_for(&self, key: &str, netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
+        self.attach(key, netns)
+    }
     /// Called after `attach`. The container starts only once this has returned.
     fn identify(&self, _key: &str, _address: IpAddr, _caller: Caller) -> Reply<'_, ()> {
         Box::pin(std::future::ready(Ok(())))

@@ -78,7 +78,10 @@ impl Monitor {
                 tracing::debug!(%error, "could not reserve disk space");
             }
 
-            if self.check_network().await || self.network.has_reached_level_5() {
+            if self.check_network().await
+                || self.network.has_reached_level_5()
+                || self.network.is_subnet_pending()
+            {
                 reported = None;
             }
             // Until the cluster knows that this node wraps, it admits servers that do not.

@@ -2,6 +2,7 @@
 
 use super::direct::DirectPaths;
 use super::egress::Egress;
+use super::subnets::Subnets;
 use nodectl_model::routes::policy::Caller;
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{Namespace, Network};
@@ -14,6 +15,7 @@ pub struct Bridge {
     pub network: Arc<Network>,
     pub egress: Arc<Egress>,
     pub direct: Arc<DirectPaths>,
+    pub subnets: Option<Arc<Subnets>>,
     pub proxy: Arc<Supervisor>,
     /// Whether DNS is served at the gateway address.
     pub answers_names: bool,
@@ -21,10 +23,17 @@ pub struct Bridge {
 
 impl Wiring for Bridge {
     fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
+        self.attach_for(key, netns, None)
+    }
+
+    fn attach_for(&self, key: &str, netns: OwnedFd, owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         let key = key.to_owned();
         Box::pin(async move {
+            if let Some(subnets) = &self.subnets {
+                subnets.wait_for_assignment().await;
+            }
             let namespace = Namespace::of_descriptor(netns.try_clone().map_err(chain)?);
-            let attached = self.network.attach_namespace(&key, netns).await.map_err(chain)?;
+            let attached = self.network.attach_for(&key, netns, owner).await.map_err(chain)?;
             self.direct.attach(&key, attached.address, namespace);
             Ok(Some(Attachment { address: attached.address, gateway: attached.gateway }))
         })

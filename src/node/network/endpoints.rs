@@ -1,10 +1,12 @@
 //! The host's addresses and the proxy's public listeners: keeps the listeners open to this node's containers, and
 //! supplies both for the node's report to the cluster.
 
+use super::subnets::{Status, Subnets};
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
+use nodectl_model::cluster::subnets::Allocation;
 use nodectl_model::routes::{RoutingTable, direct};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{self, Network};
@@ -22,6 +24,9 @@ const PROBLEMS_BYTES_MAX: usize = 900;
 pub(crate) struct HostNetwork {
     /// `None` in trial mode.
     network: Option<Arc<Network>>,
+    /// `None` on a standalone node too.
+    subnets: Option<Arc<Subnets>>,
+    subnet_status: watch::Receiver<Status>,
     listeners: watch::Receiver<BTreeSet<SocketAddrV4>>,
     /// `None` once a table has shown feature level 5.
     tables: Option<watch::Receiver<Option<Arc<RoutingTable>>>>,
@@ -29,11 +34,20 @@ pub(crate) struct HostNetwork {
 
 impl HostNetwork {
     /// Starts to follow the proxy's listeners.
-    pub fn spawn(tasks: &mut Tasks, network: Option<Arc<Network>>, proxy: &Supervisor) -> Self {
+    pub fn spawn(
+        tasks: &mut Tasks,
+        network: Option<Arc<Network>>,
+        subnets: Option<Arc<Subnets>>,
+        proxy: &Supervisor,
+    ) -> Self {
+        let subnet_status =
+            subnets.as_ref().map_or_else(|| watch::channel(Status::default()).1, |it| it.status());
         let (http, mut added) = (proxy.addresses().to_vec(), proxy.edge().watch_listeners());
         let (sender, listeners) = watch::channel(public(http.iter().chain(added.borrow().keys())));
 
-        let Some(firewall) = network.clone() else { return Self { network, listeners, tables: None } };
+        let Some(firewall) = network.clone() else {
+            return Self { network, subnets, subnet_status, listeners, tables: None };
+        };
         tasks.spawn_until_shutdown("public ports", Policy::Finite, async move {
             let mut health = Health::new("opening the public ports to containers");
             loop {
@@ -47,7 +61,7 @@ impl HostNetwork {
             }
         });
 
-        Self { network, listeners, tables: Some(proxy.tables()) }
+        Self { network, subnets, subnet_status, listeners, tables: Some(proxy.tables()) }
     }
 
     pub async fn endpoints(&self) -> Result<Endpoints, network::Error> {
@@ -55,7 +69,11 @@ impl HostNetwork {
         let addresses = network.host_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
         let listeners = self.listeners.borrow().iter().copied().take(LISTENERS_MAX).collect();
         let ipv6_addresses = network.host_ipv6_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
-        Ok(Endpoints { addresses, listeners, ipv6_addresses, ..Endpoints::default() })
+        let networks = match &self.subnets {
+            Some(subnets) => Some(subnets.host_networks().await?),
+            None => None,
+        };
+        Ok(Endpoints { addresses, listeners, ipv6_addresses, networks, subnet: Allocation::Unset })
     }
 
     /// True once. The cluster has dropped the IPv6 addresses of earlier reports.
@@ -63,15 +81,23 @@ impl HostNetwork {
         self.tables.take_if(|tables| tables.borrow().as_deref().is_some_and(direct::is_enabled)).is_some()
     }
 
-    /// The text of the `container-network` finding, if there is a problem.
-    pub fn finding(&self) -> Option<String> {
-        finding(&self.network.as_ref()?.problems())
+    /// Whether the cluster may have dropped the networks of earlier reports, and waits for them.
+    pub fn is_subnet_pending(&self) -> bool {
+        self.subnets.as_ref().is_some_and(|subnets| subnets.is_pending())
     }
 
-    /// Waits until the listeners change, or at most for `timeout`.
+    /// The text of the `container-network` finding, if there is a problem.
+    pub fn finding(&self) -> Option<String> {
+        let mut problems = self.network.as_ref()?.problems();
+        problems.extend(self.subnet_status.borrow().problem.clone());
+        finding(&problems)
+    }
+
+    /// Waits until the listeners or the subnets change, or at most for `timeout`.
     pub async fn wait_for_change(&mut self, timeout: Duration) {
         tokio::select! {
             Ok(()) = self.listeners.changed() => {}
+            Ok(()) = self.subnet_status.changed() => {}
             () = clock::tick(timeout) => {}
         }
     }

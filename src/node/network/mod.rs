@@ -8,6 +8,7 @@ pub(crate) mod floating;
 pub(crate) mod frontend;
 pub(crate) mod ingress;
 pub(crate) mod on_demand;
+pub(crate) mod subnets;
 
 use crate::run::Context;
 use crate::state::proxy_progress::ProxyProgress;
@@ -55,7 +56,8 @@ pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Option<Bridge>
     }
 
     let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone()));
-    Ok((Some(Bridge { network, egress, direct, proxy, answers_names }), warnings))
+    let subnets = subnets::Subnets::of(context).map(Arc::new);
+    Ok((Some(Bridge { network, subnets, egress, direct, proxy, answers_names }), warnings))
 }
 
 /// Maintains the firewall and the proxy's routes. `warnings` are those that the operator has seen already.

@@ -150,6 +150,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let images = ImageStorage::open(&context).await?;
     let (bridge, mut warnings) = network::connect(&context).await?;
     let egress = bridge.as_ref().map(|bridge| bridge.egress.clone());
+    let subnets = bridge.as_ref().and_then(|bridge| bridge.subnets.clone());
     let instances = Instances::adopt(&context, &images, bridge).await?;
     let (runtime, containers) = (instances.runtime.clone(), instances.containers.clone());
 
@@ -164,6 +165,9 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     if let Some(egress) = egress {
         egress.spawn(&mut tasks);
     }
+    if let Some(subnets) = subnets.clone() {
+        subnets.spawn(&mut tasks);
+    }
     let proxy_progress = network::spawn(&mut tasks, &context, &runtime, agent.clone(), &warnings);
 
     let public_port = options.people_port.unwrap_or(http.port());
@@ -176,8 +180,12 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
         public_port,
     );
     let ledger = Ledger::default();
-    let host_network =
-        network::endpoints::HostNetwork::spawn(&mut tasks, context.network.clone(), &context.supervisor);
+    let host_network = network::endpoints::HostNetwork::spawn(
+        &mut tasks,
+        context.network.clone(),
+        subnets,
+        &context.supervisor,
+    );
     health::spawn(&mut tasks, &host, &runtime, host_network, context.cluster.as_ref());
     let floating = host.floating.clone();
     floating.spawn(&mut tasks);

@@ -93,7 +93,9 @@ fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream, from: IpAddr) 
         Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
     let target = stream.local_addr().ok().and_then(|local| edge.tcp.get(&local.port()).copied());
     let Some(target) = target.filter(|_| has_capacity) else { return stream::cut(&stream) };
-    let is_container = worker.callers.borrow().contains_key(&from.to_canonical());
+    // No public client may pass for a container.
+    let is_container = worker.callers.borrow().contains_key(&from.to_canonical())
+        || worker.subnet_with(clients::source_of(from)).is_some();
     let source = Some(if is_container { clients::substitute(from) } else { clients::source_of(from) });
     let to = stream::Destination { app_number: target.app_number, index: None, port: target.port, source };
 

@@ -15,6 +15,7 @@ use super::head::{self, Word};
 use super::peer::{Peer, Stream};
 use super::raw::{BareEnd, Feed, Raw, Tunnel};
 use super::send::{broken, refusal, unreachable};
+use crate::by_address::{self, Call, Grant};
 use crate::client_address::Source;
 use crate::direct;
 use crate::http::body::{Active, Outgoing, Reply};
@@ -36,12 +37,21 @@ pub enum Opened {
 }
 
 /// The far end of a TCP connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Request {
     pub backend: Key,
     /// Any port of the instance, ready or not, instead of its service.
     pub port: Option<u16>,
     pub source: Source,
+    /// Replaces `backend`, which then names no instance, so that an older proxy refuses the request.
+    pub call: Option<Rc<Call>>,
+}
+
+/// The owner's connection to its app.
+pub(super) struct Admitted {
+    pub app: TcpStream,
+    pub lease: Option<StreamLease>,
+    pub grant: Option<Grant>,
 }
 
 /// The owner's reason for a refusal, and the version of its table.
@@ -68,7 +78,12 @@ pub async fn open(
     peer: &Rc<Peer>,
     source: Source,
 ) -> Option<Opened> {
-    match Box::pin(request_stream(worker, peer, Request { backend: backend.key, port: None, source })).await?
+    match Box::pin(request_stream(
+        worker,
+        peer,
+        Request { backend: backend.key, port: None, source, call: None },
+    ))
+    .await?
     {
         Ok(opened) => {
             backend.answered();
@@ -89,9 +104,19 @@ pub async fn open_direct(
     port: u16,
     source: Source,
 ) -> Option<Opened> {
-    Box::pin(request_stream(worker, peer, Request { backend: (instance, 0), port: Some(port), source }))
-        .await?
-        .ok()
+    Box::pin(request_stream(
+        worker,
+        peer,
+        Request { backend: (instance, 0), port: Some(port), source, call: None },
+    ))
+    .await?
+    .ok()
+}
+
+/// Asks a peer for a connection to an address in its subnet.
+pub async fn open_call(worker: &Rc<Worker>, peer: &Rc<Peer>, call: Call, source: Source) -> Option<Opened> {
+    let request = Request { backend: (InstanceId(0), 0), port: None, source, call: Some(Rc::new(call)) };
+    Box::pin(request_stream(worker, peer, request)).await?.ok()
 }
 
 /// `None` if the owner did not answer.
@@ -102,7 +127,7 @@ async fn request_stream(
 ) -> Option<Result<Opened, Refusal>> {
     if peer.is_good() {
         let answer = tokio::select! {
-            answer = dedicated::open(worker, peer, request) => answer,
+            answer = dedicated::open(worker, peer, &request) => answer,
             () = peer.until_suspected() => return None,
             // Connecting, the handshake, and the owner's connecting to its app.
             () = tokio::time::sleep(worker.limits().connect_timeout * 3 + HANDSHAKE_TIMEOUT) => return None,
@@ -120,6 +145,9 @@ async fn request_stream(
     };
     let mut head = head.ok()?;
     head::set_source(head.headers_mut(), request.source);
+    if let Some(call) = &request.call {
+        head::set_call(head.headers_mut(), call)?;
+    }
     request_multiplexed(worker, peer, head).await
 }
 
@@ -187,21 +215,30 @@ pub(super) async fn take(
     active: Active,
 ) -> Result<Response<Reply>, (Word, Active)> {
     let Ok(backend) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
+    let Ok(call) = head::call(&parts.headers) else { return Err((Word::Malformed, active)) };
     let source = head::source(&parts.headers);
-    match admit(worker, Request { backend, port: head::direct_port(&parts.headers), source }).await {
-        Ok((app, lease)) => Ok(spawn_carry(worker, app, body, (held, lease, active))),
+    match admit(
+        worker,
+        Request { backend, port: head::direct_port(&parts.headers), source, call: call.map(Rc::new) },
+    )
+    .await
+    {
+        Ok(Admitted { app, lease, grant }) => {
+            Ok(spawn_carry(worker, app, grant, body, (held, lease, active)))
+        }
         Err(word) => Err((word, active)),
     }
 }
 
 /// Checks the gate, then connects to the app.
-pub(super) async fn admit(
-    worker: &Rc<Worker>,
-    request: Request,
-) -> Result<(TcpStream, Option<StreamLease>), Word> {
+pub(super) async fn admit(worker: &Rc<Worker>, request: Request) -> Result<Admitted, Word> {
+    if let Some(call) = request.call {
+        let (app, grant) = by_address::admit(worker, call, request.source).await.ok_or(Word::Unreachable)?;
+        return Ok(Admitted { app, lease: None, grant: Some(grant) });
+    }
     if let Some(port) = request.port {
         let app = direct::connect(worker, request.backend.0, port, request.source).await;
-        return Ok((app.ok_or(Word::Unreachable)?, None));
+        return Ok(Admitted { app: app.ok_or(Word::Unreachable)?, lease: None, grant: None });
     }
 
     let backend = worker.here(request.backend).ok_or(Word::Gone)?;
@@ -218,13 +255,14 @@ pub(super) async fn admit(
 
     backend.answered();
     count(&backend.requests, 1);
-    Ok((app, Some(lease)))
+    Ok(Admitted { app, lease: Some(lease), grant: None })
 }
 
 /// Starts to copy bytes between the app and the stream, and returns the response that confirms it.
 fn spawn_carry(
     worker: &Worker,
     app: TcpStream,
+    grant: Option<Grant>,
     body: Incoming,
     held: impl Sized + 'static,
 ) -> Response<Reply> {
@@ -232,7 +270,11 @@ fn spawn_carry(
     let (feed, reply) = Raw::new();
     tokio::task::spawn_local(async move {
         let _held = held;
-        carry(app, feed, body, (&counters.bytes_out, &counters.bytes_in)).await;
+        tokio::select! {
+            biased;
+            () = by_address::revocation(grant) => {}
+            () = carry(app, feed, body, (&counters.bytes_out, &counters.bytes_in)) => {}
+        }
     });
 
     let mut response = Response::new(Reply::Raw(reply));

@@ -1,20 +1,21 @@
 //! Gives a TCP connection to a remote instance a mutual TLS connection of its own, without HTTP/2.
 //!
 //! ```text
-//! sender ── ALPN nodectl-tcp/2 ──► owner        an older owner chooses h2, and `bytes.rs` takes over
-//!        ── instance, attempt, port, source ──►  version 1 has no source
+//! sender ── ALPN nodectl-tcp/3 ──► owner        an older owner chooses h2, and `bytes.rs` takes over
+//!        ── instance, attempt, port, source, call ──►  version 2 has no call, and 1 no source
 //!        ◄── admitted, or why not ──
 //!        ◄══ frames.rs ══►                      then the next request, or a close
 //! ```
 //! A connection whose stream ended cleanly is kept for a moment, so that short streams need no handshake each.
 
 use super::HANDSHAKE_TIMEOUT;
-use super::bytes::{self, Request};
+use super::bytes::{self, Admitted, Request};
 use super::frames;
 use super::head::Word;
 use super::hops::PeerRegistration;
-use super::identity::{ALPN_WITH_SOURCE, Tls, is_dedicated};
+use super::identity::{Tls, dedicated_version, is_dedicated};
 use super::peer::Peer;
+use crate::by_address::{self, Call};
 use crate::http::signals::Signals;
 use crate::relay::Counters;
 use crate::stream::resets_when_dropped;
@@ -116,7 +117,7 @@ impl Stream {
 }
 
 /// Asks `peer` for a connection to one of its instances.
-pub(super) async fn open(worker: &Worker, peer: &Rc<Peer>, request: Request) -> Answer {
+pub(super) async fn open(worker: &Worker, peer: &Rc<Peer>, request: &Request) -> Answer {
     let pool = &peer.dedicated;
     let tls = worker.hops.tls().filter(|tls| !tls.is_expired());
     let Some(tls) = tls.filter(|_| pool.declined_until_ms.get() <= tick::now_ms()) else {
@@ -151,12 +152,12 @@ pub(super) async fn serve(
 ) {
     let worker = &registration.worker;
     let counters = (&worker.hop_counters.bytes_out, &worker.hop_counters.bytes_in);
-    let has_source = connection.get_ref().1.alpn_protocol() == Some(ALPN_WITH_SOURCE);
+    let version = dedicated_version(connection.get_ref().1.alpn_protocol());
     loop {
         let request = tokio::select! {
             biased;
             () = signals.finishing() => return,
-            request = timeout(OWNER_IDLE, read_request(&mut connection, has_source)) => request,
+            request = timeout(OWNER_IDLE, read_request(&mut connection, version)) => request,
         };
         let Ok(Ok(request)) = request else { return };
 
@@ -169,9 +170,13 @@ pub(super) async fn serve(
             return;
         }
 
-        if let Ok((app, _lease)) = admitted
-            && frames::carry(app, &mut connection, counters).await.is_err()
-        {
+        let Ok(Admitted { app, lease: _lease, grant }) = admitted else { continue };
+        let carried = tokio::select! {
+            biased;
+            () = by_address::revocation(grant) => return,
+            carried = frames::carry(app, &mut connection, counters) => carried,
+        };
+        if carried.is_err() {
             return;
         }
     }
@@ -189,9 +194,9 @@ async fn connect(peer: &Peer, tls: &Tls, connect_timeout: Duration) -> io::Resul
     Ok(Box::new(connection))
 }
 
-async fn ask(peer: &Rc<Peer>, mut connection: Connection, request: Request) -> io::Result<Answer> {
-    let has_source = connection.get_ref().1.alpn_protocol() == Some(ALPN_WITH_SOURCE);
-    frames::send(&mut connection, &encode_request(request, has_source)).await?;
+async fn ask(peer: &Rc<Peer>, mut connection: Connection, request: &Request) -> io::Result<Answer> {
+    let version = dedicated_version(connection.get_ref().1.alpn_protocol());
+    frames::send(&mut connection, &encode_request(request, version)?).await?;
     let code = connection.read_u8().await?;
     let (incarnation, index) = (connection.read_u64().await?, connection.read_u64().await?);
 
@@ -205,23 +210,41 @@ async fn ask(peer: &Rc<Peer>, mut connection: Connection, request: Request) -> i
     Ok(Answer::Refused(word, Some(ViewVersion { incarnation, index, own: 0 })))
 }
 
-fn encode_request(
-    Request { backend: (instance, attempt), port, source }: Request,
-    has_source: bool,
-) -> Vec<u8> {
-    let (has_port, port) = ([u8::from(port.is_some())], port.unwrap_or(0).to_be_bytes());
+fn encode_request(request: &Request, version: usize) -> io::Result<Vec<u8>> {
+    let (instance, attempt) = request.backend;
+    let has_port = [u8::from(request.port.is_some())];
+    let port = request.port.unwrap_or(0).to_be_bytes();
     let mut bytes = [&instance.0.to_be_bytes()[..], &attempt.to_be_bytes(), &has_port, &port].concat();
-    if has_source {
-        bytes.extend(source.map_or(0, u32::from).to_be_bytes());
+    if version >= 2 {
+        bytes.extend(request.source.map_or(0, u32::from).to_be_bytes());
     }
-    bytes
+    if version >= 3 {
+        let call = request.call.as_deref().map_or_else(Vec::new, Call::encode);
+        bytes.extend(u16::try_from(call.len()).map_err(io::Error::other)?.to_be_bytes());
+        bytes.extend(call);
+    }
+    Ok(bytes)
 }
 
-async fn read_request(connection: &mut (impl AsyncRead + Unpin), has_source: bool) -> io::Result<Request> {
+async fn read_request(connection: &mut (impl AsyncRead + Unpin), version: usize) -> io::Result<Request> {
     let backend = (InstanceId(connection.read_u64().await?), connection.read_u32().await?);
-    let (has_port, port) = (connection.read_u8().await? != 0, connection.read_u16().await?);
-    let source = if has_source { connection.read_u32().await? } else { 0 };
-    Ok(Request { backend, port: has_port.then_some(port), source: (source != 0).then(|| source.into()) })
+    let has_port = connection.read_u8().await? != 0;
+    let port = connection.read_u16().await?;
+    let source = if version >= 2 { connection.read_u32().await? } else { 0 };
+
+    let call_bytes = if version >= 3 { connection.read_u16().await? } else { 0 };
+    let mut call = None;
+    if call_bytes > 0 {
+        let mut json = vec![0; usize::from(call_bytes)];
+        connection.read_exact(&mut json).await?;
+        call = Some(Rc::new(Call::decode(&json)?));
+    }
+    Ok(Request {
+        backend,
+        port: has_port.then_some(port),
+        source: (source != 0).then(|| source.into()),
+        call,
+    })
 }
 
 fn encode_answer(worker: &Worker, code: u8) -> Vec<u8> {
@@ -238,13 +261,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_version_2_carries_the_source() {
-        let request =
-            Request { backend: (InstanceId(7), 1), port: Some(25), source: Some([192, 0, 2, 2].into()) };
+    async fn each_version_adds_to_the_request() {
+        let request = Request {
+            backend: (InstanceId(7), 1),
+            port: Some(25),
+            source: Some([192, 0, 2, 2].into()),
+            call: None,
+        };
         let bytes: [u8; 19] = [0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 1, 1, 0, 25, 192, 0, 2, 2];
-        assert_eq!(encode_request(request, true), bytes);
-        assert_eq!(encode_request(request, false), bytes[..15]);
-        assert_eq!(read_request(&mut &bytes[..], true).await.unwrap().source, request.source);
-        assert_eq!(read_request(&mut &bytes[..15], false).await.unwrap().source, None);
+        assert_eq!(encode_request(&request, 2).unwrap(), bytes);
+        assert_eq!(encode_request(&request, 1).unwrap(), bytes[..15]);
+        assert_eq!(read_request(&mut &bytes[..], 2).await.unwrap().source, request.source);
+        assert_eq!(read_request(&mut &bytes[..15], 1).await.unwrap().source, None);
+
+        let json = br#"["10.209.132.2:6379",{"tenant":"default","app":"shop","depends_on":[]}]"#;
+        let with_call = [&bytes[..], &[0, json.len() as u8], &json[..]].concat();
+        let read = read_request(&mut &with_call[..], 3).await.unwrap();
+        assert_eq!(read.call.as_ref().unwrap().to.port(), 6379);
+        assert_eq!(encode_request(&read, 3).unwrap(), with_call);
     }
 }

@@ -8,12 +8,14 @@
 //! nodectl-stream: tcp          in request and response: the bodies carry a TCP connection's bytes;
 //!                              with `end` in a trailer: that direction has ended
 //! nodectl-port: 2380           with it: connect to this port of the instance, whether or not it is ready
+//! nodectl-call: […]            with it, and instance 0: the address to connect to, and the caller
 //! nodectl-problem: gone        the owner's proxy generated this response; it is not for clients
 //! nodectl-table: 1.4711        with it, the owner's table version
 //! nodectl-cause: …             with it, the error for the access log
 //! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
 
+use crate::by_address::Call;
 use crate::client_address::Source;
 use crate::http::spelling;
 use crate::http::{headers, host};
@@ -32,6 +34,7 @@ const HOP_UPGRADE: HeaderName = HeaderName::from_static("nodectl-upgrade");
 const STREAM: HeaderName = HeaderName::from_static("nodectl-stream");
 const PORT: HeaderName = HeaderName::from_static("nodectl-port");
 const SOURCE: HeaderName = HeaderName::from_static("nodectl-source");
+const CALL: HeaderName = HeaderName::from_static("nodectl-call");
 const PROBLEM: HeaderName = HeaderName::from_static("nodectl-problem");
 const TABLE: HeaderName = HeaderName::from_static("nodectl-table");
 const CAUSE: HeaderName = HeaderName::from_static("nodectl-cause");
@@ -265,7 +268,17 @@ pub fn direct_port(headers: &HeaderMap) -> Option<u16> {
     headers.get(PORT)?.to_str().ok()?.parse().ok()
 }
 
-/// Names the public client of a TCP connection.
+/// `None` if the call does not fit in a header.
+pub fn set_call(headers: &mut HeaderMap, call: &Call) -> Option<()> {
+    headers.insert(CALL, HeaderValue::try_from(call.encode()).ok()?);
+    Some(())
+}
+
+pub fn call(headers: &HeaderMap) -> serde_json::Result<Option<Call>> {
+    headers.get(CALL).map(|json| Call::decode(json.as_bytes())).transpose()
+}
+
+/// Names the client of a TCP connection.
 pub fn set_source(headers: &mut HeaderMap, source: Source) {
     if let Some(address) = source {
         headers.insert(SOURCE, u32::from(address).into());

@@ -14,10 +14,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// A placeholder: peers are not identified by address, but TLS needs a server name.
 const NAME: &str = "hop.nodectl.invalid";
-/// The version of `dedicated.rs` whose requests name the public client.
-pub(super) const ALPN_WITH_SOURCE: &[u8] = b"nodectl-tcp/2";
-/// All its versions, oldest first.
-const DEDICATED_ALPNS: [&[u8]; 2] = [b"nodectl-tcp/1", ALPN_WITH_SOURCE];
+/// The versions of `dedicated.rs`, oldest first.
+const DEDICATED_ALPNS: [&[u8]; 3] = [b"nodectl-tcp/1", b"nodectl-tcp/2", b"nodectl-tcp/3"];
+
+/// 0 for any other protocol.
+pub(super) fn dedicated_version(alpn: Option<&[u8]>) -> usize {
+    DEDICATED_ALPNS.iter().position(|known| Some(*known) == alpn).map_or(0, |at| at + 1)
+}
 
 pub(super) fn is_dedicated(alpn: Option<&[u8]>) -> bool {
     alpn.is_some_and(|alpn| DEDICATED_ALPNS.contains(&alpn))

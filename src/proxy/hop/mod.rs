@@ -5,7 +5,7 @@
 //!           send.rs          nodectl-hop:             receive.rs       HTTP/1.1
 //!           pool: peer.rs    INSTANCE.ATTEMPT
 //! ```
-//! A hop names (instance, attempt), never an address. The owner admits or refuses it before the app has seen
+//! An HTTP hop names (instance, attempt), never an address. The owner admits or refuses it before the app has seen
 //! a byte. If the owner refuses a request or cannot deliver it, it responds with a header that only a proxy
 //! may send (`head.rs`) and with its table version. The sender then knows that nothing was processed and
 //! retries on another instance, whatever the method. (RST_STREAM with REFUSED_STREAM means the same but
@@ -34,7 +34,7 @@ mod raw;
 mod receive;
 mod send;
 
-pub use bytes::{Opened, join, open, open_direct};
+pub use bytes::{Opened, join, open, open_call, open_direct};
 pub use head::{is_ours, upgraded_to};
 pub use hops::Hops;
 pub use identity::Tls;

@@ -10,6 +10,9 @@ const DELETE: u16 = 0x102;
 const HEADER: [u8; 4] = [libc::AF_INET as u8, 0, 0, 0];
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
+const STATUS: u16 = 3;
+/// IPS_SEEN_REPLY, in the last byte of the status.
+const SEEN_REPLY: u8 = 2;
 
 const GET_SOCKET: u16 = 20;
 const DESTROY_SOCKET: u16 = 21;
@@ -30,6 +33,7 @@ pub struct Flow {
     pub original: Tuple,
     /// Its source is the destination after NAT.
     pub reply: Tuple,
+    pub is_answered: bool,
     /// The original tuple as the kernel encodes it.
     key: Vec<u8>,
 }
@@ -87,6 +91,9 @@ fn parse_flow(payload: &[u8]) -> Option<Flow> {
         protocol: *find(find(original, 2)?, 1)?.first()?,
         original: parse_tuple(original)?,
         reply: parse_tuple(find(attributes, REPLY)?)?,
+        is_answered: find(attributes, STATUS)
+            .and_then(<[u8]>::last)
+            .is_some_and(|bits| bits & SEEN_REPLY != 0),
         key: original.to_vec(),
     })
 }

@@ -1,6 +1,8 @@
 //! The host's side of a network: one node's bridge, tables and inserted rules, and one
 //! container's veth. Each function does one step; `mod.rs` tracks attachments and orders the steps.
 
+mod subnets;
+
 use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,20 +19,23 @@ use super::coexistence::foreign::{self, Warning};
 use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
 use super::isolation::Isolation;
+use super::layout::Layout;
 use super::links;
 use super::netlink::Socket;
 use super::nft::{self, Chain, Family, Table};
 use super::records::Records;
 use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
 use super::source_filter::{SourceFilter, is_unsupported};
-use super::subnet::{self, Subnet, mac_of};
+use super::subnet::{Subnet, mac_of};
 use super::{Attachment, Config, Error, Inside, Proto, kernel};
 
 const WRITE_ISOLATION: &str = "write the nftables isolation table";
 
 #[derive(Debug)]
 pub struct Host {
+    /// The local subnet, which has the gateway.
     pub subnet: Subnet,
+    layout: Mutex<Layout>,
     tag: String,
     pub bridge: String,
     bridge_index: u32,
@@ -65,6 +70,8 @@ struct Redirects {
     /// `None` as for `served`.
     egress: Option<EgressLimits>,
     /// `None` as for `served`.
+    remote_subnets: Option<BTreeSet<Subnet>>,
+    /// `None` as for `served`.
     ipv6_members: Option<BTreeSet<Ipv6Addr>>,
 }
 
@@ -95,7 +102,7 @@ impl Host {
             host.put_tables(slots.into_iter().collect())?;
             host.repair_surroundings();
             links::set_up(&mut socket, host.bridge_index).map_err(kernel(format!("bring {bridge} up")))?;
-            host.route_markers()?;
+            host.add_routes()?;
             Ok(host)
         });
         if opened.is_err() && !existed {
@@ -114,7 +121,8 @@ impl Host {
         bridge: &str,
         source_filter: SourceFilter,
     ) -> Result<Host, Error> {
-        let subnet = find_subnet(socket, bridge, records, &config.addressing)?;
+        let layout = subnets::find_layout(socket, bridge, records, &config.addressing)?;
+        let subnet = layout.local;
         let gateway = subnet.gateway();
         let failed = |operation: &str| kernel(format!("{operation} the bridge {bridge}"));
         if find(socket, bridge)?.is_none() {
@@ -132,6 +140,7 @@ impl Host {
             ipv6_guard: Mutex::new(forwarding::ipv6_table(records)),
             isolation: Mutex::default(),
             subnet,
+            layout: Mutex::new(layout),
             tag: config.tag.clone(),
             bridge: bridge.to_owned(),
             bridge_index: index,
@@ -147,8 +156,8 @@ impl Host {
 
     pub fn attachment(&self, slot: u32) -> Attachment {
         Attachment {
-            address: self.subnet.address(slot).into(),
-            prefix_len: self.subnet.prefix_len(),
+            address: self.layout().address(slot).into(),
+            prefix_len: self.layout().subnet_of(slot).prefix_len(),
             gateway: self.subnet.gateway().into(),
         }
     }
@@ -246,12 +255,6 @@ impl Host {
         self.update_isolation()
     }
 
-    /// Lets the proxy bind the addresses from which it connects for public clients.
-    pub fn route_markers(&self) -> Result<(), Error> {
-        links::add_local_route(&mut route()?, self.bridge_index, rules::markers())
-            .map_err(kernel("add the route for public clients"))
-    }
-
     pub fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
         let sets = egress::sets(Some(&limits));
         self.inside().egress = Some(limits);
@@ -284,7 +287,8 @@ impl Host {
             table: &self.table,
             bridge: &self.bridge,
             veth_prefix: &self.veth_prefix,
-            subnet: self.subnet,
+            layout: self.layout(),
+            remote_subnets: inside.remote_subnets.as_ref(),
             allowed_gateway_ports: &self.allowed_gateway_ports,
             inside: inside.to,
             served: inside.served.as_ref(),
@@ -367,7 +371,7 @@ impl Host {
             return Ok(());
         }
 
-        let key = rules::owner_of_port(&self.veth_prefix, self.subnet, slot);
+        let key = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
         nft::add_elements(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &[key])
             .map_err(kernel(format!("admit {}{slot} to the network", self.veth_prefix)))
     }
@@ -377,7 +381,7 @@ impl Host {
             return Ok(());
         }
 
-        let key = rules::owner_of_port(&self.veth_prefix, self.subnet, slot);
+        let key = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
         nft::delete_element(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &key)
             .map_err(kernel(format!("dismiss {}{slot} from the network", self.veth_prefix)))
     }
@@ -388,9 +392,9 @@ impl Host {
             veth: format!("{}{slot}", self.veth_prefix),
             bridge: self.bridge_index,
             bridge_name: self.bridge.clone(),
-            address: self.subnet.address(slot),
-            prefix_len: self.subnet.prefix_len(),
-            gateway: self.subnet.gateway(),
+            address: self.layout().address(slot),
+            prefix_len: self.layout().subnet_of(slot).prefix_len(),
+            local: self.subnet,
         };
         inside::connect(&mut route()?, namespace, &plan)
             .map_err(kernel(format!("connect {} to the bridge {}", plan.veth, self.bridge)))
@@ -400,13 +404,13 @@ impl Host {
         let veth = format!("{}{slot}", self.veth_prefix);
         let mut socket = route()?;
         links::delete(&mut socket, &veth).map_err(kernel(format!("delete the link {veth}")))?;
-        links::unpin_neighbour(&mut socket, self.bridge_index, self.subnet.address(slot))
+        links::unpin_neighbour(&mut socket, self.bridge_index, self.layout().address(slot))
             .map_err(kernel(format!("forget the neighbour behind {veth}")))
     }
 
     /// The address of the container behind a link; `None` unless the link is a veth of this node.
     pub fn address_behind(&self, link: &str) -> Option<Ipv4Addr> {
-        Some(self.subnet.address(link.strip_prefix(&self.veth_prefix)?.parse().ok()?))
+        Some(self.layout().address(link.strip_prefix(&self.veth_prefix)?.parse().ok()?))
     }
 
     /// The slots that have a veth, recorded or not.
@@ -478,43 +482,9 @@ fn remove(bridge: &str, table: &str) -> Result<(), Error> {
         .map_err(kernel(format!("delete the nftables table {clients}")))
 }
 
-/// The bridge's own subnet if it has one, else the configured or remembered one, else the first free one.
-fn find_subnet(
-    socket: &mut Socket,
-    bridge: &str,
-    records: &Records,
-    addressing: &super::Addressing,
-) -> Result<Subnet, Error> {
-    let failed = || kernel("list the host's addresses and routes");
-    let index = find(socket, bridge)?;
-    if let Some(index) = index {
-        let addresses = links::addresses_of(socket, index).map_err(failed())?;
-        let ours = |(address, len): &(Ipv4Addr, u8)| Subnet::containing(*address, *len).gateway() == *address;
-        if let Some((address, prefix_len)) = addresses.into_iter().find(ours) {
-            return Ok(Subnet::containing(address, prefix_len));
-        }
-    }
-
-    let in_use = links::networks_in_use(socket).map_err(failed())?;
-    let mut others: Vec<Subnet> =
-        in_use.into_iter().filter(|used| Some(used.1) != index).map(|used| used.0).collect();
-    if let Some(text) = &addressing.subnet {
-        return subnet::configured(text, &others);
-    }
-
-    for address in addressing.avoid.iter().chain(&crate::host::nameservers::of_host()) {
-        // Its neighbours are probably routed as well.
-        if let std::net::IpAddr::V4(address) = address {
-            others.push(Subnet::containing(*address, 16));
-        }
-    }
-
-    subnet::choose(records.subnet(), &others).ok_or(Error::NoFreeSubnet)
-}
-
 /// Locks the network namespace's own file, so the lock has exactly that scope. It is released with the
 /// returned file or its process, and leaves nothing on disk.
-fn lock_namespace() -> Result<Flock<File>, Error> {
+pub fn lock_namespace() -> Result<Flock<File>, Error> {
     let failed = || kernel("wait for another node of this host to open its network");
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut file = File::open("/proc/thread-self/ns/net").map_err(failed())?;
@@ -534,10 +504,10 @@ fn find(socket: &mut Socket, name: &str) -> Result<Option<u32>, Error> {
     links::index_of(socket, name).map_err(kernel(format!("look for the link {name}")))
 }
 
-fn route() -> Result<Socket, Error> {
+pub fn route() -> Result<Socket, Error> {
     Socket::route().map_err(kernel("open a netlink socket"))
 }
 
-fn netfilter() -> Result<Socket, Error> {
+pub fn netfilter() -> Result<Socket, Error> {
     Socket::netfilter().map_err(kernel("open a netfilter socket"))
 }

@@ -12,7 +12,8 @@ use nix::sched::{CloneFlags, setns};
 
 use super::links;
 use super::netlink::Socket;
-use super::subnet::mac_of;
+use super::routes::{self, Route};
+use super::subnet::{Subnet, mac_of};
 
 /// The network settings of one container.
 pub struct Plan {
@@ -21,7 +22,8 @@ pub struct Plan {
     pub bridge_name: String,
     pub address: Ipv4Addr,
     pub prefix_len: u8,
-    pub gateway: Ipv4Addr,
+    /// The subnet that has the gateway.
+    pub local: Subnet,
 }
 
 /// The network namespace of a process, held open.
@@ -106,7 +108,10 @@ fn configure_inside(namespace: &Namespace, plan: &Plan) -> io::Result<()> {
     let eth0 = index(&mut socket, "eth0")?;
     links::add_address(&mut socket, eth0, plan.address, plan.prefix_len)?;
     links::set_up(&mut socket, eth0)?;
-    links::add_default_route(&mut socket, eth0, plan.gateway)?;
+    if plan.local.slot_of(plan.address).is_none() {
+        routes::add(&mut socket, eth0, plan.local, Route::OnLinkFrom(plan.address))?;
+    }
+    links::add_default_route(&mut socket, eth0, plan.local.gateway())?;
 
     links::wait_until(&mut socket, "eth0", |link| link.is_operational)
 }

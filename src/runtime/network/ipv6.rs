@@ -78,7 +78,10 @@ impl Ipv6 {
 
         for (address, namespace) in &self.wanted {
             if !self.connected.contains(address) {
-                enable(&mut socket, &bridge, host.subnet.gateway(), host.subnet)?;
+                let subnet = host.layout().subnet_with(*address).unwrap_or(host.subnet);
+                for subnet in [host.subnet, subnet] {
+                    enable(&mut socket, &bridge, subnet.gateway(), subnet.prefix_len())?;
+                }
                 links::pin_ipv6_neighbour(&mut socket, bridge.index, address_of(*address), mac_of(*address))?;
                 connect(namespace, *address, host.subnet, &self.routes)?;
                 self.connected.insert(*address);
@@ -137,7 +140,9 @@ fn connect(
         let mut socket = Socket::route()?;
         let Some(link) = links::get(&mut socket, "eth0")? else { return Ok(()) };
         let gateway = subnet.gateway();
-        enable(&mut socket, &link, address, subnet)?;
+        // The gateway must be on the link, also from an added subnet.
+        let prefix_len = if subnet.slot_of(address).is_some() { subnet.prefix_len() } else { 0 };
+        enable(&mut socket, &link, address, prefix_len)?;
         links::pin_ipv6_neighbour(&mut socket, link.index, address_of(gateway), mac_of(gateway))?;
 
         let present = outside_routes(&mut socket)?;
@@ -150,12 +155,12 @@ fn connect(
     })
 }
 
-fn enable(socket: &mut Socket, link: &links::Link, address: Ipv4Addr, subnet: Subnet) -> io::Result<()> {
+fn enable(socket: &mut Socket, link: &links::Link, address: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
     // Mode 1 generates no link-local address.
     for (setting, value) in [("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
         write_setting(&format!("ipv6/conf/{}/{setting}", link.name), value)?;
     }
-    links::add_ipv6_address(socket, link.index, address_of(address), 96 + subnet.prefix_len())
+    links::add_ipv6_address(socket, link.index, address_of(address), 96 + prefix_len)
 }
 
 fn address_of(address: Ipv4Addr) -> Ipv6Addr {

@@ -9,6 +9,7 @@ use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
 use super::netlink::{Attributes, CREATE, EXCLUSIVE, Message, REPLACE, Socket, find, text, u32_at};
+pub use super::routes::{add_address, add_default_route};
 use super::subnet::{Mac, Subnet};
 
 const NEW_LINK: u16 = 16;
@@ -254,51 +255,6 @@ pub fn delete(socket: &mut Socket, name: &str) -> io::Result<()> {
     absent_is_fine(socket.request(message))
 }
 
-pub fn add_address(socket: &mut Socket, link: u32, address: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
-    let mut header = vec![FAMILY_INET, prefix_len, 0, 0];
-    header.extend_from_slice(&link.to_ne_bytes());
-    let message = Message::new(NEW_ADDRESS, CREATE | REPLACE, &header)
-        .attribute(1, &address.octets())
-        .attribute(2, &address.octets());
-    socket.request(message)
-}
-
-pub fn add_default_route(socket: &mut Socket, link: u32, gateway: Ipv4Addr) -> io::Result<()> {
-    const MAIN_TABLE: u8 = 254;
-    const PROTOCOL_BOOT: u8 = 3;
-    const UNICAST: u8 = 1;
-    let header = [FAMILY_INET, 0, 0, 0, MAIN_TABLE, PROTOCOL_BOOT, 0, UNICAST, 0, 0, 0, 0];
-    let message = Message::new(NEW_ROUTE, CREATE | REPLACE, &header)
-        .attribute(5, &gateway.octets())
-        .attribute(4, &link.to_ne_bytes());
-    socket.request(message)
-}
-
-/// Makes all addresses of `subnet` the host's own, for as long as the link exists.
-pub fn add_local_route(socket: &mut Socket, link: u32, subnet: Subnet) -> io::Result<()> {
-    use libc::{RT_SCOPE_HOST, RT_TABLE_LOCAL, RTN_LOCAL, RTPROT_BOOT};
-
-    let header = [
-        FAMILY_INET,
-        subnet.prefix_len(),
-        0,
-        0,
-        RT_TABLE_LOCAL,
-        RTPROT_BOOT,
-        RT_SCOPE_HOST,
-        RTN_LOCAL,
-        0,
-        0,
-        0,
-        0,
-    ];
-    let message = Message::new(NEW_ROUTE, CREATE, &header).attribute(1, &subnet.base().octets());
-    match socket.request(message.attribute(4, &link.to_ne_bytes())) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        other => other,
-    }
-}
-
 /// Adds an address that is usable at once, without duplicate address detection.
 pub fn add_ipv6_address(socket: &mut Socket, link: u32, address: Ipv6Addr, prefix_len: u8) -> io::Result<()> {
     const NO_DETECTION: u8 = 2;
@@ -476,7 +432,7 @@ fn ipv4(bytes: &[u8]) -> Option<Ipv4Addr> {
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?))
 }
 
-fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
+pub fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT | libc::ESRCH)) => {
             Ok(())

@@ -12,6 +12,8 @@
 //!  egress   limits on outside networks      watch    detects changes to the host's firewall
 //!  ipv6     outgoing IPv6                   isolation  the table that survives a flush
 //!  direct   paths that bypass the proxy     conntrack  lists and ends connections
+//!  cluster  the cluster's subnets           layout   the subnets of the bridge (pure)
+//!  remote   other nodes' subnets (pure)     reservations  stable addresses (pure)
 //! ```
 //!
 //! `wires` and `slow` serve a different purpose: a private network between several machines simulated on one
@@ -21,6 +23,7 @@
 //! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
 //! elsewhere may hold for a while.
 
+mod cluster;
 mod coexistence;
 mod conntrack;
 mod direct;
@@ -35,14 +38,19 @@ pub mod incoming;
 mod inside;
 mod ipv6;
 mod isolation;
+mod layout;
 mod links;
 pub(crate) mod loopback;
 mod netlink;
 mod nft;
+mod on_link;
 #[doc(hidden)]
 pub mod private;
 mod public_udp;
 mod records;
+mod remote;
+mod reservations;
+mod routes;
 mod rule;
 mod rules;
 mod slow;
@@ -65,6 +73,8 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+#[doc(hidden)]
+pub use cluster::SubnetConflict;
 pub use coexistence::foreign::Warning;
 #[doc(hidden)]
 pub use coexistence::inbound::closed_port_advice;
@@ -237,6 +247,7 @@ struct Shared {
 struct Bypass {
     direct: direct::Direct,
     ipv6: ipv6::Ipv6,
+    on_link: on_link::OnLink,
     public_udp: public_udp::PublicUdp,
 }
 
@@ -252,6 +263,7 @@ enum Firewall {
 struct State {
     entries: BTreeMap<String, Entry>,
     next_slot: u32,
+    reservations: reservations::Reservations,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -302,8 +314,22 @@ impl Network {
     /// # Errors
     /// After an error, nothing of this attachment is left.
     pub async fn attach_namespace(&self, key: &str, namespace: OwnedFd) -> Result<Attachment, Error> {
+        self.attach_for(key, namespace, None).await
+    }
+
+    /// As [`Network::attach_namespace`]. An `owner` gets the address that it had before, unless that is in use.
+    #[doc(hidden)]
+    pub async fn attach_for(
+        &self,
+        key: &str,
+        namespace: OwnedFd,
+        owner: Option<String>,
+    ) -> Result<Attachment, Error> {
         let key = key.to_owned();
-        self.with(move |shared| shared.attach_namespace(&key, Namespace::of_descriptor(namespace))).await
+        self.with(move |shared| {
+            shared.attach_namespace(&key, Namespace::of_descriptor(namespace), owner.as_deref())
+        })
+        .await
     }
 
     /// Removes the attachment. Succeeds if there is none, or if the veth vanished with its namespace.

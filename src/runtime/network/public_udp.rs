@@ -94,7 +94,8 @@ fn write(socket: &mut Socket, host: &Host, ports: &Ports) -> io::Result<()> {
 
 /// Whether the flow keeps a steady sender from the port's present destination. NAT sees only a flow's first packet.
 fn is_outdated(flow: &Flow, host: &Host, addresses: &BTreeSet<Ipv4Addr>, ports: &Ports) -> bool {
-    let is_container = |end: SocketAddrV4| host.subnet.slot_of(*end.ip()).is_some();
+    let layout = host.layout();
+    let is_container = |end: SocketAddrV4| layout.has_container(*end.ip());
     // A former instance that sends to its client holds the public port by masquerade.
     let (public, inner) = match is_container(flow.original.source) {
         true => (flow.reply.destination, flow.original.source),

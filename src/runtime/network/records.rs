@@ -1,9 +1,8 @@
 //! Persists network state across crashes in small, atomically replaced files.
 //!
-//! In `run_dir` (a tmpfs, lost on reboot like the links): `attachments/KEY` with the slot, `next` with the
-//! slot to try next, `egress` with the limits, `isolation` with the inode of that table's socket, and `ip_forward`
-//! if this node enabled forwarding. In `state_dir`: `subnet`,
-//! so that a node keeps its addresses across reboots.
+//! In `run_dir` (a tmpfs, lost on reboot like the links): `attachments/KEY` with the slot, `egress` with the limits,
+//! `isolation` with the inode of that table's socket, and `ip_forward` if this node enabled forwarding.
+//! In `state_dir`, so that addresses keep their meaning across reboots: `subnet`, and the three files below.
 
 use super::egress::EgressLimits;
 use std::collections::BTreeMap;
@@ -13,7 +12,16 @@ use std::path::{Path, PathBuf};
 
 use super::Error;
 use super::forwarding::Interface;
+use super::layout::Added;
+use super::reservations::Reservations;
 use super::subnet::Subnet;
+use nodectl_base::durable;
+use serde::de::DeserializeOwned;
+
+const ADDED_SUBNETS: &str = "added-subnets.json";
+const RESERVATIONS: &str = "reserved-addresses.json";
+/// The host part to try next.
+const NEXT: &str = "next-address";
 
 #[derive(Debug, Clone)]
 pub struct Records {
@@ -53,8 +61,7 @@ impl Records {
         Ok(found)
     }
 
-    pub fn put_attachment(&self, key: &str, slot: u32, next: u32) -> Result<(), Error> {
-        write(&self.run_dir.join("next"), &next.to_string())?;
+    pub fn put_attachment(&self, key: &str, slot: u32) -> Result<(), Error> {
         write(&self.attachment_path(key), &slot.to_string())
     }
 
@@ -63,8 +70,30 @@ impl Records {
     }
 
     pub fn next_slot(&self) -> u32 {
-        let text = fs::read_to_string(self.run_dir.join("next")).unwrap_or_default();
+        // Version 0.5 kept it in `run_dir`.
+        let of_0_5 = |_| fs::read_to_string(self.run_dir.join("next"));
+        let text = fs::read_to_string(self.state_dir.join(NEXT)).or_else(of_0_5).unwrap_or_default();
         text.trim().parse().unwrap_or(0)
+    }
+
+    pub fn put_next_slot(&self, next: u32) -> Result<(), Error> {
+        write(&self.state_dir.join(NEXT), &next.to_string())
+    }
+
+    pub fn added_subnets(&self) -> Result<Added, Error> {
+        read_json(&self.state_dir.join(ADDED_SUBNETS))
+    }
+
+    pub fn put_added_subnets(&self, added: &Added) -> Result<(), Error> {
+        write_json(&self.state_dir.join(ADDED_SUBNETS), &serde_json::json!(added))
+    }
+
+    pub fn reservations(&self) -> Result<Reservations, Error> {
+        read_json(&self.state_dir.join(RESERVATIONS))
+    }
+
+    pub fn put_reservations(&self, reservations: &Reservations) -> Result<(), Error> {
+        write_json(&self.state_dir.join(RESERVATIONS), &serde_json::json!(reservations))
     }
 
     pub fn subnet(&self) -> Option<Subnet> {
@@ -122,7 +151,7 @@ impl Records {
         write(&self.run_dir.join("ipv6_forward"), &serde_json::json!(interfaces).to_string())
     }
 
-    /// Removes all records except the subnet; called on close.
+    /// Removes the records in `run_dir`; called on close.
     pub fn clear(&self) -> Result<(), Error> {
         for name in ["next", "egress", "isolation", "ip_forward", "ipv6_forward"] {
             remove(&self.run_dir.join(name))?;
@@ -149,6 +178,21 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
     let temporary = path.with_file_name(format!(".{name}"));
     fs::write(&temporary, text)
         .and_then(|()| fs::rename(&temporary, path))
+        .map_err(|source| error(path, source))
+}
+
+/// A missing file has the default value.
+fn read_json<T: DeserializeOwned + Default>(path: &Path) -> Result<T, Error> {
+    match fs::read(path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|source| error(path, source.into())),
+        Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(source) => Err(error(path, source)),
+    }
+}
+
+/// Unlike `write`, this survives a power cut.
+fn write_json(path: &Path, value: &serde_json::Value) -> Result<(), Error> {
+    durable::replace(path, &path.with_extension("new"), 0o600, value.to_string().as_bytes())
         .map_err(|source| error(path, source))
 }
 

@@ -48,6 +48,7 @@ pub enum Side {
 pub const INVALID: u32 = 1;
 pub const ESTABLISHED: u32 = 2;
 pub const RELATED: u32 = 4;
+pub const NEW: u32 = 8;
 
 /// One rule: matches that must all hold, then an action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -156,6 +157,11 @@ impl Rule {
             .mask_register(&mask, REGISTER + 1)
             .put(&mask, REGISTER + 2)
             .in_set(set)
+    }
+
+    /// (address under `mask`, `mask`) is in the set.
+    pub fn subnet_in_set(self, address: (Layer, u32), mask: [u8; 4], set: &str) -> Rule {
+        self.load_bytes(address.0, address.1, 4, REGISTER).mask(&mask).put(&mask, REGISTER + 1).in_set(set)
     }
 
     /// Matches connections that were redirected (DNAT).

@@ -16,7 +16,8 @@
 //! other (see `links::restrict_port`).
 
 use super::egress::{self, EgressLimits};
-use super::ipv6;
+use super::layout::Layout;
+use super::{ipv6, remote};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -52,6 +53,8 @@ const ARP_SENDER_MAC: (Layer, u32) = (Layer::Network, 8);
 pub(super) const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
 pub(super) const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
 pub(super) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
+const SOURCES: [(Layer, u32); 2] = [IPV4_SOURCE, ipv6::SOURCE];
+const DESTINATIONS: [(Layer, u32); 2] = [IPV4_DESTINATION, ipv6::DESTINATION];
 const ICMP: u8 = 1;
 const ICMP_ECHO_REQUEST: u8 = 8;
 
@@ -66,7 +69,9 @@ pub struct Facts<'a> {
     pub table: &'a str,
     pub bridge: &'a str,
     pub veth_prefix: &'a str,
-    pub subnet: Subnet,
+    pub layout: Layout,
+    /// The other nodes' container subnets. `None` keeps the current set.
+    pub remote_subnets: Option<&'a BTreeSet<Subnet>>,
     pub allowed_gateway_ports: &'a [(Proto, u16)],
     pub inside: Option<Inside>,
     /// `None` keeps the current set.
@@ -116,10 +121,7 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
     let untranslated = Chain {
         name: "untranslated",
         base: Some(Base { kind: "filter", hook: Hook::Postrouting, priority: 200 }),
-        rules: vec![
-            address_in(leaving.clone(), IPV4_SOURCE, facts.subnet).drop(),
-            ipv6::address_in(leaving, ipv6::SOURCE, facts.subnet).drop(),
-        ],
+        rules: of_containers(facts, &leaving, SOURCES, Rule::drop),
     };
 
     let mut table = Table {
@@ -132,6 +134,7 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
             forward(facts),
             Chain { name: "to_node", base: None, rules: to_node },
             Chain { name: "to_world", base: None, rules: blocked_destinations(facts) },
+            remote::chain(),
             untranslated,
         ],
     };
@@ -145,8 +148,8 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
 }
 
 /// The element of [`PORTS`] that allows traffic from the container in `slot`.
-pub fn owner_of_port(veth_prefix: &str, subnet: Subnet, slot: u32) -> Vec<u8> {
-    let address = subnet.address(slot);
+pub fn owner_of_port(veth_prefix: &str, layout: &Layout, slot: u32) -> Vec<u8> {
+    let address = layout.address(slot);
     port_key(&format!("{veth_prefix}{slot}"), mac_of(address), address.octets())
 }
 
@@ -195,7 +198,7 @@ fn bridge_table(facts: &Facts) -> Table {
         key_types: &[41, 9, 7],
         key_len: 28,
         elements: Some(
-            facts.slots.iter().map(|slot| owner_of_port(facts.veth_prefix, facts.subnet, *slot)).collect(),
+            facts.slots.iter().map(|slot| owner_of_port(facts.veth_prefix, &facts.layout, *slot)).collect(),
         ),
     };
 
@@ -244,6 +247,7 @@ fn isolation_sets(facts: &Facts) -> Vec<Set> {
     [services, other_bridges, members, member_listeners, ipv6::member_set(facts.ipv6_members)]
         .into_iter()
         .chain(listener_sets(facts.listeners))
+        .chain([remote::set(facts.remote_subnets)])
         .collect()
 }
 
@@ -276,6 +280,7 @@ fn inet_table(facts: &Facts) -> Table {
             Chain { name: "to_node", base: None, rules: to_node(facts) },
             Chain { name: "to_world", base: None, rules: to_world(facts) },
             egress::chain(),
+            remote::chain(),
             postrouting(facts),
         ],
     }
@@ -290,12 +295,9 @@ fn prerouting(facts: &Facts) -> Chain {
     Chain {
         name: "prerouting",
         base: Some(Base { kind: "filter", hook: Hook::Prerouting, priority: -300 }),
-        rules: vec![
-            address_in(from_elsewhere(), IPV4_SOURCE, facts.subnet).drop(),
-            address_in(from_elsewhere(), IPV4_DESTINATION, facts.subnet).drop(),
-            ipv6::address_in(from_elsewhere(), ipv6::SOURCE, facts.subnet).drop(),
-            ipv6::address_in(from_elsewhere(), ipv6::DESTINATION, facts.subnet).drop(),
-        ],
+        rules: [SOURCES, DESTINATIONS]
+            .map(|ends| of_containers(facts, &from_elsewhere(), ends, Rule::drop))
+            .concat(),
     }
 }
 
@@ -332,9 +334,10 @@ fn to_instances(facts: &Facts) -> Rule {
     address_in(Rule::new().interface_is(Side::In, facts.bridge), IPV4_DESTINATION, range)
 }
 
-/// Redirects traffic for the gateway's port 53 and for app and instance addresses to the proxy's gateway ports.
+/// Redirects traffic for the gateway's port 53 and for the addresses of apps, instances and other nodes' containers to
+/// the proxy's gateway ports.
 fn lead_inside(facts: &Facts) -> Chain {
-    let gateway = facts.subnet.gateway().octets();
+    let gateway = facts.layout.local.gateway().octets();
     let (base, prefix_len) = range();
     let from_container = || Rule::new().interface_is(Side::In, facts.bridge).ipv4_only();
 
@@ -347,9 +350,10 @@ fn lead_inside(facts: &Facts) -> Chain {
             rules.push(asked.bytes_are(Layer::Transport, 2, &NAMES.to_be_bytes()).lead_to(gateway, port));
         }
         let tcp = from_container().transport_is(Proto::Tcp.number());
-        let to_apps = address_in(tcp, IPV4_DESTINATION, Subnet::containing(base, prefix_len));
+        let to_apps = address_in(tcp.clone(), IPV4_DESTINATION, Subnet::containing(base, prefix_len));
         rules.push(to_apps.lead_to(gateway, inside.tcp));
         rules.push(to_instances(facts).transport_is(Proto::Tcp.number()).lead_to(gateway, inside.tcp));
+        rules.extend(remote::destinations(tcp).map(|rule| rule.lead_to(gateway, inside.tcp)));
     }
 
     Chain {
@@ -422,7 +426,7 @@ fn to_gateway(facts: &Facts) -> Rule {
     Rule::new().ipv4_only().bytes_are(
         IPV4_DESTINATION.0,
         IPV4_DESTINATION.1,
-        &facts.subnet.gateway().octets(),
+        &facts.layout.local.gateway().octets(),
     )
 }
 
@@ -477,6 +481,7 @@ fn blocked_destinations(facts: &Facts) -> Vec<Rule> {
     rules.extend(METADATA.map(|address| at(address).reject()));
     rules.extend(ipv6::blocked_destinations());
     rules.extend(by_prefix);
+    rules.push(remote::jump());
     rules.push(Rule::new().interface_in_set(Side::Out, OTHER_BRIDGES).reject());
 
     // Containers may reach only the public ports of other nodes, as on their own node.
@@ -496,21 +501,25 @@ fn blocked_destinations(facts: &Facts) -> Vec<Rule> {
 /// Swaps the addresses of the proxy's connections for public clients: see [`clients`]. The chains precede those of
 /// other programs, because only the first translation of a connection counts.
 fn client_chains(facts: &Facts) -> [Chain; 2] {
-    let marked = || address_in(Rule::new().interface_is(Side::Out, facts.bridge), IPV4_SOURCE, markers());
-    let chain = |name, hook, priority, rule| Chain {
-        name,
-        base: Some(Base { kind: "nat", hook, priority }),
-        rules: vec![rule],
-    };
+    let mut to_container = Vec::new();
+    let mut from_client = Vec::new();
+    for subnet in facts.layout.subnets() {
+        let range = if subnet == facts.layout.local { markers() } else { added_markers(subnet) };
+        let marked = address_in(Rule::new().interface_is(Side::Out, facts.bridge), IPV4_SOURCE, range);
+        to_container.push(marked.clone().lead_into(subnet.base().octets(), IPV4_SOURCE));
+        from_client.push(marked.come_from_original_destination());
+    }
+
+    let chain =
+        |name, hook, priority, rules| Chain { name, base: Some(Base { kind: "nat", hook, priority }), rules };
     [
-        chain(
-            "to_container",
-            Hook::Output,
-            -110,
-            marked().lead_into(facts.subnet.base().octets(), IPV4_SOURCE),
-        ),
-        chain("from_client", Hook::Postrouting, 90, marked().come_from_original_destination()),
+        chain("to_container", Hook::Output, -110, to_container),
+        chain("from_client", Hook::Postrouting, 90, from_client),
     ]
+}
+
+pub fn added_markers(subnet: Subnet) -> Subnet {
+    Subnet::containing(clients::added_marker_of(subnet.base()), subnet.prefix_len())
 }
 
 pub fn markers() -> Subnet {
@@ -522,11 +531,16 @@ fn postrouting(facts: &Facts) -> Chain {
     Chain {
         name: "postrouting",
         base: Some(Base { kind: "nat", hook: Hook::Postrouting, priority: 100 }),
-        rules: vec![
-            address_in(leaving.clone(), IPV4_SOURCE, facts.subnet).masquerade(),
-            ipv6::address_in(leaving, ipv6::SOURCE, facts.subnet).masquerade(),
-        ],
+        rules: of_containers(facts, &leaving, SOURCES, Rule::masquerade),
     }
+}
+
+/// Narrows `rule` to this node's containers, with a copy for each subnet and IP version. `ends` are the places of the
+/// address in both versions.
+fn of_containers(facts: &Facts, rule: &Rule, ends: [(Layer, u32); 2], action: fn(Rule) -> Rule) -> Vec<Rule> {
+    let both =
+        |subnet| [address_in(rule.clone(), ends[0], subnet), ipv6::address_in(rule.clone(), ends[1], subnet)];
+    facts.layout.subnets().flat_map(both).map(action).collect()
 }
 
 pub(super) fn address_in(rule: Rule, (layer, offset): (Layer, u32), subnet: Subnet) -> Rule {
@@ -550,7 +564,7 @@ mod tests {
     #[test]
     fn a_port_key_pads_each_part_to_whole_registers() {
         let subnet = "10.209.0.0/20".parse().expect("a subnet");
-        let key = owner_of_port("nvtest-", subnet, 2);
+        let key = owner_of_port("nvtest-", &Layout::new(subnet), 2);
         assert_eq!(key.len(), 28);
         assert_eq!(&key[..9], b"nvtest-2\0");
         assert_eq!(&key[16..], [0x0a, 0x58, 10, 209, 0, 2, 0, 0, 10, 209, 0, 2]);

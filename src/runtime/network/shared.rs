@@ -5,7 +5,7 @@ use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
-use super::{Bypass, Namespaces, SourceFilter, Warning, kernel, subnet};
+use super::{Bypass, Namespaces, SourceFilter, Warning, kernel};
 use nodectl_model::routes::direct::Paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,8 +22,12 @@ impl Shared {
             .collect();
 
         let recorded = entries.values().map(|entry| entry.slot).collect();
+        let reservations = records.reservations().unwrap_or_else(|error| {
+            tracing::warn!(%error, "instances with volumes will get new addresses");
+            Default::default()
+        });
         let host = Host::open(config, &records, recorded, filter)?;
-        let state = State { entries, next_slot: records.next_slot() };
+        let state = State { entries, next_slot: records.next_slot(), reservations };
         let shared = Shared {
             host,
             records,
@@ -55,16 +59,21 @@ impl Shared {
         if namespace.is_our_own().map_err(|source| Error::Namespace { pid, source })? {
             return Err(Error::HostNamespace { pid });
         }
-        self.attach_namespace(key, namespace)
+        self.attach_namespace(key, namespace, None)
     }
 
-    pub(super) fn attach_namespace(&self, key: &str, namespace: Namespace) -> Result<Attachment, Error> {
+    pub(super) fn attach_namespace(
+        &self,
+        key: &str,
+        namespace: Namespace,
+        owner: Option<&str>,
+    ) -> Result<Attachment, Error> {
         if !is_key(key) {
             return Err(Error::BadKey { key: key.to_owned() });
         }
         self.detach(key)?;
 
-        let slot = self.reserve(key)?;
+        let slot = self.reserve(key, owner)?;
         let result = self.connect(slot, &namespace);
         match &result {
             Ok(_) => self.mark(key, Phase::Attached),
@@ -76,20 +85,34 @@ impl Shared {
     }
 
     /// Reserves and records a slot before any kernel state is created for it.
-    fn reserve(&self, key: &str) -> Result<u32, Error> {
+    fn reserve(&self, key: &str, owner: Option<&str>) -> Result<u32, Error> {
         let mut state = self.state();
         if state.entries.contains_key(key) {
             return Err(Error::Busy { key: key.to_owned() });
         }
 
-        let taken: BTreeSet<u32> = state.entries.values().map(|entry| entry.slot).collect();
-        let slot = subnet::next_free(self.host.subnet, state.next_slot, |slot| taken.contains(&slot))
-            .ok_or_else(|| Error::NoFreeAddress { subnet: self.host.subnet.to_string() })?;
-        self.records.put_attachment(key, slot, slot + 1)?;
-        state.next_slot = slot + 1;
+        let layout = self.host.layout();
+        let in_use: BTreeSet<_> = state.entries.values().map(|entry| layout.address(entry.slot)).collect();
+        let State { reservations, next_slot, .. } = &mut *state;
+        let host_part = reservations
+            .choose(layout.current(), next_slot, &in_use, owner)
+            .ok_or_else(|| Error::NoFreeAddress { subnet: layout.current().to_string() })?;
+        let slot = layout.slot(host_part);
+        self.records.put_attachment(key, slot)?;
         state.entries.insert(key.to_owned(), Entry { slot, phase: Phase::Busy });
 
+        // A full disk must not keep a container from restarting.
+        if let Err(error) = self.store_addresses(&state) {
+            tracing::warn!(%error, "container addresses may change when the node restarts");
+        }
         Ok(slot)
+    }
+
+    fn store_addresses(&self, state: &State) -> Result<(), Error> {
+        if !self.records.reservations().is_ok_and(|stored| stored == state.reservations) {
+            self.records.put_reservations(&state.reservations)?;
+        }
+        self.records.put_next_slot(state.next_slot)
     }
 
     pub(super) fn connect(&self, slot: u32, namespace: &Namespace) -> Result<Attachment, Error> {
@@ -180,6 +203,10 @@ impl Shared {
     pub(super) fn set_paths(&self, paths: &Paths, namespaces: &Namespaces) -> Result<(), Error> {
         let mut bypass = self.bypass();
         let Some(bypass) = bypass.as_mut() else { return Ok(()) };
+        let routed = bypass
+            .on_link
+            .apply(&self.host.layout(), namespaces)
+            .map_err(kernel("update the containers' routes"));
         let direct =
             bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"));
         let udp = bypass.public_udp.apply(&self.host, &paths.public_udp).map_err(kernel("publish UDP ports"));
@@ -194,7 +221,7 @@ impl Shared {
         };
         let ipv6 =
             bypass.ipv6.apply(&self.host, &self.records, wanted).map_err(kernel("give containers IPv6"));
-        direct.and(udp).and(guarded).and(ipv6)
+        direct.and(routed).and(udp).and(guarded).and(ipv6)
     }
 
     fn repair_paths(&self) -> Result<Vec<Warning>, Error> {
@@ -203,12 +230,12 @@ impl Shared {
         bypass.direct.repair().map_err(kernel("restore the direct paths"))?;
         let warnings =
             bypass.public_udp.repair(&self.host).map_err(kernel("restore the public UDP ports"))?;
-        self.host.route_markers()?;
+        self.host.add_routes()?;
         bypass.ipv6.repair(&self.host, &self.records).map_err(kernel("give containers IPv6"))?;
         Ok(warnings)
     }
 
-    fn bypass(&self) -> MutexGuard<'_, Option<Bypass>> {
+    pub(super) fn bypass(&self) -> MutexGuard<'_, Option<Bypass>> {
         self.bypass.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

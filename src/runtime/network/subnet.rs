@@ -1,8 +1,10 @@
-//! Selects a node's subnet and allocates addresses in it. Pure.
+//! Selects a node's local subnet and allocates addresses in it. Pure.
 //!
 //! A container's slot is the host part of its address. The address, MAC and veth name all derive from it, so
 //! only (key, slot) has to be stored.
 
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -20,7 +22,7 @@ const POOLS: [(Ipv4Addr, u8); 3] = [
 const PREFIX_LENS: [u8; 2] = [20, 22];
 
 /// An IPv4 network. The gateway (the node's own address in it) is its first host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subnet {
     base: u32,
     prefix_len: u8,
@@ -71,6 +73,18 @@ impl Subnet {
 
 fn mask(prefix_len: u8) -> u32 {
     u32::MAX.checked_shl(32 - u32::from(prefix_len)).unwrap_or(0)
+}
+
+impl From<Ipv4Net> for Subnet {
+    fn from(network: Ipv4Net) -> Subnet {
+        Subnet::containing(network.addr(), network.prefix_len())
+    }
+}
+
+impl From<Subnet> for Ipv4Net {
+    fn from(subnet: Subnet) -> Ipv4Net {
+        Ipv4Net::new_assert(subnet.base(), subnet.prefix_len.min(32))
+    }
 }
 
 impl fmt::Display for Subnet {

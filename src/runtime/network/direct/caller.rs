@@ -7,12 +7,12 @@ use super::destinations::Destinations;
 use crate::network::Proto;
 use crate::network::conntrack::{self, RECEIVING};
 use crate::network::inside::{Namespace, write_setting};
+use crate::network::layout::Layout;
 use crate::network::loopback::within;
 use crate::network::netlink::Socket;
 use crate::network::nft::{Base, Batch, Chain, Elements, Family, Hook, Map};
 use crate::network::rule::{RST, Rule, SYN, place_key};
 use crate::network::rules::IPV4_DESTINATION;
-use crate::network::subnet::Subnet;
 use nodectl_model::routes::direct::{Absence, Steering};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -35,7 +35,7 @@ const REFUSED: Map = Map { name: "refused", ..HELD };
 #[derive(Debug)]
 pub struct Caller {
     address: Ipv4Addr,
-    subnet: Subnet,
+    pub layout: Layout,
     namespace: Arc<Namespace>,
     /// Owns the table `steer`.
     socket: Socket,
@@ -45,10 +45,10 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn open(address: Ipv4Addr, subnet: Subnet, namespace: Arc<Namespace>) -> io::Result<Caller> {
+    pub fn open(address: Ipv4Addr, layout: Layout, namespace: Arc<Namespace>) -> io::Result<Caller> {
         let socket = within(&namespace, Socket::netfilter)?;
-        let destinations = Destinations::new(STEER, subnet);
-        Ok(Caller { address, subnet, namespace, socket, destinations, written: None })
+        let destinations = Destinations::new(STEER, layout.current());
+        Ok(Caller { address, layout, namespace, socket, destinations, written: None })
     }
 
     /// Steers new connections, and then ends the open ones that `new` does not allow.
@@ -105,7 +105,7 @@ impl Caller {
                 let dialled = *flow.original.destination.ip();
                 let callee = *flow.reply.source.ip();
                 let is_tcp = flow.protocol == Proto::Tcp.number();
-                let is_direct = callee != self.address && self.subnet.slot_of(callee).is_some();
+                let is_direct = callee != self.address && self.layout.has_container(callee);
                 let is_allowed =
                     steering.callees.contains(&callee) && !steering.deposed.contains(&(dialled, callee));
 

@@ -13,6 +13,7 @@ mod switch;
 use super::conntrack::{self, LISTENING, Tuple};
 use super::host::Host;
 use super::inside::Namespace;
+use super::layout::Layout;
 use super::links;
 use super::netlink::Socket;
 use super::subnet::Subnet;
@@ -52,7 +53,7 @@ impl Direct {
                 continue;
             };
             // The previous node process may have left connections that are no longer allowed.
-            let opened = Caller::open(*address, host.subnet, Arc::clone(namespace));
+            let opened = Caller::open(*address, host.layout(), Arc::clone(namespace));
             match opened.and_then(|mut caller| caller.sweep(steering).map(|()| caller)) {
                 Ok(caller) => _ = self.callers.insert(*address, caller),
                 Err(error) => failure = Some(error),
@@ -79,6 +80,7 @@ impl Direct {
         let mut failure = None;
         for (address, steering) in &paths.callers {
             let Some(caller) = self.callers.get_mut(address) else { continue };
+            caller.layout = host.layout();
             let is_called = paths.callers.values().any(|other| other.callees.contains(address));
             if let Err(error) = caller.steer(steering, is_called) {
                 self.callers.remove(address);
@@ -118,7 +120,7 @@ pub fn probe_direct_path() -> io::Result<()> {
 
         let any = Ipv4Addr::UNSPECIFIED;
         let namespace = Namespace::of_descriptor(File::open("/proc/thread-self/ns/net")?.into());
-        Caller::open(any, Subnet::containing(any, 24), Arc::new(namespace))?.create_tables()?;
+        Caller::open(any, Layout::new(Subnet::containing(any, 24)), Arc::new(namespace))?.create_tables()?;
         conntrack::list(&mut Socket::netfilter()?)?;
 
         let tuple = Tuple { source: SocketAddrV4::new(any, 1024), destination: SocketAddrV4::new(any, 0) };
