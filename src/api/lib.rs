@@ -332,6 +332,7 @@ fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
         .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
         .add_service(bounded!(v1::addresses_server::AddressesServer<Api>))
         .add_service(peer::addresses::NodeAddresses::server(api.host.clone()))
+        .add_service(bounded!(v1::outside_server::OutsideServer<Api>))
         .add_service(bounded!(v1::dns_server::DnsServer<Api>))
         .add_service(bounded!(v1::edges_server::EdgesServer<Api>))
         .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))

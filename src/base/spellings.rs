@@ -62,6 +62,7 @@ pub const SPELLINGS: &[(&str, &str)] = &[
     ("cert", "ingress cert"),
     ("dns", "ingress dns"),
     ("address", "ingress address"),
+    ("outside", "ingress outside"),
     ("dependency", "network dependency"),
     ("token", "user token"),
     ("oidc", "user oidc"),

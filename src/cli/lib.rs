@@ -355,6 +355,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Repo(verb) => commands::deployments::repo::run(verb, client).await?,
         Verb::Preview(verb) => return commands::deployments::preview::run(verb, client).await,
         Verb::Domain(verb) => return commands::routing::domain::run(verb, client).await,
+        Verb::Outside(verb) => commands::routing::outside::run(verb, client).await?,
         Verb::Address(verb) => commands::routing::address::run(verb, client).await?,
         Verb::Dns(verb) => Box::pin(commands::routing::dns::run(verb, client)).await?,
         Verb::Cert(verb) => commands::routing::cert::run(verb, client).await?,

@@ -48,6 +48,8 @@ pub mod membership;
 pub mod nodes;
 #[doc(hidden)]
 pub mod operations;
+#[doc(hidden)]
+pub mod outside;
 mod rebalance;
 pub mod replicas;
 mod rewind;

@@ -21,7 +21,8 @@ impl ClusterState {
     /// Every number is taken.
     #[doc(hidden)] /*W*/
     pub fn allot_number(&self, key: &AppKey) -> Result<u16, Rejection> {
-        let taken: BTreeSet<u16> = self.apps.values().map(|app| app.number).collect();
+        let mut taken: BTreeSet<u16> = self.apps.values().map(|app| app.number).collect();
+        taken.extend(self.declared_services().map(|service| service.number));
         let most = u64::from(NUMBER_MAX);
         let text = [key.tenant.as_str(), "/", key.app.as_str()];
         let first = fnv(text.iter().flat_map(|part| part.bytes())) % most;

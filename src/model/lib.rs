@@ -33,6 +33,8 @@ pub mod internal;
 pub mod manifest;
 #[doc(hidden)]
 pub mod operation;
+#[doc(hidden)]
+pub mod outside;
 pub mod planted;
 pub mod project;
 #[doc(hidden)]

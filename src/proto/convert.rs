@@ -23,6 +23,7 @@ pub mod members;
 mod network;
 mod node;
 mod outcome;
+mod outside;
 mod placement;
 pub mod routes;
 mod scheduling;

@@ -32,6 +32,7 @@ mod hop;
 pub mod http;
 mod inside;
 mod long_responses;
+mod outside;
 mod process;
 mod project;
 mod relay;

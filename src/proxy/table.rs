@@ -4,6 +4,7 @@
 use super::access::Access;
 use super::by_address::Subnets;
 use super::http::pages::Problem;
+use super::outside::{self, split::Split};
 use super::routing::access_log::AccessLog;
 use super::routing::{Index, InternalRoutes, Route, forward_auth, sign_in};
 use super::stats::ServiceCounters;
@@ -17,7 +18,7 @@ use nodectl_model::routes::internal::is_internal;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::project::{ProjectService, SERVICE_INDEX};
 use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -73,6 +74,8 @@ pub struct Service {
     pub chosen: Option<Vec<InstanceId>>,
     /// The name of the release affinity cookie, if the service is sticky and its traffic is split.
     pub cookie: Option<Box<str>>,
+    /// Set for an outside service whose app has a share.
+    pub split: OnceCell<Split>,
 }
 
 /// A worker's state for a service, which outlives routing tables.
@@ -89,7 +92,7 @@ impl Table {
     /// randomness.
     pub fn build(
         table: &RoutingTable,
-        mut backend: impl FnMut(&Listed) -> Rc<Backend>,
+        mut backend: impl FnMut(&Listed, Option<Box<outside::Server>>) -> Rc<Backend>,
         mut lasting: impl FnMut(&ProcessKey) -> ServiceState,
         random: impl Fn() -> u64,
     ) -> Self {
@@ -98,14 +101,33 @@ impl Table {
         for (key, service) in &table.services {
             places.insert(key, services.len());
             let near = |listed: &Listed| table.zone.is_none() || table.zone_of(listed) == table.zone.as_ref();
-            let backends = service.backends.iter().map(|listed| (backend(listed), near(listed))).collect();
+            let backends = match &service.outside {
+                None => service.backends.iter().map(|listed| (backend(listed, None), near(listed))).collect(),
+                Some(declared) => {
+                    let servers = outside::backends(key, declared).into_iter();
+                    servers.map(|(listed, server)| (backend(&listed, Some(server)), true)).collect()
+                }
+            };
             services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
+        }
+
+        for (key, service) in &table.services {
+            let Some(declared) = service.outside.as_ref().filter(|it| it.app_percent > 0) else { continue };
+            let main = declared.app.as_ref().and_then(|app| {
+                Some(ProcessKey { app: app.clone(), process: table.internal.get(app)?.main.clone()? })
+            });
+            let app = match main.as_ref().and_then(|main| table.services.get_key_value(main)) {
+                Some((main, _)) => Rc::clone(&services[places[main]]),
+                // The app's release has no port, so its share has no backends.
+                None => Rc::new(Service::new(key, Vec::new(), ServiceState::default(), service, &random)),
+            };
+            services[places[key]].split.get_or_init(|| Split::new(key, app, declared.app_percent));
         }
 
         let with_sign_in = table.rules.iter().filter(|rule| rule.options.sign_in.is_some());
         let mut sign_in_hosts: Vec<&str> = with_sign_in.filter_map(|rule| rule.host.as_deref()).collect();
         sign_in_hosts.dedup();
-        let trusted_headers = forward_auth::trusted_headers(&table.rules);
+        let trusted_headers = forward_auth::trusted_headers(table);
 
         let mut routes = Vec::with_capacity(table.rules.len());
         for rule in &table.rules {
@@ -272,6 +294,7 @@ impl Service {
             wake_timeout: listed.wake_timeout_ms.map_or(ON_DEMAND_TIMEOUT, Duration::from_millis),
             chosen: listed.chosen.clone(),
             cookie,
+            split: OnceCell::new(),
         }
     }
 
@@ -313,7 +336,7 @@ mod tests {
     }
 
     fn build(table: &RoutingTable) -> Table {
-        Table::build(table, |_| unreachable!("no backends"), |_| ServiceState::default(), || 0)
+        Table::build(table, |_, _| unreachable!("no backends"), |_| ServiceState::default(), || 0)
     }
 
     #[test]

@@ -21,6 +21,7 @@ pub(super) mod jobs;
 pub(super) mod logs;
 pub(super) mod network;
 pub(super) mod operations;
+pub(super) mod outside;
 pub(super) mod prefetch;
 pub(super) mod projects;
 pub(super) mod registry;

@@ -29,7 +29,9 @@ impl v1::routing_server::Routing for Api {
     ) -> Result<Response<v1::ListRoutesReply>, Status> {
         let request = request.into_inner();
         let (scope, state) = (Scope::of(&request.tenant)?, self.view_of_here().await?.state);
-        if !request.app.is_empty() {
+        let is_outside =
+            state.declared_services_of(&scope.tenant).iter().any(|it| it.name.as_str() == request.app);
+        if !request.app.is_empty() && !is_outside {
             scope.app(&state, &request.app)?;
         }
 
@@ -152,13 +154,16 @@ fn backends<'a>(table: &'a RoutingTable, rule: &Rule) -> &'a [Backend] {
 }
 
 fn view(table: &RoutingTable, scope: &Scope, rule: &Rule) -> v1::RouteView {
+    let outside = table.services.get(&rule.to).and_then(|service| service.outside.as_deref());
+    let mut options = redact::route_options(&rule.to.app, &rule.options);
+    options.extend(outside.and_then(|it| Some(format!("app={}:{}%", it.app.as_ref()?, it.app_percent))));
     v1::RouteView {
         host: rule.host.clone(),
         path: rule.path.clone(),
         app: scope.name(&rule.to.app),
         process: rule.to.process.to_string(),
-        options: redact::route_options(&rule.to.app, &rule.options),
-        ready_backends: backends(table, rule).len() as u32,
+        options,
+        ready_backends: outside.map_or(backends(table, rule).len(), |it| it.servers.len()) as u32,
     }
 }
 

@@ -78,6 +78,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.NodeMaintenance",
                     "nodectl.v1.Nodes",
                     "nodectl.v1.Operations",
+                    "nodectl.v1.Outside",
                     "nodectl.v1.Previews",
                     "nodectl.v1.Priorities",
                     "nodectl.v1.ProjectBackupLifecycle",

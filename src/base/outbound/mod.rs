@@ -1,6 +1,8 @@
 //! Connections to services outside the cluster: name resolution, TLS trust and HTTP clients.
 
 pub mod names;
+#[doc(hidden)]
+pub mod server;
 pub mod tls;
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};

@@ -75,8 +75,8 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool, proxy: S
 /// The hosts of the apps' routes. The others, such as the dashboard's, are the cluster's.
 fn owners_of_hosts(state: &ClusterState) -> BTreeMap<String, Owner> {
     let mut owners = BTreeMap::new();
-    for app in state.apps.keys() {
-        owners.extend(state.acme_hosts_of(app).into_iter().map(|host| (host, Owner::from(&app.tenant))));
+    for app in state.apps.keys().cloned().chain(state.declared_service_keys()) {
+        owners.extend(state.acme_hosts_of(&app).into_iter().map(|host| (host, Owner::from(&app.tenant))));
     }
     owners
 }

@@ -199,9 +199,13 @@ pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: A
     spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
-/// Starts the loop that records the health of log sinks and floating addresses.
+/// Starts the loops that record the health of declared services, log sinks and floating addresses.
 pub fn spawn_service_loop(tasks: &mut Tasks, store: Arc<dyn Store>, sinks: Arc<dyn LogSinks>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let declared = store.clone();
+    let start = move |_| crate::outside::run(declared.clone());
+    spawn_while_leader(tasks, "outside servers", Policy::Essential, leader.clone(), start);
+
     let start = move |_| services::run(store.clone(), sinks.clone());
     spawn_while_leader(tasks, "outside services", Policy::Essential, leader, start);
 }

@@ -48,6 +48,7 @@ pub enum Kind {
     PortUnavailable,
     ContainerNetwork,
     NoUserNamespaces,
+    OutsideServiceFailing,
     DnsFailing,
     NotifyFailing,
     BackupStoreFailing,
@@ -85,6 +86,7 @@ impl Kind {
     pub fn all() -> impl Iterator<Item = Kind> {
         Kind::ALL.into_iter().chain([
             Kind::VolumeMissing,
+            Kind::OutsideServiceFailing,
             Kind::DnsFailing,
             Kind::NotifyFailing,
             Kind::BackupStoreFailing,
@@ -121,6 +123,7 @@ impl Kind {
             Kind::PortUnavailable => "port-unavailable",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
+            Kind::OutsideServiceFailing => "outside-service-failing",
             Kind::DnsFailing => "dns-failing",
             Kind::NotifyFailing => "notify-failing",
             Kind::BackupStoreFailing => "backup-store-failing",
@@ -182,6 +185,9 @@ impl Kind {
             Kind::NoUserNamespaces => {
                 "use Linux 5.19 or later with the data directory on ext4, xfs or btrfs, \
                  then restart the node; only processes with userns = \"host\" are placed there until then"
+            }
+            Kind::OutsideServiceFailing => {
+                "see `nodectl ingress outside ls`, then restore the server or correct it with `nodectl ingress outside set`"
             }
             Kind::DnsFailing => {
                 "see `nodectl dns status`, then restore the provider or correct its settings with `nodectl dns set`"

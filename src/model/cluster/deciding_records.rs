@@ -3,7 +3,7 @@
 
 use super::Maintenance;
 use super::records::{
-    ADMINISTRATOR_GROUPS, CERTIFICATE, IDENTITY_PROVIDER, JOB_RUN, TASK, TENANT, Unreadable,
+    ADMINISTRATOR_GROUPS, CERTIFICATE, IDENTITY_PROVIDER, JOB_RUN, OUTSIDE_SERVICE, TASK, TENANT, Unreadable,
 };
 use super::settings::{SettingChange, SettingOp};
 use crate::app::trash::VolumeChange;
@@ -71,7 +71,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Another tenant's unreadable certificate may claim any host that `tenant` does not have yet.
+    /// An unreadable outside service, or such a certificate of another tenant, may claim any host that `tenant` does not have yet.
     fn check_claim_records(&self, tenant: &TenantName, hosts: &[String]) -> Result<(), Unreadable> {
         if hosts.is_empty() {
             return Ok(());
@@ -79,15 +79,17 @@ impl ClusterState {
 
         let own_prefix = tenant_key(tenant, "");
         let mut unreadable = self.unreadable_records(&[&CERTIFICATE.keys], TENANT_CERTIFICATES).into_iter();
-        let Some(foreign) = unreadable.find(|record| !record.key.starts_with(&own_prefix)) else {
-            return Ok(());
-        };
+        let certificate = unreadable.find(|record| !record.key.starts_with(&own_prefix));
+        let certificate = certificate.map(|record| record.concealed(TENANT_CERTIFICATES));
+        let service = self.require_readable(&OUTSIDE_SERVICE.keys, crate::outside::RECORDS).err();
+        let service = service.map(|record| record.concealed(crate::outside::RECORDS));
+        let Some(foreign) = certificate.or(service) else { return Ok(()) };
 
         let claimed = self.hosts_of(tenant);
         if hosts.iter().all(|host| claimed.contains(host)) {
             return Ok(());
         }
-        Err(foreign.concealed(TENANT_CERTIFICATES))
+        Err(foreign)
     }
 
     /// An unreadable task may be running, with a volume mounted. It is the tenant's unless it names another.

@@ -14,7 +14,7 @@ use std::fmt::Write;
 
 /// The settings in which the cluster records its own activity. Every other setting counts, so that a new
 /// feature is backed up without being listed.
-const ROUTINE_SETTINGS: [&str; 23] = [
+const ROUTINE_SETTINGS: [&str; 24] = [
     "acme/on-demand/",
     "acme/order/",
     "acme/renewal/",
@@ -35,6 +35,7 @@ const ROUTINE_SETTINGS: [&str; 23] = [
     "task/",
     "tenancy/volume-size/",
     "uptest/",
+    crate::outside::STATUSES,
     super::requests::PREFIX,
     super::services::RECORDS,
     super::subnets::CURSOR,

@@ -56,6 +56,8 @@ const AREAS: &[(&str, Owner)] = &[
     (app::standby::PREFIX, Owner::AppInField("app")),
     ("task/", Owner::AppInField("owner")),
     ("ingress/ssh-key/tenant/", Owner::TenantWithAppInField("app")),
+    (crate::outside::RECORDS, Owner::TenantWithAppInField("app")),
+    (crate::outside::STATUSES, Owner::Tenant),
     ("acme/on-demand/", Owner::Tenant),
     ("alert/tenant-receiver/", Owner::Tenant),
     (app::membership::FORMER_PROJECTS, Owner::Tenant),

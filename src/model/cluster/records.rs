@@ -68,6 +68,7 @@ records! {
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
         pub OPERATION: crate::operation::Operation = crate::operation::ACTIVE;
+        pub OUTSIDE_SERVICE: crate::outside::OutsideService = crate::outside::RECORDS;
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
         pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
@@ -95,6 +96,7 @@ records! {
         pub DRILL: drill::DrillRecord = drill::KEY_PREFIX;
         pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX;
         pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX;
+        pub OUTSIDE_STATUS: crate::outside::Status = crate::outside::STATUSES;
         pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
         pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;
         pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED;

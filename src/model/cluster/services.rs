@@ -52,6 +52,8 @@ pub enum Service {
     CommitStatus(AppKey),
     /// The builds of an app that no client waits for.
     Build(AppKey),
+    /// A service to which the proxies forward requests; see [`crate::outside`].
+    Declared(AppKey),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +106,7 @@ impl Service {
             Self::CommitStatus(_) => {
                 ("commit-status", Kind::CommitStatusFailing, "the commits of {} get no status")
             }
+            Self::Declared(_) => ("outside", Kind::OutsideServiceFailing, "outside service {} is failing"),
             Self::Build(_) => ("build", Kind::BuildFailed, "{} was not updated"),
         }
     }
@@ -118,7 +121,9 @@ impl Service {
 
     pub fn app(&self) -> Option<&AppKey> {
         match self {
-            Self::Repository(app) | Self::CommitStatus(app) | Self::Build(app) => Some(app),
+            Self::Repository(app) | Self::CommitStatus(app) | Self::Build(app) | Self::Declared(app) => {
+                Some(app)
+            }
             _ => None,
         }
     }
@@ -140,6 +145,7 @@ impl Service {
             Self::IdentityProvider => crate::sign_in::PROVIDER.to_owned(),
             Self::Receiver(name) if name.contains('/') => format!("{ALERT_RECEIVERS}{name}"),
             Self::Receiver(name) => format!("{RECEIVERS}{name}"),
+            Self::Declared(key) => crate::outside::record_key(key),
             Self::LogSink(name) => format!("{LOG_SINKS}{name}"),
             Self::Repository(app) | Self::CommitStatus(app) | Self::Build(app) => {
                 setting_key(CONNECTIONS, app)
@@ -164,6 +170,7 @@ impl ClusterState {
             singles.into_iter().filter(|service| self.setting(&service.setting_key()).is_some()).collect();
         configured.extend(names(crate::address::RECORDS).map(Service::FloatingAddress));
         configured.extend(names(RECEIVERS).chain(names(ALERT_RECEIVERS)).map(Service::Receiver));
+        configured.extend(self.declared_service_keys().map(Service::Declared));
         configured.extend(names(LOG_SINKS).map(Service::LogSink));
         configured.extend(names(CONNECTIONS).filter_map(|name| parse_app(&name)).map(Service::Repository));
 
@@ -276,6 +283,7 @@ impl ClusterState {
                 let hosts = orders.filter_map(|(host, order)| Some((host, order.provider_error?)));
                 names.chain(hosts).next().map(|(name, error)| format!("{name}: {error}"))
             }
+            Service::Declared(key) => self.outside_problems(key).into_iter().next(),
             Service::FloatingAddress(_) => self.readable(&ADDRESS, &service.setting_key())?.problem,
             _ => None,
         }
@@ -283,7 +291,7 @@ impl ClusterState {
 }
 
 /// Reads `TENANT/APP`.
-fn parse_app(name: &str) -> Option<AppKey> {
+pub(crate) fn parse_app(name: &str) -> Option<AppKey> {
     let (tenant, app) = name.split_once('/')?;
     Some(AppKey { tenant: TenantName::new(tenant).ok()?, app: AppName::new(app).ok()? })
 }

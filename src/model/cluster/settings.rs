@@ -175,6 +175,7 @@ impl ClusterState {
         }
         let SettingOp::Set { value, secret } = &change.op else { return Ok(()) };
         self.check_certificate_claim(key, value)?;
+        self.check_service_record(key, value)?;
 
         let secret_bytes =
             secret.as_ref().map_or(0, |secret| secret.text.bytes.len().saturating_sub(TAG_BYTES));

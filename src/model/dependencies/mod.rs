@@ -49,6 +49,7 @@ impl ClusterState {
     /// Refuses to remove an app that others in its tenant depend on. Other tenants cannot prevent
     /// the removal.
     pub(crate) fn check_no_dependents(&self, app: &AppKey) -> Result<(), Rejection> {
+        self.check_has_no_share(app)?;
         let dependents = self.dependents_of(app);
         if dependents.is_empty() {
             return Ok(());
@@ -91,12 +92,22 @@ impl ClusterState {
 
         let mut warnings = BTreeMap::new();
         for dependency in dependencies {
-            let Ok((app, offered)) = self.resolve_dependency(key, spec, dependency) else { continue };
-            let is_same_tenant = app.key.tenant == key.tenant;
-            let host =
-                if is_same_tenant { format!("{}.{DOMAIN}", app.key) } else { qualified_host(&app.key) };
+            let Ok(provider) = self.resolve_dependency(key, spec, dependency) else { continue };
+            let callee = dependency.key(&key.tenant);
+            let is_same_tenant = callee.tenant == key.tenant;
+            let host = if is_same_tenant { format!("{callee}.{DOMAIN}") } else { qualified_host(&callee) };
 
             let prefix = dependency.variable_prefix();
+            let origin = Origin::Dependency(dependency.clone());
+            let Some((app, offered)) = provider else {
+                let address =
+                    [("URL", format!("http://{host}")), ("PORT", HTTP_PORT.to_string()), ("HOST", host)];
+                let mut values =
+                    BTreeMap::from(address.map(|(name, value)| (format!("{prefix}{name}"), value)));
+                values.retain(|name, value| check_variable(name, value).is_ok());
+                merged.lay(&origin, &values);
+                continue;
+            };
             let (mut values, mut secrets) = (BTreeMap::new(), BTreeMap::new());
             let mut omit = |variable: String, cause: String| {
                 let warning = format!("warning: {variable} from {dependency} is not set: {cause}");
@@ -132,7 +143,6 @@ impl ClusterState {
 
             secrets.extend(self.approved_values(key, &app.key, spec.network.environment.as_deref()));
 
-            let origin = Origin::Dependency(dependency.clone());
             merged.lay(&origin, &values);
             merged.lay_secrets(&origin, &secrets);
         }
@@ -158,13 +168,13 @@ impl ClusterState {
         named_secrets(spec).difference(&self.secrets_named_by(app)).next().cloned()
     }
 
-    /// The dependency and the spec that its variables come from, or the cause and the fix.
+    /// The dependency and the spec that its variables come from (`None` for an outside service), or the cause and the fix.
     fn resolve_dependency(
         &self,
         key: &AppKey,
         spec: &AppSpec,
         dependency: &Dependency,
-    ) -> Result<(&App, &AppSpec), String> {
+    ) -> Result<Option<(&App, &AppSpec)>, String> {
         let callee = dependency.key(&key.tenant);
         if callee == *key {
             return Err("an app cannot depend on itself; remove it from depends_on".into());
@@ -184,10 +194,11 @@ impl ClusterState {
         }
 
         let state = match self.app(&callee) {
+            None if self.is_declared_service(&callee) => return Ok(None),
             None => "does not exist",
             Some(app) if app.removing => "is being removed",
             Some(app) => match self.offering_spec(app) {
-                Some(offered) => return Ok((&**app, offered)),
+                Some(offered) => return Ok(Some((&**app, offered))),
                 None => "has no working release",
             },
         };
@@ -200,7 +211,7 @@ impl ClusterState {
     }
 
     /// The apps of the same tenant whose current releases depend on `app`.
-    fn dependents_of(&self, app: &AppKey) -> Vec<AppKey> {
+    pub(crate) fn dependents_of(&self, app: &AppKey) -> Vec<AppKey> {
         self.apps_where(&app.tenant, |spec| {
             spec.network.depends_on.iter().any(|dependency| dependency.key(&app.tenant) == *app)
         })

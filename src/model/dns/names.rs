@@ -83,9 +83,9 @@ impl ClusterState {
         routed: &BTreeSet<(TenantName, String)>,
         domain: Option<&str>,
     ) -> BTreeMap<TenantName, BTreeSet<String>> {
-        let defaults = self
-            .live_specs()
-            .filter_map(|(app, spec)| Some((app.tenant.clone(), self.domain_host(app, spec)?.0)));
+        let specs = self.live_specs();
+        let defaults =
+            specs.iter().filter_map(|(app, spec)| Some((app.tenant.clone(), self.domain_host(app, spec)?.0)));
 
         let mut by_tenant: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
         for (tenant, host) in routed.iter().cloned().chain(defaults) {
@@ -104,7 +104,7 @@ impl ClusterState {
         let own = domain.map(|domain| format!("*.{domain}")).into_iter().chain(dashboard);
         let mut hosts: BTreeSet<_> = own.map(|host| (TenantName::default_tenant(), host)).collect();
 
-        for (app, spec) in self.live_specs() {
+        for (app, spec) in self.live_specs().iter() {
             let routed = spec.routes.iter().filter_map(|route| route.host.clone());
             let wildcard = self.domain_host(app, spec).and_then(|(host, _)| wildcard_for(&host));
             hosts.extend(routed.chain(wildcard).map(|host| (app.tenant.clone(), host)));

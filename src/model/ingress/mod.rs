@@ -110,14 +110,16 @@ impl ClusterState {
     /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed, and the dashboard.
     #[doc(hidden)]
     pub fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
-        let of_apps = self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec));
+        let specs = self.live_specs();
+        let of_apps = specs.iter().flat_map(|(app, spec)| self.tls_hosts(app, spec));
         of_apps.chain(self.dashboard_tls_host()).collect()
     }
 
     /// [`Self::all_tls_hosts`] of one tenant.
     #[doc(hidden)]
     pub fn tls_hosts_of(&self, tenant: &TenantName) -> BTreeSet<(String, TlsMode)> {
-        let specs = self.live_specs().filter(|(app, _)| app.tenant == *tenant);
+        let all = self.live_specs();
+        let specs = all.iter().filter(|(app, _)| app.tenant == *tenant);
         specs.flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
     }
 
@@ -125,8 +127,8 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn acme_hosts(&self) -> BTreeSet<String> {
         let provider = self.dns_provider();
-        let of_apps =
-            self.live_specs().flat_map(|(app, spec)| self.app_acme_hosts(provider.as_ref(), app, spec));
+        let specs = self.live_specs();
+        let of_apps = specs.iter().flat_map(|(app, spec)| self.app_acme_hosts(provider.as_ref(), app, spec));
 
         let is_automatic = IngressOption::DomainTls.get(self).is_none_or(|mode| mode == "auto");
         let domain = IngressOption::Domain.get(self).filter(|_| is_automatic);
@@ -135,9 +137,12 @@ impl ClusterState {
         of_apps.chain(self.automatic_hosts(provider.as_ref(), &TenantName::default_tenant(), own)).collect()
     }
 
-    /// [`Self::acme_hosts`] of one app.
+    /// [`Self::acme_hosts`] of one app or outside service.
     #[doc(hidden)]
     pub fn acme_hosts_of(&self, key: &AppKey) -> BTreeSet<String> {
+        if let Some(service) = self.declared_service(key) {
+            return self.acme_hosts_for(key, &service.spec());
+        }
         let app = self.apps.get(key).filter(|app| !app.removing);
         let releases = app.into_iter().flat_map(|app| self.current_releases(app));
         releases.flat_map(|release| self.acme_hosts_for(key, &release.spec)).collect()
@@ -218,7 +223,8 @@ impl ClusterState {
 
     /// Refuses a release that would take a public port or a cluster-domain host from another app.
     pub(super) fn check_ingress(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
-        let others = || self.live_specs().filter(|(other, _)| *other != key);
+        let specs = self.live_specs();
+        let others = || specs.iter().filter(|(other, _)| *other != key);
         for (kind, port) in claimed_ports(spec) {
             let has_port = |spec: &AppSpec| claimed_ports(spec).any(|it| it == (kind, port));
             let is_rival = |other: &AppKey| !self.may_share_port(key, spec, other, has_port);
@@ -246,7 +252,7 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
         self.check_reservations(domain)?;
-        self.live_specs().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))
+        self.live_specs().iter().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))
     }
 
     fn check_domain_routes(&self, domain: &str, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
@@ -268,9 +274,23 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn live_specs(&self) -> impl Iterator<Item = (&AppKey, &AppSpec)> {
-        let apps = self.apps.values().filter(|app| !app.removing);
-        apps.flat_map(|app| self.current_releases(app)).map(|release| (&release.app, &*release.spec))
+    pub(crate) fn live_specs(&self) -> LiveSpecs<'_> {
+        LiveSpecs { state: self, outside: self.declared_services().map(|it| (it.key(), it.spec())).collect() }
+    }
+}
+
+/// Everything that has routes: the apps' current releases, and the outside services.
+pub(crate) struct LiveSpecs<'a> {
+    state: &'a ClusterState,
+    outside: Vec<(AppKey, AppSpec)>,
+}
+
+impl LiveSpecs<'_> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&AppKey, &AppSpec)> {
+        let apps = self.state.apps.values().filter(|app| !app.removing);
+        let releases = apps.flat_map(|app| self.state.current_releases(app));
+        let outside = self.outside.iter().map(|(key, spec)| (key, spec));
+        releases.map(|release| (&release.app, &*release.spec)).chain(outside)
     }
 }
 

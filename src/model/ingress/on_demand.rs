@@ -74,7 +74,8 @@ impl ClusterState {
         }
 
         // As in routing, the most specific host decides.
-        let routed = self.live_specs().flat_map(|(_, spec)| &spec.routes).filter_map(|it| it.host.as_deref());
+        let specs = self.live_specs();
+        let routed = specs.iter().flat_map(|(_, spec)| &spec.routes).filter_map(|it| it.host.as_deref());
         let matching = routed.filter(|routed| overlaps(routed, host));
         let best = matching.max_by_key(|routed| (*routed == host, routed.len()));
         let is_default_host = |(app, spec): (&AppKey, &AppSpec)| {
@@ -82,12 +83,12 @@ impl ClusterState {
         };
         let is_reserved =
             best.is_none() && IngressOption::Domain.get(self).is_some_and(|domain| is_within(host, domain));
-        if is_reserved || self.live_specs().any(is_default_host) {
+        if is_reserved || specs.iter().any(is_default_host) {
             return Vec::new();
         }
 
         let mut candidates: Vec<Candidate> = Vec::new();
-        for (app, spec) in self.live_specs().filter(|(_, spec)| public_process(spec).is_some()) {
+        for (app, spec) in specs.iter().filter(|(_, spec)| public_process(spec).is_some()) {
             let mut routes = spec.routes.iter().filter(|route| route.host.as_deref() == best);
             let Some(ask) = routes.find_map(|route| route.options.ask.clone()) else { continue };
             if candidates.iter().all(|known| known.app != *app) && self.may_claim(&app.tenant, host) {

@@ -42,6 +42,11 @@ impl Changed {
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
 
+        // An outside service loses a server whose address a node has gained.
+        if !changed.nodes.is_empty() {
+            changed.apps.extend(new.declared_service_keys());
+        }
+
         // A stopping instance is waited for only while its node is up.
         let leaving = changed.nodes.iter().flat_map(|node| new.instances_on(*node));
         let leaving = leaving.filter(|instance| instance.desired == Desired::Stop);

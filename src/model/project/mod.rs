@@ -4,6 +4,7 @@ pub mod common;
 mod databases;
 #[doc(hidden)]
 pub mod instances;
+pub(crate) mod outside;
 pub(super) mod routing;
 pub mod shared;
 
@@ -201,7 +202,8 @@ pub fn routing_table(state: &ClusterState, node: NodeId) -> RoutingTable {
         peers: peers(state, node),
         ..RoutingTable::default()
     };
-    for key in state.apps.keys() {
+    let keys: BTreeSet<AppKey> = state.apps.keys().cloned().chain(state.declared_service_keys()).collect();
+    for key in &keys {
         let Some(part) = app_part(state, key) else { continue };
         table.rules.extend(part.rules);
         table.internal.insert(key.clone(), part.internal);
@@ -245,9 +247,9 @@ impl Standing {
     }
 }
 
-/// `None`: the app is in no table.
+/// `None`: the app or outside service is in no table.
 pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
-    let app = state.apps.get(key).filter(|app| !app.removing)?;
+    let Some(app) = state.apps.get(key).filter(|app| !app.removing) else { return outside::part(state, key) };
     // Use the serving release's rules, or the target's if no release has served yet.
     let release = state.release(key, app.serving.or(app.target)?)?;
     let spec = &release.spec;
@@ -289,6 +291,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         rules.retain(|rule| rule.host != route.host || rule.path != route.path);
     }
     rules.extend(state.domain_rules(key, spec));
+    outside::withhold_shared_rules(state, key, &mut rules);
     Some(AppPart { rules, internal, services })
 }
 

@@ -18,6 +18,8 @@ pub mod instances;
 pub mod internal;
 pub mod matcher;
 pub mod options;
+#[doc(hidden)]
+pub mod outside;
 pub mod path;
 #[doc(hidden)]
 pub mod policy;
@@ -106,6 +108,10 @@ pub struct Service {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<Vec<InstanceId>>,
+    /// Set for an outside service, which has no `backends`.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outside: Option<Arc<outside::Outside>>,
 }
 
 /// A ready instance. (instance, attempt) names it; an address alone never does, since

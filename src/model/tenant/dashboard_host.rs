@@ -28,6 +28,10 @@ impl ClusterState {
             }
         }
 
+        if let Some(it) = self.declared_services().find(|it| uses_host(&it.key(), &it.spec(), domain, host)) {
+            return Err(taken(format!("outside service {}", it.key().qualified())));
+        }
+
         // An unreadable certificate may cover the host.
         self.require_readable(&CERTIFICATE.keys, TENANT_CERTIFICATES)?;
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {

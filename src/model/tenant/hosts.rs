@@ -45,11 +45,22 @@ impl AppKey {
 impl ClusterState {
     /// Refuses a release whose hosts, paths or public ports belong to another tenant or app.
     pub(crate) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+        if self.is_declared_service(key) {
+            return Err(Rejection::Conflict(format!(
+                "{key} is the name of an outside service: choose another"
+            )));
+        }
+        self.check_hosts(key, spec)
+    }
+
+    /// The part of [`Self::check_routes`] that applies to outside services too.
+    pub(crate) fn check_hosts(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let domain = IngressOption::Domain.get(self);
         self.check_app_avoids_dashboard(key, spec)?;
         self.check_default_hosts(key, spec, domain)?;
         self.check_claims(&key.tenant, routed_hosts(spec))?;
         self.check_ingress(key, spec)?;
+        self.check_routes_of_services(key, spec)?;
         spec.routes.iter().try_for_each(|route| self.check_route_in_tenant(key, spec, route))
     }
 
@@ -98,9 +109,16 @@ impl ClusterState {
         self.claims(|owner| owner == tenant).into_iter().map(|(_, host)| host).chain(defaults).collect()
     }
 
-    /// Whether a route of `key` for `host` could take requests from another app of its tenant.
+    /// Whether a route of `key` for `host` could take requests from another app or a service of its tenant.
     #[doc(hidden)]
     pub fn is_host_shared(&self, key: &AppKey, host: Option<&str>) -> bool {
+        for service in self.declared_services_of(&key.tenant) {
+            let is_routed = service.routes.iter().any(|it| host.is_some_and(|host| overlaps(host, &it.host)));
+            if is_routed && service.declaration.app != key.app.as_str() {
+                return true;
+            }
+        }
+
         let domain = IngressOption::Domain.get(self);
         self.apps_of(&key.tenant).filter(|app| app.key != *key).any(|app| {
             let mut routes = self.claiming_specs(app).flat_map(|spec| &spec.routes);
@@ -230,6 +248,10 @@ impl ClusterState {
         for app in self.apps.values().filter(|app| is_selected(&app.key.tenant)) {
             let hosts = self.claiming_specs(app).flat_map(routed_hosts);
             claims.extend(hosts.map(|host| (app.key.tenant.clone(), host.to_owned())));
+        }
+
+        for service in self.declared_services().filter(|service| is_selected(&service.tenant)) {
+            claims.extend(service.routes.iter().map(|route| (service.tenant.clone(), route.host.clone())));
         }
 
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {

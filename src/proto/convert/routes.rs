@@ -11,6 +11,7 @@ use nodectl_model::routes::direct::DirectRules;
 use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
+use nodectl_model::routes::outside::Outside;
 use nodectl_model::routes::policy::CallerPolicy;
 use nodectl_model::routes::project::ProjectService;
 use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
@@ -122,6 +123,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        outside_json: Outside::encode(service.outside.as_deref()),
         chosen: service
             .chosen
             .as_ref()
@@ -156,6 +158,8 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
         sticky,
         on_demand: wire.on_demand,
         wake_timeout_ms: wire.wake_timeout_ms,
+        outside: Outside::decode(&wire.outside_json)
+            .map_err(|error| Error::new("outside_json", format!("is invalid: {error}")))?,
         chosen: wire.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect()),
     };
     Ok((required(wire.key, "key")?, service))

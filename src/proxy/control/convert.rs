@@ -11,6 +11,7 @@ use nodectl_model::ids::{
 use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
+use nodectl_model::routes::outside::Outside;
 use nodectl_model::routes::policy::CallerPolicy;
 use nodectl_model::routes::project::ProjectService;
 use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
@@ -37,6 +38,8 @@ pub enum Malformed {
     Options(#[from] serde_json::Error),
     #[error("invalid network policy: {0}")]
     Policy(serde_json::Error),
+    #[error("invalid outside service: {0}")]
+    Outside(serde_json::Error),
     #[error(transparent)]
     Identity(#[from] nodectl_pki::Error),
 }
@@ -201,6 +204,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        outside_json: Outside::encode(service.outside.as_deref()),
         chosen: service
             .chosen
             .as_ref()
@@ -255,10 +259,11 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
     let (on_demand, wake_timeout_ms) = (service.on_demand, service.wake_timeout_ms);
+    let outside = Outside::decode(&service.outside_json).map_err(Malformed::Outside)?;
     let chosen = service.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect());
     Ok((
         key_from_wire(&service.key)?,
-        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms, chosen },
+        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms, chosen, outside },
     ))
 }
 

@@ -11,6 +11,7 @@ use super::received::Received;
 use super::{buffer, host, location, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
+use crate::outside::split::Choice;
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, compress, sign_in};
@@ -101,7 +102,9 @@ async fn serve_request(
         Ok((host, Destination::App(route))) => {
             let (began, id) =
                 (tick::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
-            let (service, only_failures) = (&route.service, route.options().access_log == Some(false));
+            let choice = Choice::new(&route.service, &parts.headers, || worker.random());
+            let service = choice.service;
+            let only_failures = route.options().access_log == Some(false);
             active.belongs_to(&service.counters);
             active.log =
                 Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));
@@ -110,6 +113,8 @@ async fn serve_request(
                 worker: &worker,
                 client: &client,
                 route: &route,
+                service,
+                fallback: choice.fallback,
                 origin,
                 number,
                 began,
@@ -146,6 +151,7 @@ async fn serve_request(
                 approval.edit_response(response.headers_mut());
             }
             route.edit_response(response.headers_mut(), origin);
+            choice.edit_response(response.headers_mut());
 
             response
         }
@@ -252,6 +258,9 @@ struct Call<'a> {
     worker: &'a Rc<Worker>,
     client: &'a Rc<Client>,
     route: &'a Route,
+    /// The route's service, or the app that shares its requests; see [`Choice`].
+    service: &'a Rc<Service>,
+    fallback: Option<&'a Rc<Service>>,
     origin: Origin,
     /// Position among the requests of its connection.
     number: u64,
@@ -315,7 +324,8 @@ impl Call<'_> {
 
     /// Turns the client's request into the one for the app.
     fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> UpstreamRequest {
-        let (options, service) = (self.route.options(), &self.route.service);
+        let options = self.route.options();
+        let service = self.service;
         let settings = upstream::Settings::new(options, &parts);
         let body = Received::new(body, parts.version);
         let has_body = !body.is_end_stream();
@@ -371,14 +381,14 @@ impl Call<'_> {
             // The client's time counts neither as the app's latency nor as a wait for an instance.
             self.began = tick::now();
             if let Err(problem) = received {
-                self.route.service.counters.ledger.count_refusal(problem.status(), self.began);
+                self.service.counters.ledger.count_refusal(problem.status(), self.began);
                 return self.refuse(&problem, None, active);
             }
-            newest = self.route.service.newest();
+            newest = self.service.newest();
         }
 
         let worker = self.worker;
-        let service = newest.as_ref().unwrap_or(&self.route.service);
+        let service = newest.as_ref().unwrap_or(self.service);
         let watched = &self.client.watched;
         let entry = service.counters.ledger.begin_request(request, self.origin.ip, self.began);
         if let Some(log) = &mut active.log {
@@ -399,6 +409,12 @@ impl Call<'_> {
             exchange(worker, Backends::Of(service), &service.counters, request, Some(self.began)).await
         };
         let result = match result {
+            Err(failed) if Choice::may_fall_back(self.fallback, request, &failed) => {
+                let other = self.fallback.unwrap_or(service);
+                Box::pin(exchange(worker, Backends::Of(other), &other.counters, request, Some(self.began)))
+                    .await
+                    .map(|response| UpstreamResponse { is_from_other_release: true, ..response })
+            }
             Err(failed) if pending::helps(worker, service, request, &failed) => {
                 Box::pin(pending::wait(worker, watched, service, request, self.began, failed)).await
             }
@@ -438,7 +454,8 @@ impl Call<'_> {
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
     ) -> Response<Reply> {
-        let (options, service) = (self.route.options(), &self.route.service);
+        let options = self.route.options();
+        let service = self.service;
         let (status, now) = (exchanged.response.status(), tick::now());
         std::mem::take(&mut exchanged.attempt).answered(status, now);
         active.record(|outcome| {
@@ -477,7 +494,7 @@ impl Call<'_> {
 
     /// Returns the proxy's own response. `detail` is the error of the last attempt, if there was one.
     fn refuse(&self, problem: &Problem, detail: Option<String>, mut active: Active) -> Response<Reply> {
-        let service = &self.route.service;
+        let service = self.service;
         service.counters.answered(problem.status(), self.began.elapsed());
         if let Some(summary) = problem.cause() {
             let cause = detail.map_or_else(|| summary.to_owned(), |detail| format!("{summary}: {detail}"));

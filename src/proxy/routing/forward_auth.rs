@@ -8,6 +8,7 @@ use crate::http::guard::Watched;
 use crate::http::headers;
 use crate::http::host::Host;
 use crate::http::pages::Problem;
+use crate::outside::split::Choice;
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::{Settings, pending};
@@ -22,7 +23,7 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body_util::BodyExt;
 use nodectl_model::ids::AppKey;
-use nodectl_model::routes::Rule;
+use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::forward_auth::{Endpoint, ForwardAuth};
 use nodectl_model::routes::matcher::RequestFacts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,12 +70,21 @@ impl Verdict {
 
 /// For each app with an authenticator, the headers that no client may send to any of its routes: the app trusts them
 /// on its open paths too. `Authorization` is a credential and not a claim, so the other routes keep it.
-pub fn trusted_headers(rules: &[Rule]) -> BTreeMap<&AppKey, Rc<BTreeSet<String>>> {
+pub fn trusted_headers(table: &RoutingTable) -> BTreeMap<&AppKey, Rc<BTreeSet<String>>> {
     let mut by_app: BTreeMap<_, Rc<BTreeSet<String>>> = BTreeMap::new();
-    for rule in rules {
+    for rule in &table.rules {
         let Some(auth) = &rule.options.forward_auth else { continue };
         let names = auth.identity_headers().filter(|name| *name != AUTHORIZATION.as_str());
         Rc::make_mut(by_app.entry(&rule.to.app).or_default()).extend(names.map(str::to_owned));
+    }
+
+    // The routes of an outside service lead to its app too, so each must drop the headers that the other trusts.
+    let pairs =
+        table.services.iter().filter_map(|(key, it)| Some((&key.app, it.outside.as_ref()?.app.as_ref()?)));
+    for (from, to) in pairs.clone().chain(pairs.map(|(service, app)| (app, service))) {
+        if let Some(names) = by_app.get(from).cloned() {
+            Rc::make_mut(by_app.entry(to).or_default()).extend(names.iter().cloned());
+        }
     }
     by_app
 }
@@ -122,7 +132,8 @@ pub async fn check(
         ..UpstreamRequest::default()
     };
 
-    let sent = send(worker, &authenticator.service, &request, visit.origin);
+    let service = Choice::new(&authenticator.service, &request.headers, || worker.random()).service;
+    let sent = send(worker, service, &request, visit.origin);
     let verdict = Box::new(tokio::time::timeout(TIMEOUT, sent).await.map_err(|_| NO_RESPONSE)??);
     match verdict.status.as_u16() {
         ..200 => Err(NO_RESPONSE),

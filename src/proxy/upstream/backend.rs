@@ -5,8 +5,10 @@ use super::h2c;
 use super::health::Health;
 use super::http1;
 use super::load::{self, Counted, Load, Work};
+use super::socket::Socket;
 use crate::control::wire::EndlessStreams;
 use crate::hop::Peer;
+use crate::outside;
 use crate::tick;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
@@ -47,6 +49,7 @@ const HOP_US: u64 = 500;
 /// How a backend is reached.
 #[derive(Clone, Debug)]
 pub enum Way {
+    /// By a connection from this proxy.
     Here(SocketAddr),
     /// By a hop to its node's proxy.
     There(Rc<Peer>),
@@ -66,6 +69,8 @@ impl PartialEq for Way {
 pub struct Backend {
     pub key: Key,
     pub way: Way,
+    /// Set for a server of an outside service.
+    pub outside: Option<Box<outside::Server>>,
     pub release: ReleaseNumber,
     pub requests: Cell<u64>,
     pub load: Arc<Load>,
@@ -97,6 +102,7 @@ impl Backend {
         Self {
             key: (backend.instance, backend.attempt),
             way,
+            outside: None,
             release: backend.release,
             requests: Cell::new(0),
             load: Arc::default(),
@@ -122,6 +128,10 @@ impl Backend {
         Self { load: Load::of(self.key), ..self }
     }
 
+    pub fn with_outside(self, outside: Option<Box<outside::Server>>) -> Self {
+        Self { outside, ..self }
+    }
+
     /// The expected time until the instance starts on a new request, if each one before it takes `request_us`.
     pub fn expected_wait_us(&self, request_us: u64) -> u64 {
         let travel_us = match &self.way {
@@ -145,8 +155,9 @@ impl Backend {
         node && self.is_open() && !self.is_set_aside() && !self.health.is_left_out(tick::now_ms())
     }
 
+    /// Whether it is an instance of this node.
     pub fn is_here(&self) -> bool {
-        matches!(self.way, Way::Here(_))
+        matches!(self.way, Way::Here(_)) && self.outside.is_none()
     }
 
     pub fn set_stale(&self, stale: bool) {
@@ -288,13 +299,24 @@ impl Backend {
     ///
     /// # Errors
     /// The connection was refused, reset, or not established within `timeout`.
-    pub async fn connect_port(&self, port: Option<u16>, timeout: Duration) -> io::Result<TcpStream> {
+    pub async fn connect_port(
+        &self,
+        port: Option<u16>,
+        timeout: Duration,
+        is_http2: bool,
+    ) -> io::Result<Socket> {
+        if let Some(server) = &self.outside {
+            return tokio::time::timeout(timeout, Box::pin(server.connect(is_http2)))
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)?;
+        }
+
         let Way::Here(address) = self.way else { return Err(io::ErrorKind::AddrNotAvailable.into()) };
         let connecting = TcpStream::connect((address.ip(), port.unwrap_or(address.port())));
         let stream =
             tokio::time::timeout(timeout, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
         stream.set_nodelay(true)?;
-        Ok(stream)
+        Ok(Socket::new(stream))
     }
 }
 

@@ -309,12 +309,15 @@ async fn send(
         Backends::Of(_) => backend.lease(),
         Backends::Fixed(_) => backend.lease_unbalanced(),
     };
-    let ended = match &backend.way {
-        Way::Here(_) if request.settings.is_h2c && !request.upgrade => {
+    let ended = match (&backend.way, &backend.outside) {
+        (_, Some(server)) => {
+            Box::pin(server.attempt(worker, lease, request, retries.needs_new_connection)).await
+        }
+        (Way::Here(_), None) if request.settings.is_h2c && !request.upgrade => {
             Box::pin(h2c::attempt(worker, lease, request)).await
         }
-        Way::Here(_) => send_local(worker, lease, request, retries.needs_new_connection).await,
-        Way::There(peer) => {
+        (Way::Here(_), None) => send_local(worker, lease, request, retries.needs_new_connection).await,
+        (Way::There(peer), None) => {
             // While no other backend is good, it is better to keep waiting for this one.
             let excluded = || [retries.excluded.as_slice(), &[backend.key]].concat();
             let another = || backends.with(|balance| balance.has_other(&excluded()));
@@ -365,8 +368,8 @@ fn record_health(
     }
 }
 
-/// One attempt at an instance of this node.
-async fn send_local(
+/// One attempt over a connection of this proxy.
+pub async fn send_local(
     worker: &Rc<Worker>,
     lease: Lease,
     request: &UpstreamRequest,
@@ -429,7 +432,7 @@ async fn connect(
     backend: &Backend,
     request: &UpstreamRequest,
 ) -> Result<Box<http1::Connection>, Failure> {
-    let connected = backend.connect_port(request.settings.port, request.connect_timeout(worker)).await;
+    let connected = backend.connect_port(request.settings.port, request.connect_timeout(worker), false).await;
     connected.map(http1::Connection::new).map_err(|error| connect_failed(worker, backend, request, &error))
 }
 

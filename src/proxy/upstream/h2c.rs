@@ -73,7 +73,7 @@ impl Pool {
             return Ok(connection);
         }
 
-        let stream = backend.connect_port(port, timeout).await?;
+        let stream = backend.connect_port(port, timeout, true).await?;
         let (sender, driver) = Builder::new(LocalExecutor)
             .initial_stream_window_size(STREAM_WINDOW)
             // Enough for all streams, so that one slow client cannot stall the others.
@@ -129,7 +129,8 @@ pub async fn attempt(
         return Err(Failure::NotSent(Problem::NothingReady));
     }
 
-    let request = request(upstream_request)
+    let uses_tls = backend.outside.as_ref().is_some_and(|server| server.uses_tls());
+    let request = request(upstream_request, if uses_tls { "https" } else { "http" })
         .map_err(|_| Failure::Final(Problem::Malformed("its target or host is not valid in HTTP/2")))?;
     count(&backend.requests, 1);
 
@@ -176,13 +177,13 @@ pub async fn attempt(
     Err(Failure::Broken(if connection.has_answered.get() { By::PooledConnection } else { By::App }))
 }
 
-fn request(upstream_request: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {
+fn request(upstream_request: &UpstreamRequest, scheme: &str) -> Result<Request<Outgoing>, http::Error> {
     let mut headers = upstream_request.headers.clone();
     headers.remove(CONNECTION);
 
     let host = headers.remove(HOST).filter(|host| !host.is_empty());
     let uri = Uri::builder()
-        .scheme("http")
+        .scheme(scheme)
         .authority(host.as_ref().map_or(&b"localhost"[..], |host| host.as_bytes()))
         .path_and_query(upstream_request.uri.path_and_query().map_or("/", |target| target.as_str()))
         .build()?;

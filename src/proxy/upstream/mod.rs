@@ -12,6 +12,7 @@ pub mod idle_timeout;
 pub(super) mod load;
 pub(super) mod pending;
 mod retry;
+pub(super) mod socket;
 pub(super) mod sticky;
 
 use http::Version;

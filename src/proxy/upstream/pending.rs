@@ -372,6 +372,7 @@ mod tests {
             wake_timeout: ON_DEMAND_TIMEOUT,
             chosen: None,
             cookie: None,
+            split: Default::default(),
         })
     }
 

@@ -13,7 +13,7 @@ pub fn name(key: &ProcessKey) -> String {
     prefixed_name("_rel", key)
 }
 
-fn prefixed_name(prefix: &str, key: &ProcessKey) -> String {
+pub fn prefixed_name(prefix: &str, key: &ProcessKey) -> String {
     let text = format!("{}/{}/{}", key.app.tenant, key.app.app, key.process);
     // 32-bit FNV-1a. On a collision, two processes of one host would read each other's numbers.
     let hash = text.bytes().fold(0x811c_9dc5u32, |hash, b| (hash ^ u32::from(b)).wrapping_mul(0x0100_0193));
@@ -30,7 +30,7 @@ pub fn instance(headers: &HeaderMap, key: &ProcessKey) -> Option<InstanceId> {
     number(headers, &prefixed_name("_ins", key)).map(InstanceId)
 }
 
-fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
+pub fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
     let pairs = headers.get_all(COOKIE).iter().flat_map(|value| value.as_bytes().split(|b| *b == b';'));
     let mut values =
         pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="));
@@ -51,7 +51,7 @@ pub fn set_instance(headers: &mut HeaderMap, key: &ProcessKey, instance: Instanc
     set_number(headers, &prefixed_name("_ins", key), instance.0);
 }
 
-fn set_number(headers: &mut HeaderMap, name: &str, number: u64) {
+pub fn set_number(headers: &mut HeaderMap, name: &str, number: u64) {
     let is_shared = |value: &HeaderValue| {
         let text = value.as_bytes().to_ascii_lowercase();
         [&b"public"[..], b"s-maxage"].iter().any(|word| text.windows(word.len()).any(|w| w == *word))

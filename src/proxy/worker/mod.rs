@@ -366,7 +366,7 @@ impl Worker {
     /// Records that a backend refused or broke a new connection: prefers others for a while, and notifies the
     /// node.
     pub fn refused(&self, backend: &Backend, reason: impl FnOnce() -> String) {
-        if backend.refused() {
+        if backend.refused() && backend.outside.is_none() {
             self.report_trouble(backend, reason());
         }
     }
@@ -406,7 +406,7 @@ impl Worker {
         let knows_others = held.is_some();
         let fresh = Table::build(
             table,
-            |listed| {
+            |listed, outside| {
                 let key = (listed.instance, listed.attempt);
                 let way = match listed.place {
                     Listed::Here(address) => Way::Here(address),
@@ -420,7 +420,9 @@ impl Worker {
                         Some(backend) => Rc::clone(backend),
                         // Gates apply to this node's instances; other nodes have their own.
                         None => Rc::new(
-                            Backend::new(listed, way, closed.contains(&key), knows_others).with_shared_load(),
+                            Backend::new(listed, way, closed.contains(&key), knows_others)
+                                .with_outside(outside)
+                                .with_shared_load(),
                         ),
                     },
                 };

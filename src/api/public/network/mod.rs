@@ -23,7 +23,9 @@ impl v1::network_server::Network for Api {
     async fn allow(&self, request: Request<v1::AllowanceRequest>) -> PolicyReply {
         let (callee, source) = allowance(request.get_ref())?;
         let plan = |state: &ClusterState| -> Result<SettingChange, Fault> {
-            target::app(state, &callee.tenant, &callee.app)?;
+            if !state.is_declared_service(&callee) {
+                target::app(state, &callee.tenant, &callee.app)?;
+            }
             // Members must not learn which other tenants exist.
             if auth::is_administrator() && !state.has_tenant(&source.tenant) {
                 let name = &source.tenant;

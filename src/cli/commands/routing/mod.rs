@@ -6,5 +6,6 @@ pub(crate) mod dns;
 pub(crate) mod domain;
 pub(crate) mod ingress;
 pub(crate) mod network;
+pub(crate) mod outside;
 pub(crate) mod reachability;
 pub(crate) mod route;

@@ -91,8 +91,9 @@ impl Certificates {
         }
 
         let mut found = Vec::new();
-        for app in state.apps.values().filter(|app| !app.stopped) {
-            let hosts = state.acme_hosts_of(&app.key);
+        let running = state.apps.values().filter(|app| !app.stopped).map(|app| app.key.clone());
+        for key in running.chain(state.declared_service_keys()) {
+            let hosts = state.acme_hosts_of(&key);
             let (hosts, details): (Vec<&str>, Vec<String>) = hosts
                 .iter()
                 .filter_map(|host| Some((host.as_str(), format!("{host}: {}", failing.get(host.as_str())?))))
@@ -101,9 +102,9 @@ impl Certificates {
                 continue;
             }
 
-            let name = app.key.app.as_str();
+            let name = key.app.as_str();
             let summary = format!("{name} cannot get a certificate for {}", hosts.join(", "));
-            let alert = Alert::new(CERTIFICATE_MISSING, Some(&app.key), name, &summary);
+            let alert = Alert::new(CERTIFICATE_MISSING, Some(&key), name, &summary);
             found.push(Observation { alert: alert.with_details(&details.join("\n")), delay: MISSING_DELAY });
         }
 

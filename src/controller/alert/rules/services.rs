@@ -14,8 +14,10 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, found: &mut Vec<Observation>) {
         let subject = app.map_or_else(|| service.name(), ToString::to_string);
         let success = last_success_ms.map(|ms| format!("\nthe last success was at {}", rfc3339(ms)));
 
+        let is_down = matches!(&service, Service::Declared(key)
+            if inputs.state.outside_status(key).servers.iter().all(|server| server.error.is_some()));
         let alert = Alert::new(kind.as_str(), app, &subject, &service.describe_failure(&error))
-            .critical(kind.severity() == "critical")
+            .critical(is_down || kind.severity() == "critical")
             .with_details(&format!("{error}{}", success.unwrap_or_default()));
         found.push(Observation { alert, delay });
     }
@@ -26,7 +28,7 @@ fn delay(service: &Service) -> Option<Duration> {
     let seconds = match service {
         Service::BackupStore => return None,
         Service::Build(_) => 0,
-        Service::DnsProvider | Service::Balancer | Service::FloatingAddress(_) => 15,
+        Service::DnsProvider | Service::Balancer | Service::FloatingAddress(_) | Service::Declared(_) => 15,
         Service::Repository(_)
         | Service::CommitStatus(_)
         | Service::LogSink(_)

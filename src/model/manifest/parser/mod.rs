@@ -24,6 +24,7 @@ pub(super) mod health;
 pub(super) mod job;
 mod key_list;
 pub(super) mod networking;
+pub(crate) mod outside_routes;
 mod overrides;
 pub(super) mod process;
 pub(super) mod project;
@@ -65,7 +66,6 @@ use process::Process;
 use reader::{Env, Keys, Reader, Section};
 use route::Route;
 use std::collections::BTreeMap;
-use toml::de::DeTable;
 
 /// A manifest longer than this is a mistake; the state store's entries have a limit too.
 pub const TEXT_BYTES_MAX: usize = 512 * 1024;
@@ -209,18 +209,8 @@ fn parse_document(
         return Err(reader.into_errors());
     }
 
-    let (document, faults) = DeTable::parse_recoverable(text);
-    for fault in &faults {
-        let line = reader.line_at(fault.span().map_or(0, |span| span.start));
-        reader.error(line, "", || format!("not valid TOML: {}", fault.message().trim().replace('\n', ", ")));
-    }
-
-    // After a syntax error the document may be nonsense, so further errors would mislead.
-    if !faults.is_empty() {
-        return Err(reader.into_errors());
-    }
-
-    environment::read(file_name, text, document.get_ref(), environment)
+    let Some(document) = reader.parse_toml() else { return Err(reader.into_errors()) };
+    environment::read(file_name, text, &document, environment)
 }
 
 /// Returns `None`, after recording an error, if a required part is missing.

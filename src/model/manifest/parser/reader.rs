@@ -63,6 +63,18 @@ impl<'a> Reader<'a> {
         Self { cache: Rc::clone(&self.cache), ..Self::new(self.file, self.text) }
     }
 
+    /// `None` after a syntax error: the document may then be nonsense, so further errors would mislead.
+    pub fn parse_toml(&self) -> Option<DeTable<'a>> {
+        let (document, faults) = DeTable::parse_recoverable(self.text);
+        for fault in &faults {
+            let line = self.line_at(fault.span().map_or(0, |span| span.start));
+            self.error(line, "", || {
+                format!("not valid TOML: {}", fault.message().trim().replace('\n', ", "))
+            });
+        }
+        faults.is_empty().then(|| document.into_inner())
+    }
+
     /// The 1-based line of a byte offset.
     pub fn line_at(&self, offset: usize) -> usize {
         self.lines.partition_point(|start| *start <= offset)

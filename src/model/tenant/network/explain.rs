@@ -20,7 +20,8 @@ impl ClusterState {
         let verdict = self.check_connection(caller, spec, callee);
 
         // Without an allowance, the answer must be the same whether or not the app exists.
-        let is_missing = self.app(callee).is_none() && (verdict.is_ok() || callee.tenant == caller.tenant);
+        let exists = self.app(callee).is_some() || self.is_declared_service(callee);
+        let is_missing = !exists && (verdict.is_ok() || callee.tenant == caller.tenant);
         if is_missing {
             return (false, vec![format!("{caller} cannot connect to {name}: there is no such app")]);
         }
@@ -64,7 +65,9 @@ impl ClusterState {
                         self.explain_denial(&denial, None)
                     };
                     lines.push(format!("connections to the dependency {name} are denied: {denial}"));
-                } else if self.app(&callee).is_none_or(|callee| callee.removing) {
+                } else if self.app(&callee).is_none_or(|callee| callee.removing)
+                    && !self.is_declared_service(&callee)
+                {
                     lines.push(format!("the dependency {name} does not exist"));
                 }
             }
@@ -107,7 +110,8 @@ impl ClusterState {
 
     fn describe_address(&self, caller: &AppKey, callee: &AppKey) -> String {
         let mut releases = self.app(callee).into_iter().flat_map(|app| self.current_releases(app));
-        if !releases.any(|release| main_process(&release.spec).is_some()) {
+        if !self.is_declared_service(callee) && !releases.any(|release| main_process(&release.spec).is_some())
+        {
             return "however, none of its processes has a port".into();
         }
         let is_local = caller.tenant == callee.tenant;

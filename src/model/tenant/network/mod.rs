@@ -245,13 +245,19 @@ impl ClusterState {
 
     fn policy_users<'a>(&self, keys: impl Iterator<Item = &'a str>) -> Vec<AppKey> {
         let keys: Vec<&str> = keys.collect();
+        let outside = crate::project::outside::users_of_settings(self, &keys);
         if keys.contains(&REHEARSAL_KEY) {
-            return self.apps.keys().cloned().collect();
+            return self.apps.keys().cloned().chain(outside).collect();
         }
 
         let tenant_of = |key: &str| TenantName::new(key.strip_prefix(PREFIX)?.split_once('/')?.0).ok();
         let tenants: BTreeSet<TenantName> = keys.into_iter().filter_map(tenant_of).collect();
-        tenants.iter().flat_map(|tenant| self.apps_of(tenant)).map(|app| app.key.clone()).collect()
+        tenants
+            .iter()
+            .flat_map(|tenant| self.apps_of(tenant))
+            .map(|app| app.key.clone())
+            .chain(outside)
+            .collect()
     }
 }
 

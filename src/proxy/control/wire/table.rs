@@ -102,6 +102,8 @@ pub struct Service {
     pub wake_timeout_ms: Option<u64>,
     #[prost(message, optional, tag = "235")]
     pub chosen: Option<Instances>,
+    #[prost(string, tag = "125")]
+    pub outside_json: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

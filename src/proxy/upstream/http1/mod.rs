@@ -1,4 +1,4 @@
-//! HTTP/1.1 to an app on this node. A [`Connection`] is driven by the task of the request that uses it.
+//! HTTP/1.1 to an app on this node, or to an outside service. A [`Connection`] is driven by the task of the request that uses it.
 //!
 //! ```text
 //! request.rs ──► socket ──► response.rs (head) ──► decoder.rs (body) ──► the backend's pool
@@ -12,9 +12,9 @@ pub mod fuzz;
 mod request;
 mod response;
 mod reuse;
-mod socket;
 
 use super::exchange::{UpstreamRequest, in_time};
+use super::socket::Socket;
 use crate::http::body::{Cut, Upload};
 use bytes::{Bytes, BytesMut};
 use decoder::Decoder;
@@ -26,7 +26,6 @@ use http_body::{Frame, SizeHint};
 use request::UploadError;
 use response::HeadParser;
 use reuse::{Leftovers, Screening};
-use socket::Socket;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -34,7 +33,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Reads start small, which suits most responses, and double while the app fills them.
@@ -90,9 +88,9 @@ struct LateUpload {
 
 impl Connection {
     /// Boxed, because it moves with each request and response.
-    pub fn new(stream: TcpStream) -> Box<Self> {
+    pub fn new(socket: Socket) -> Box<Self> {
         Box::new(Self {
-            socket: Socket::new(stream),
+            socket,
             output: Vec::new(),
             input: BytesMut::new(),
             read_bytes: MIN_READ_BYTES,
@@ -130,7 +128,8 @@ impl Connection {
 
         // An app may respond (431, say) and close before it has read the request, so after a failed write
         // the read decides how the exchange ends.
-        self.is_reusable = self.socket.write_all(&self.output).await.is_ok();
+        self.is_reusable =
+            self.socket.write_all(&self.output).await.is_ok() && self.socket.flush().await.is_ok();
         self.read_head(request).await
     }
 

@@ -116,7 +116,7 @@ pub fn write_with_body<W: AsyncWrite + Unpin>(
             }
 
             let mut pieces = Buf::chain(before.as_slice(), data).chain(after.as_bytes());
-            if writer.write_all_buf(&mut pieces).await.is_err() {
+            if writer.write_all_buf(&mut pieces).await.is_err() || writer.flush().await.is_err() {
                 return Err(UploadError::Refused(body));
             }
             before.clear();

@@ -1,0 +1,128 @@
+//! The `Outside` service. It stores declarations; `controller::outside` checks their servers.
+
+use crate::{Api, Fault, tenant};
+use nodectl_base::outbound::server::check_not_local;
+use nodectl_base::outbound::tls::parse_certificates;
+use nodectl_controller::outside::resolve;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::OUTSIDE_SERVICE;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_model::ids::{AppKey, AppName, NameError};
+use nodectl_model::outside::{Declaration, OutsideService, RECORDS, Route, Server, record_key};
+use nodectl_proto::v1;
+use tonic::{Request, Response, Status};
+
+#[nodectl_macros::async_impl]
+impl v1::outside_server::Outside for Api {
+    async fn set(
+        &self,
+        request: Request<v1::SetOutsideRequest>,
+    ) -> Result<Response<v1::OutsideView>, Status> {
+        let request = request.into_inner();
+        let key = key(&request.tenant, &request.name)?;
+        let state = self.view(false).await?.state;
+
+        let action = plan_set(&state, request).await?;
+        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+
+        let state = self.view(false).await?.state;
+        Ok(Response::new(view(&state, find(&state, &key)?)))
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListOutsideRequest>,
+    ) -> Result<Response<v1::OutsideList>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view_of_here().await?.state;
+
+        let services = if request.name.is_empty() {
+            let readable = state.require_readable(&OUTSIDE_SERVICE.keys, &format!("{RECORDS}{tenant}/"));
+            readable.map_err(|error| Fault::from(Rejection::from(error)))?;
+            state.declared_services_of(&tenant)
+        } else {
+            vec![find(&state, &key(&request.tenant, &request.name)?)?]
+        };
+        let services = services.into_iter().map(|service| view(&state, service)).collect();
+        Ok(Response::new(v1::OutsideList { services }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveOutsideRequest>,
+    ) -> Result<Response<v1::OutsideView>, Status> {
+        let request = request.into_inner();
+        let key = key(&request.tenant, &request.name)?;
+        let state = self.view(false).await?.state;
+
+        let service = find(&state, &key)?;
+        let changes = state.plan_remove_service(&service, request.force).map_err(Fault::from)?;
+        self.store.propose(&self.by(), Action::ChangeSettings(changes)).await.map_err(Fault::from)?;
+        Ok(Response::new(view(&state, service)))
+    }
+}
+
+/// Resolves only new addresses, so that a share can change while DNS is down.
+pub(crate) async fn plan_set(state: &ClusterState, request: v1::SetOutsideRequest) -> Result<Action, Fault> {
+    let key = key(&request.tenant, &request.name)?;
+    state.refuse_in_trial("outside services")?;
+    match request.if_version.filter(|version| *version != state.setting_version(&record_key(&key))) {
+        None => {}
+        Some(0) => {
+            return Err(Fault::Conflict(format!(
+                "outside service {key} exists: change it with `nodectl ingress outside set {key}`"
+            )));
+        }
+        Some(_) => return Err(Fault::Conflict(format!("{key} was changed concurrently: try again"))),
+    }
+
+    let declaration = Declaration::from(request.spec.unwrap_or_default());
+    let ca = &declaration.tls_ca;
+    if !ca.is_empty() && (parse_certificates(ca).is_empty() || ca.contains("PRIVATE KEY")) {
+        return Err(Fault::Invalid("the TLS CA must have PEM certificates, and no private key".into()));
+    }
+
+    let known = state.outside_status(&key).servers;
+    let mut addresses = declaration.parse_addresses()?;
+    addresses.retain(|address| known.iter().all(|server| server.source != *address));
+    let mut found = Vec::new();
+    for address in &addresses {
+        match resolve(address).await {
+            Ok(servers) => found.extend(servers),
+            Err(error) => return Err(Fault::Invalid(format!("could not resolve {}: {error}", address.host))),
+        }
+    }
+
+    let changes = state.plan_declare_service(&key, declaration, found.clone())?;
+    for server in found {
+        check_not_local(server.address.ip()).map_err(|reason| server.refusal(&reason))?;
+    }
+    Ok(Action::ChangeSettings(changes))
+}
+
+fn key(tenant_name: &str, name: &str) -> Result<AppKey, Fault> {
+    let invalid = |error| Fault::Invalid(NameError { kind: "service", ..error }.to_string());
+    Ok(AppKey { tenant: tenant(tenant_name)?, app: AppName::new(name).map_err(invalid)? })
+}
+
+fn find(state: &ClusterState, key: &AppKey) -> Result<OutsideService, Fault> {
+    state.read(&OUTSIDE_SERVICE, &record_key(key)).map_err(Rejection::from)?.ok_or_else(|| {
+        Fault::NotFound(format!("there is no outside service {key}: see `nodectl ingress outside ls`"))
+    })
+}
+
+fn view(state: &ClusterState, service: OutsideService) -> v1::OutsideView {
+    let key = service.key();
+    let server =
+        |it: &Server| v1::OutsideServer { address: it.address.to_string(), healthy: it.error.is_none() };
+    v1::OutsideView {
+        tenant: key.tenant.to_string(),
+        name: key.app.to_string(),
+        version: state.setting_version(&record_key(&key)),
+        routes: service.routes.iter().map(Route::name).collect(),
+        servers: state.outside_status(&key).servers.iter().map(server).collect(),
+        problems: state.outside_problems(&key),
+        spec: Some(service.declaration.into()),
+    }
+}

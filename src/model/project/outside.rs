@@ -1,0 +1,75 @@
+//! The part of the routing tables that comes from outside services.
+
+use super::routing::rules;
+use super::{AppPart, Standing};
+use crate::cluster::gate::REHEARSAL_KEY;
+use crate::cluster::services::parse_app;
+use crate::ids::AppKey;
+use crate::outside::{RECORDS, STATUSES, Server, guard, process};
+use crate::routes::internal::Internal;
+use crate::routes::outside::{Outside, OutsideServer};
+use crate::routes::{Rule, Service};
+use crate::state::ClusterState;
+use crate::tenant::network;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+pub(super) fn part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
+    let declared = state.declared_service(key)?;
+    let declaration = &declared.declaration;
+
+    let listed = |server: &Server| OutsideServer {
+        address: server.address,
+        tls_name: declaration.tls_name_of(server).map(str::to_owned),
+    };
+    let servers: BTreeSet<OutsideServer> = state.usable_servers(key).iter().map(listed).collect();
+    let outside = Outside {
+        servers: servers.into_iter().collect(),
+        tls_ca: declaration.tls_ca.clone(),
+        host_header: Some(declaration.host_header.clone()).filter(|host| !host.is_empty()),
+        app: declared.app(),
+        app_percent: declaration.app_percent,
+    };
+    let service = Service { outside: Some(Arc::new(outside)), ..Service::default() };
+
+    Some(AppPart {
+        rules: rules(key, &declared.spec()),
+        internal: Internal {
+            number: declared.number,
+            main: Some(process()),
+            callers: state.caller_policy(key),
+            ..Internal::default()
+        },
+        services: [(process(), Standing { service, ..Standing::default() })].into(),
+    })
+}
+
+/// Removes the rules of `app` that an outside service still serves.
+pub(super) fn withhold_shared_rules(state: &ClusterState, app: &AppKey, rules: &mut Vec<Rule>) {
+    for route in state.services_sharing_with(app).into_iter().flat_map(|service| service.routes) {
+        let is_covered = |rule: &Rule| {
+            route.is_at(rule.host.as_deref(), &rule.path)
+                && (!route.options.has_conditions() || route.options.has_same_conditions(&rule.options))
+        };
+        rules.retain(|rule| !is_covered(rule));
+    }
+}
+
+/// The services and apps whose parts may change with these settings, on account of outside services.
+pub(crate) fn users_of_settings(state: &ClusterState, settings: &[&str]) -> Vec<AppKey> {
+    let mut users = Vec::new();
+    for setting in settings {
+        users.extend(setting.strip_prefix(STATUSES).and_then(parse_app));
+        if let Some(service) = setting.strip_prefix(RECORDS).and_then(parse_app) {
+            users.extend(state.apps_of(&service.tenant).map(|app| app.key.clone()));
+            users.push(service);
+        }
+    }
+
+    let concerns_all =
+        |key: &str| key == REHEARSAL_KEY || key.starts_with(network::PREFIX) || guard::reads_setting(key);
+    if settings.iter().copied().any(concerns_all) {
+        users.extend(state.declared_service_keys());
+    }
+    users
+}

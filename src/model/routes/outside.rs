@@ -1,0 +1,37 @@
+//! An outside service in a routing table. Its servers are not listed as backends, which are always instances.
+
+use crate::ids::AppKey;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Outside {
+    pub servers: Vec<OutsideServer>,
+    /// PEM certificates to trust besides the system's.
+    pub tls_ca: String,
+    /// Replaces the client's.
+    pub host_header: Option<String>,
+    /// The app whose main process gets `app_percent` of the clients.
+    pub app: Option<AppKey>,
+    pub app_percent: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OutsideServer {
+    pub address: SocketAddr,
+    /// The name that its certificate must have; `None` without TLS.
+    pub tls_name: Option<String>,
+}
+
+impl Outside {
+    /// The form in the routing table's protocols: JSON, and empty for `None`.
+    pub fn encode(outside: Option<&Self>) -> String {
+        outside.map_or_else(String::new, |it| serde_json::to_string(it).expect("it serializes to JSON"))
+    }
+
+    pub fn decode(json: &str) -> Result<Option<Arc<Self>>, serde_json::Error> {
+        if json.is_empty() { Ok(None) } else { serde_json::from_str(json).map(Some) }
+    }
+}
