@@ -76,6 +76,21 @@ async fn app_learns_the_user_only_from_the_authenticator() {
 }
 
 #[tokio::test]
+async fn identity_headers_do_not_pass_as_trailers() {
+    let (proxy, _app) = protected().await;
+    for host in ["a", "open"] {
+        let request = format!(
+            "POST /request-trailers HTTP/1.1\r\nHost: {host}\r\nCookie: session=ann\r\nConnection: close\r\n\
+             Transfer-Encoding: chunked\r\nTrailer: Remote-User, X_Id, X-Sum\r\n\r\n\
+             1\r\na\r\n0\r\nRemote-User: forged\r\nX_Id: forged\r\nX-Sum: 1\r\n\r\n"
+        );
+        let response = raw(proxy.address, request.as_bytes()).await;
+        assert!(response.ends_with(r#"Some({"x-sum": "1"})"#), "{host}: {response}");
+    }
+    proxy.end().await;
+}
+
+#[tokio::test]
 async fn client_gets_the_refusal_of_an_authenticator_that_saw_its_request() {
     let (proxy, app) = protected().await;
 

@@ -249,6 +249,10 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Result<Re
             Response::new(full(text))
         }
         "/echo" => Response::new(request.into_body().boxed()),
+        "/request-trailers" => {
+            let body = request.into_body().collect().await?;
+            Response::new(full(format!("{:?}", body.trailers())))
+        }
         "/count" => {
             let mut body = request.into_body();
             let mut bytes = 0;

@@ -10,6 +10,7 @@ use crate::hop::{Raw, Stream};
 use crate::long_responses::Progress;
 use crate::routing::access_log::{Outcome, Pending};
 use crate::routing::compress::Gzip;
+use crate::routing::forward_auth;
 use crate::stats::{ServiceCounters, count};
 use crate::tick;
 use crate::upstream::backend::Lease;
@@ -21,7 +22,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use nodectl_base::errors;
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -86,6 +87,8 @@ pub struct Upload {
     ended: Cell<bool>,
     broken: Cell<bool>,
     max_bytes: u64,
+    /// The names that only an authenticator may send.
+    trusted_headers: Option<Rc<BTreeSet<String>>>,
     too_large: Cell<bool>,
     progress_ms: Cell<u64>,
     client_delay: Rc<ClientDelay>,
@@ -158,6 +161,7 @@ impl Upload {
             ended: Cell::new(false),
             broken: Cell::new(false),
             max_bytes: u64::MAX,
+            trusted_headers: None,
             too_large: Cell::new(false),
             progress_ms: Cell::new(tick::now_ms()),
             client_delay: Rc::default(),
@@ -168,6 +172,11 @@ impl Upload {
     /// Makes the body fail before it passes on more than `max_bytes`.
     pub fn limited_to(self, max_bytes: Option<u64>) -> Self {
         Self { max_bytes: max_bytes.unwrap_or(u64::MAX), ..self }
+    }
+
+    /// Keeps these fields out of the trailers, which some apps merge into the headers.
+    pub fn without_claims(self, trusted_headers: Option<Rc<BTreeSet<String>>>) -> Self {
+        Self { trusted_headers, ..self }
     }
 
     pub fn is_too_large(&self) -> bool {
@@ -288,7 +297,13 @@ impl Body for Outgoing {
 
         let frame = Pin::new(&mut *upload.body.borrow_mut()).poll_frame(cx);
         upload.client_delay.handle_poll(frame.is_pending(), tick::now);
-        let frame = ready!(frame).map(|frame| frame.map(passed));
+        let mut frame = ready!(frame).map(|frame| frame.map(passed));
+        if let Some(trusted) = &upload.trusted_headers
+            && let Some(Ok(frame)) = &mut frame
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            forward_auth::remove_trailing_claims(trusted, trailers);
+        }
         upload.touched.set(true);
         upload.ended.set(frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers)));
         upload.progress_ms.set(tick::now_ms());

@@ -351,7 +351,8 @@ impl Call<'_> {
 
         let upload = has_body.then(|| {
             let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
-            Rc::new(upload.limited_to(options.max_body_bytes))
+            let trusted_headers = self.route.trusted_headers.clone().filter(|_| self.client.inside.is_none());
+            Rc::new(upload.limited_to(options.max_body_bytes).without_claims(trusted_headers))
         });
         let Parts { method, uri, headers, .. } = parts;
 

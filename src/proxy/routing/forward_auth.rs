@@ -92,9 +92,22 @@ pub fn trusted_headers(table: &RoutingTable) -> BTreeMap<&AppKey, Rc<BTreeSet<St
 /// Removes the headers that the app could take for the authenticator's.
 pub fn remove_claims(route: &Route, headers: &mut HeaderMap) {
     let Some(trusted) = &route.trusted_headers else { return };
+    let own = || route.options().forward_auth.iter().flat_map(ForwardAuth::identity_headers);
+    remove_spellings(trusted, own, headers);
+}
+
+/// As [`remove_claims`], for trailers. `Authorization` is never valid there (RFC 9110 §6.5.1).
+pub fn remove_trailing_claims(trusted: &BTreeSet<String>, trailers: &mut HeaderMap) {
+    remove_spellings(trusted, || std::iter::once("authorization"), trailers);
+}
+
+fn remove_spellings<'a, I: Iterator<Item = &'a str>>(
+    trusted: &'a BTreeSet<String>,
+    more: impl Fn() -> I,
+    headers: &mut HeaderMap,
+) {
     let is_claim = |name: &&HeaderName| {
-        let own = route.options().forward_auth.iter().flat_map(ForwardAuth::identity_headers);
-        let mut names = trusted.iter().map(String::as_str).chain(own);
+        let mut names = trusted.iter().map(String::as_str).chain(more());
         names.any(|identity| headers::is_spelling_of(name.as_str().as_bytes(), identity))
     };
 
