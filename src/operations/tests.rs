@@ -5,6 +5,7 @@ mod moves;
 use crate::*;
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::operation::project_rollout::{Backup, Deploy, ProjectRollout};
 use nodectl_model::operation::*;
 use nodectl_model::tenant::credential::Credential;
 use nodectl_model::tenant::rights::Rights;
@@ -109,6 +110,13 @@ fn every_step_declares_an_undo_that_agrees_with_the_advice_to_cancel() {
     };
     let backup = ProjectData { stopped: vec![upgrade.source.clone()], ..ProjectData::default() };
     let restore = ProjectData { is_restore: true, needs_urls: true, ..ProjectData::default() };
+    let deploy = Deploy { backup: Some(Backup::Required), has_record: true, ..Deploy::default() };
+    let rollout = ProjectRollout {
+        name: "shop".into(),
+        services: Vec::new(),
+        detaches: false,
+        deploy: Some(Box::new(deploy)),
+    };
 
     for (plan, reversible_steps) in [
         (Plan::DatabaseReplacement(upgrade.clone()), 4),
@@ -117,6 +125,7 @@ fn every_step_declares_an_undo_that_agrees_with_the_advice_to_cancel() {
         (Plan::ProjectData(Box::new(backup)), 3),
         (Plan::ProjectData(Box::new(restore)), 2),
         (Plan::NodeRestart(NodeRestart::default()), 5),
+        (Plan::ProjectRollout(rollout), 3),
     ] {
         let steps = kinds::steps(&plan);
         for position in 0..steps.len() {

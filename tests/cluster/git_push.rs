@@ -158,6 +158,14 @@ fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
         ada.sh(&format!("echo three > page; {commit}; {}", push("store.git"))).unwrap();
         wait_for_page("store-web", "three");
 
+        ada.sh(&format!(
+            "sed -i 's/web: {{/site: {{ env_file: .env,/' compose.yaml; {commit}; {}",
+            push("store.git")
+        ))
+        .unwrap();
+        assert_eq!(ada.sh("nodectl config get GREETING -a store-site").unwrap(), "hello\n");
+        assert!(!ada.sh("nodectl app ls").unwrap().contains("store-web"));
+
         ada.sh(&format!("echo A=b > ~/private; ln -s ~/private .env; {commit}")).unwrap();
         ada.fails(&push("store.git"), ".env leads outside the project's files");
         ada.sh(&format!("rm .env Dockerfile; {commit}")).unwrap();

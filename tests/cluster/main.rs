@@ -27,6 +27,7 @@ mod outputs;
 mod people;
 mod postgres;
 mod postgres_image;
+mod project_deploys;
 mod project_restores;
 mod projects;
 mod pull;

@@ -61,7 +61,10 @@ fn run() -> Result<bool, Error> {
     let warnings = [submodule_warning(submodules, selection.directory()), lfs_warning(&root)?];
 
     let mut deploy = Command::new("/proc/self/exe");
-    deploy.args(["deploy", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
+    deploy
+        .args(["deploy", "--yes", "--remove-deleted-services", "--revision", &commit])
+        .current_dir(&root)
+        .stdin(Stdio::null());
     deploy.arg(format!("--commit-subject={:.200}", subject_of(&commit)?));
     match selection {
         Selection::Project(file) if !confine(&root, file)?.is_file() => {

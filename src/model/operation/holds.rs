@@ -45,7 +45,7 @@ impl ClusterState {
     pub fn check_subjects(&self, subjects: &[Subject], actor: &Actor) -> Result<(), Rejection> {
         for subject in subjects {
             // Every kind of operation holds these, so an unreadable one may too.
-            if let Subject::App(app, Aspect::Name | Aspect::ProjectValues | Aspect::Database) = subject {
+            if let Subject::App(app, Aspect::Name | Aspect::Database) = subject {
                 self.require_readable_operations(Some(&app.tenant))?;
             }
         }
@@ -145,7 +145,7 @@ impl Operation {
     }
 
     fn holds_aspect(&self, step: Step, app: &AppName, aspect: Aspect) -> bool {
-        if matches!(aspect, Aspect::Name | Aspect::ProjectValues | Aspect::Database) {
+        if matches!(aspect, Aspect::Name | Aspect::Database) {
             return true;
         }
         match &self.plan {

@@ -77,6 +77,8 @@ impl Step {
                 | Step::RemoveNode
                 | Step::SwapData
                 | Step::RestoreVolumes
+                | Step::CommitRecord
+                | Step::Prune
         )
     }
 }

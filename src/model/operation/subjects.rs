@@ -32,8 +32,6 @@ pub enum Aspect {
     Code,
     /// Its config, edits and counts, which the next deploy keeps.
     Settings,
-    /// The values that it gets from its project.
-    ProjectValues,
     Start,
     Stop,
     /// Its volumes, which the command replaces or deletes.

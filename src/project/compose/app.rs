@@ -39,7 +39,7 @@ pub struct App {
 }
 
 /// It has no `Debug`, so that the value is never printed.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub struct Secret {
     pub name: String,
     pub value: Vec<u8>,

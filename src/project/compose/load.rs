@@ -10,6 +10,7 @@ use super::merge::{merge, remove_marks};
 use super::yaml::{self, entries, entries_mut, is_true, items, strings, take, text};
 use crate::dotenv::{self, Variables};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Counts each time that a file is read, since files can include each other many times over.
@@ -21,6 +22,10 @@ pub const SERVICES_MAX: usize = 200;
 pub struct Loader {
     pub interpolator: Interpolator,
     pub yaml: yaml::Reader,
+    /// The values that complete a commit's env files, and the path of its `.env`.
+    pub config_set: Option<(Variables, PathBuf)>,
+    /// The missing env files that the config set has replaced.
+    pub replaced_files: BTreeSet<PathBuf>,
     home: PathBuf,
     /// No file outside it is read.
     root: Option<PathBuf>,
@@ -39,7 +44,16 @@ struct Scope<'a> {
 impl Loader {
     pub fn new(home: PathBuf, root: Option<PathBuf>) -> Self {
         let (interpolator, yaml) = (Interpolator::default(), yaml::Reader::default());
-        Self { interpolator, yaml, home, root, reads: 0, including: Vec::new() }
+        Self {
+            interpolator,
+            yaml,
+            config_set: None,
+            replaced_files: BTreeSet::new(),
+            home,
+            root,
+            reads: 0,
+            including: Vec::new(),
+        }
     }
 
     /// Adds the variables of `files` to `outer`, whose own values win.
@@ -99,8 +113,18 @@ impl Loader {
         for entry in items(&service["env_file"]) {
             let path = Path::new(text(&entry["path"])?);
             self.confine(path)?;
-            if entry.get("required").is_none_or(is_true) || path.exists() {
+            let is_missing = entry.get("required").is_none_or(is_true) && !path.exists();
+            if is_missing && self.config_set.is_some() {
+                self.replaced_files.insert(path.to_owned());
+            } else if is_missing || path.exists() {
                 self.env_file(path, entry["format"] == "raw", &outer, &mut from_files)?;
+            }
+
+            if let Some((values, default_file)) = &self.config_set
+                && (is_missing || path == default_file)
+            {
+                self.yaml.count(values.iter().map(|(name, value)| name.len() + value.len()).sum())?;
+                from_files.extend(values.clone());
             }
         }
 

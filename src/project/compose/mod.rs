@@ -20,6 +20,7 @@ mod names;
 mod nested;
 mod network;
 mod order;
+mod passwords;
 mod secrets;
 mod service;
 mod source;

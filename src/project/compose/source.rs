@@ -2,6 +2,7 @@
 
 use super::Outcome::Changed;
 use super::canonical::Base;
+use super::interpolate::Formula;
 use super::load::{Loader, shown};
 use super::yaml::{entries, entries_mut, items, strings, take};
 use super::{Error, KeyReport, names};
@@ -30,6 +31,8 @@ pub struct Options {
     /// Read instead of `.env`.
     pub env_files: Vec<PathBuf>,
     pub shell: Variables,
+    /// `shell` is the config set of a commit, which also stands in for its `.env` and for missing env files.
+    pub has_config_set: bool,
     /// Set for files that somebody else wrote, which then cannot leave this directory. It has no links, and `dir`
     /// and `files` lie below it.
     pub root: Option<PathBuf>,
@@ -52,6 +55,12 @@ pub struct Source {
     pub(super) keys: Vec<KeyReport>,
     /// The variables that the files could refer to.
     pub(super) variables: Variables,
+    /// Those of them that an env file derives from others.
+    pub(super) formulas: Vec<Formula>,
+    /// The derived variables in the `env_file` of each service.
+    pub(super) service_formulas: BTreeMap<String, Vec<Formula>>,
+    /// Set by [`Source::encrypt_passwords`].
+    pub(super) unencrypted: Option<Box<Source>>,
     /// See [`Options::root`].
     pub(super) root: Option<PathBuf>,
     /// The services that are served as HTTP whatever their `ports` say. `None` selects the image's port.
@@ -123,6 +132,10 @@ impl Options {
         let paths: Vec<PathBuf> = files.iter().map(|file| absolute(file)).collect();
         let dir = paths[0].parent().unwrap_or(&working_dir).to_owned();
 
+        let mut formulas = std::mem::take(&mut loader.interpolator.formulas);
+        formulas.retain(|formula| !self.shell.contains_key(&formula.name));
+        loader.config_set = self.has_config_set.then(|| (self.shell.clone(), dir.join(".env")));
+
         let given =
             self.name.clone().or_else(|| setting(&variables, "COMPOSE_PROJECT_NAME").map(str::to_owned));
         let written = match given {
@@ -135,8 +148,16 @@ impl Options {
         variables.insert("COMPOSE_PROJECT_NAME".into(), own_name.clone());
 
         let document = loader.model(&paths, &dir, &variables)?;
-        let mut source =
-            Source { name, dir, files, own_name, document, root: self.root.clone(), ..Source::default() };
+        let mut source = Source {
+            name,
+            dir,
+            files,
+            own_name,
+            document,
+            formulas,
+            root: self.root.clone(),
+            ..Source::default()
+        };
         let from_variable = list(setting(&variables, "COMPOSE_PROFILES"), ",");
         let profiles = if self.profiles.is_empty() { &from_variable } else { &self.profiles };
         source
@@ -195,9 +216,7 @@ impl Options {
 impl Source {
     /// Has the values of those variables stored as secrets whose names suggest a password or a key.
     pub fn hide_passwords(&mut self, variables: &Variables) {
-        let words = ["PASS", "SECRET", "KEY", "TOKEN", "SALT", "JWT", "BASE64", "SERVICE_HEX"];
-        let passwords =
-            variables.iter().filter(|(name, _)| words.iter().any(|it| name.to_uppercase().contains(it)));
+        let passwords = variables.iter().filter(|(name, _)| super::passwords::suggests_password(name));
         self.secret_values.extend(passwords.map(|(_, value)| value.clone()));
     }
 
@@ -252,6 +271,7 @@ impl Source {
             loader
                 .apply_env_files(service, variables)
                 .map_err(|problem| format!("services.{name}.env_file: {problem}"))?;
+            self.service_formulas.insert(name.to_owned(), std::mem::take(&mut loader.interpolator.formulas));
         }
         self.share_builds(loader)?;
         super::volumes::resolve_sources(self, loader)?;
@@ -287,6 +307,11 @@ impl Source {
     fn report_reading(&mut self, loader: &Loader) {
         for name in &loader.interpolator.unset {
             self.keys.push(KeyReport::new(format!("${name}"), Changed("not set, so it is empty".into())));
+        }
+        for file in &loader.replaced_files {
+            let outcome =
+                Changed(format!("the commit lacks it, so the config set {} takes its place", self.name));
+            self.keys.push(KeyReport::new(super::relative(&self.dir, file), outcome));
         }
         for name in &loader.yaml.numbers {
             let outcome =

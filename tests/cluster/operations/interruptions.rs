@@ -64,7 +64,7 @@ const CASES: [Case; 8] = [
     Case {
         command: "deploy -f site/compose.yaml",
         disturbance: Disturbance::None,
-        steps: "deploy-site-migrate deploy-site-web deploy-services",
+        steps: "stage-secrets deploy-site-migrate deploy-site-web deploy-services commit-record prune",
         end: "done",
         databases: &["main", "next"],
     },

@@ -19,7 +19,7 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use nodectl_base::clock;
 use nodectl_model::audit::{AuditEntry, AuditOutcome};
 use nodectl_model::cluster::features::LEVEL_2;
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::tenant::rights::Rights;
 use nodectl_proto::policy::{self, Effect};
 use std::sync::Arc;
@@ -89,6 +89,31 @@ impl Recorder {
         let entry =
             self.entry(call, &Subject { is_whole_scope: target.is_empty(), ..subject::of_push(target) });
         self.wait(self.writer.submit(entry), wait_limit(&call.method)).await;
+    }
+
+    /// Runs `change`, whose command then carries an entry for `app`. The call itself names only the app's project.
+    pub async fn with_entry_for_app<F: Future>(
+        &self,
+        method: &str,
+        app: &AppKey,
+        detail: &str,
+        change: F,
+    ) -> F::Output {
+        let Some(entry) = self.entry_for_app(method, app, detail) else { return change.await };
+        nodectl_controller::store::audit::offer(entry, change).await.0
+    }
+
+    /// Like [`Self::with_entry_for_app`], for a change that takes many commands.
+    pub fn record_for_app(&self, method: &str, app: &AppKey, detail: &str) {
+        if let Some(entry) = self.entry_for_app(method, app, detail) {
+            drop(self.writer.submit(entry));
+        }
+    }
+
+    fn entry_for_app(&self, method: &str, app: &AppKey, detail: &str) -> Option<AuditEntry> {
+        let call = crate::auth::current()?;
+        let subject = Subject { tenant: app.tenant.to_string(), ..subject::of_push(app.app.as_str()) };
+        Some(AuditEntry { method: method.to_owned(), ..self.entry(&call, &subject.with(detail)) })
     }
 
     /// Records a refusal without waiting. An unauthenticated caller has no grants.

@@ -7,6 +7,7 @@ mod database_restore;
 mod database_upgrade;
 mod node_restart;
 mod project_data;
+mod project_deploy;
 mod project_rollout;
 mod service;
 pub(crate) mod show;

@@ -1,9 +1,12 @@
-//! Deploys the services of a project, in the order that `model::operation::project_rollout` decides.
+//! Starts the deploy of a project, and performs its effects. `operations::project_rollout` has its steps.
 
+use super::project_deploy;
 use super::start::check_size;
 use crate::public::workloads::{deploy, target};
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_6;
+use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::operation::project_rollout::{ProjectRollout, Service, State};
 use nodectl_model::operation::{Operation, Plan};
@@ -14,6 +17,8 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
+/// The audit entries for single apps have the method that started the operation.
+const METHOD: &str = "ProjectRollouts/Start";
 /// The input must fit into one log entry.
 const INPUT_BYTES_MAX: usize = 512 << 10;
 
@@ -25,20 +30,34 @@ impl v1::project_rollouts_server::ProjectRollouts for Api {
     ) -> Result<Response<v1::Operation>, Status> {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
-        let plan = Plan::ProjectRollout(read_plan(&tenant, &request)?);
-        self.state_for_operations().await?;
+        let mut plan = read_plan(&tenant, &request)?;
+        let project = AppKey { tenant: tenant.clone(), app: target::app_name(&request.project)? };
+        let state = self.state_for_operations().await?;
 
+        // An older leader would ignore both.
+        let has_patch = request.services.iter().flat_map(|it| &it.deploy).any(|it| it.patch.is_some());
+        if has_patch || request.deploy.is_some() {
+            let supported = state.require_level(LEVEL_6, "this deploy of a project");
+            supported.map_err(|refusal| Status::unimplemented(refusal.to_string()))?;
+        }
+        if let Some(given) = &request.deploy {
+            project_deploy::complete_plan(&state, &project, &mut plan, given)?;
+            project_deploy::check_not_superseded(
+                &state,
+                &project,
+                given.began_at_index,
+                request.is_from_record,
+            )?;
+        }
+
+        let plan = Plan::ProjectRollout(plan);
         check_size(&plan, request.services.len())?;
         let input = Zeroizing::new(request.encode_to_vec());
         if input.len() > INPUT_BYTES_MAX {
             return Err(Status::unimplemented("the manifests are too large for one operation"));
         }
-        if !request.is_from_record {
-            self.drop_project_text(&AppKey {
-                tenant: tenant.clone(),
-                app: target::app_name(&request.project)?,
-            })
-            .await?;
+        if !request.is_from_record && request.deploy.is_none() {
+            self.drop_project_text(&project).await?;
         }
         Ok(Response::new(self.start_operation(Some(&tenant), plan, &input).await?))
     }
@@ -94,21 +113,48 @@ pub(super) async fn perform(
     operation: &Operation,
     effect: Effect,
 ) -> Result<Reply, Fault> {
-    let Effect::Deploy { index } = effect;
-    let request = deploy_request(api, state, operation, index)?;
-    Ok(Reply::Number(Box::pin(api.deploy_app(request)).await?.deployment))
-}
-
-fn deploy_request(
-    api: &Api,
-    state: &ClusterState,
-    operation: &Operation,
-    index: usize,
-) -> Result<v1::DeployRequest, Fault> {
     let unreadable = || Fault::Internal("the operation's deploy requests are unreadable".into());
     let input = v1::ProjectRolloutRequest::decode(api.operation_input(state, operation)?.as_slice())
         .map_err(|_| unreadable())?;
-    let request =
-        input.services.into_iter().nth(index).and_then(|service| service.deploy).ok_or_else(unreadable)?;
-    Ok(v1::DeployRequest { tenant: String::new(), ..request })
+    let project = operation.app_key(&target::app_name(&input.project)?);
+    let detail = format!("project {} operation {}", project.app, operation.id);
+    let given = input.deploy.ok_or_else(unreadable);
+
+    match effect {
+        Effect::Deploy { index } => {
+            let service = input.services.into_iter().nth(index).ok_or_else(unreadable)?;
+            let app = operation.app_key(&target::app_name(&service.app)?);
+            let request =
+                v1::DeployRequest { tenant: String::new(), ..service.deploy.ok_or_else(unreadable)? };
+            let reply = api
+                .audit
+                .with_entry_for_app(METHOD, &app, &detail, Box::pin(api.deploy_app(request)))
+                .await?;
+            return Ok(Reply::Number(reply.deployment));
+        }
+        Effect::Remove(app) => {
+            let by = api.by();
+            let removal = api.store.propose(&by, Action::RemoveApp { app: app.clone(), volumes: false });
+            api.audit.with_entry_for_app(METHOD, &app, &format!("removed from {detail}"), removal).await?;
+        }
+        Effect::StartBackup { may_stop } => start_backup(api, &project, may_stop).await?,
+        Effect::StageSecrets => project_deploy::stage_secrets(api, &project, given?).await?,
+        Effect::RestoreSecrets => project_deploy::restore_secrets(api, state, &project, given?).await?,
+        Effect::CommitRecord => project_deploy::commit_record(api, &project, given?).await?,
+        Effect::PruneSecrets => project_deploy::prune_secrets(api, state, &project).await?,
+    }
+    Ok(Reply::Done)
+}
+
+async fn start_backup(api: &Api, project: &AppKey, may_stop: bool) -> Result<(), Fault> {
+    let request = v1::BackUpProjectRequest {
+        project: project.app.to_string(),
+        no_stop: !may_stop,
+        ..Default::default()
+    };
+    let started = v1::project_backups_server::ProjectBackups::create(api, Request::new(request)).await;
+    started.map(drop).map_err(|status| match status.code() {
+        tonic::Code::Unavailable => Fault::Unavailable(status.message().to_owned()),
+        _ => Fault::Conflict(status.message().to_owned()),
+    })
 }

@@ -5,7 +5,8 @@ use nodectl_model::app::Release;
 use nodectl_model::app::edit::Edit;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::tenant::hosts::LOCALHOST;
-use nodectl_project::compose::template::{self, Instance, Port, Request};
+use nodectl_model::{ClusterState, manifest};
+use nodectl_project::compose::template::{self, Instance, Patch, Port, Request};
 use nodectl_project::compose::{App, Deployed, Outcome, Project, Target};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ pub(super) struct Comparison {
     /// By service.
     pub running: BTreeMap<String, Running>,
     pub is_update: bool,
+    pub state: ClusterState,
 }
 
 impl Comparison {
@@ -53,15 +55,24 @@ impl Comparison {
         self.apply_values(request)?;
         let (instance, project) = convert(request)?;
         request.record.generated.clone_from(&instance.generated);
+        let patches = request.patches(Target::Cluster(&Deployed::default()), tempfile::tempdir()?.path())?;
         if let Some(previous) = request.previous.clone().filter(|_| self.message.compose.is_empty()) {
             let template = text_of(&previous).unwrap_or_else(|| request.template.clone());
             // An update may be the remedy for a text that no longer converts.
             if let Ok(old) = convert(&Request { template, record: previous, ..request.clone() })
                 && !self.running.is_empty()
             {
-                self.compare(&old, &instance, &project, summary);
+                self.compare(&old, &instance, &project, request.record.environment.is_some(), summary);
             }
-            self.check_running(request, &project, summary);
+            self.check_running(request, &project, &patches, summary);
+        }
+        for app in project.apps.iter().filter(|_| !self.running.is_empty()) {
+            for change in self.changes_to_running(app, patches.get(&app.service))? {
+                let line = format!("{}: {change}", app.service);
+                if !summary.changes.contains(&line) {
+                    summary.changes.push(line);
+                }
+            }
         }
 
         summary.warnings.extend(instance.clear_passwords(&project));
@@ -142,7 +153,7 @@ impl Comparison {
             return Err(format!("set at most {CHANGED_VALUES_MAX} variables at a time").into());
         }
         record.variables.extend(message.variables.clone());
-        record.variables.retain(|_, value| !value.is_empty());
+        record.variables.retain(|name, value| !value.is_empty() || !message.variables.contains_key(name));
         record.overridden.retain(|name| record.variables.contains_key(name));
 
         if !message.host.is_empty() {
@@ -165,7 +176,7 @@ impl Comparison {
         }
 
         for name in given {
-            if has_effect(request, name)? {
+            if request.record.environment.is_some() || has_effect(request, name)? {
                 continue;
             }
             request.record.overridden.insert(name.clone());
@@ -182,6 +193,7 @@ impl Comparison {
         (old_instance, old): &(Instance, Project),
         instance: &Instance,
         new: &Project,
+        is_partial: bool,
         summary: &mut v1::ProjectSummary,
     ) {
         for app in old.apps.iter().filter(|app| find(new, &app.service).is_none()) {
@@ -212,7 +224,7 @@ impl Comparison {
                     summary.changes.push(format!("{service}: variable {name} changes"));
                     continue;
                 };
-                let list = if self.message.variables.contains_key(name) {
+                let list = if is_partial || self.message.variables.contains_key(name) {
                     &mut summary.refusals
                 } else {
                     &mut summary.warnings
@@ -220,6 +232,46 @@ impl Comparison {
                 list.push(format!("{service} keeps its own {name} until `{command}`"));
             }
         }
+    }
+
+    /// A rollback, a failed deploy or a hotfix leaves a service unlike the stored text, so this compares with its release.
+    fn changes_to_running(&self, app: &App, patch: Option<&Patch>) -> Result<Vec<String>> {
+        let Some(running) = self.running.get(&app.service.to_lowercase()) else {
+            return Ok(vec!["a new service".into()]);
+        };
+        let spec = &running.release.spec;
+        let variables = app.variables();
+        let secrets = spec.manifest_secrets();
+        let mut changes = Vec::new();
+        for name in variables.keys().chain(spec.manifest_env().keys()).chain(secrets.keys()) {
+            let new = variables.get(name).map(String::as_str);
+            let secret = running.secrets.get(name).and_then(SecretValue::as_variable);
+            // The text may name a secret of the tenant, whose value it does not have.
+            let is_same = new == secret.or(spec.manifest_env().get(name).map(String::as_str))
+                || (new == Some("") && secret.is_some());
+            if !is_same
+                && patch.is_none_or(|it| it.variables.contains(name))
+                && self.command_to_unset(running, name).is_none()
+            {
+                changes.push(format!("variable {name} changes"));
+            }
+        }
+
+        // An invalid manifest is among the refusals.
+        if patch.is_none()
+            && let Ok(new) = manifest::parse(&app.service, &app.text()?)
+        {
+            for difference in manifest::edit::patch::differences(&self.state, &running.release, &new.spec) {
+                let key = match &difference.path[..] {
+                    [table, _, key, ..] if table == "process" => key,
+                    [key, ..] if key != "env" => key,
+                    _ => continue,
+                };
+                let is_from_image = difference.value.is_none() && ["port", "volumes"].contains(&key.as_str());
+                changes.extend((!is_from_image).then(|| format!("{key} changes")));
+            }
+        }
+        Ok(changes)
     }
 
     /// `None` unless the app's config or an edit overrides the variable.
@@ -241,15 +293,23 @@ impl Comparison {
     }
 
     /// Only an update may change an image, which may have migrated the data, and none may abandon a volume.
-    fn check_running(&self, request: &Request, project: &Project, summary: &mut v1::ProjectSummary) {
+    fn check_running(
+        &self,
+        request: &Request,
+        project: &Project,
+        patches: &BTreeMap<String, Patch>,
+        summary: &mut v1::ProjectSummary,
+    ) {
         let update = format!("nodectl project update {}", request.project);
         for (service, Running { release, .. }) in &self.running {
             let metadata = &release.spec.metadata;
             let app = find(project, service);
             let old = metadata.source.as_ref().map_or("", |source| source.image.as_str());
-            let is_overridden = metadata.edits.iter().any(Edit::is_image) && !self.message.discard_edits;
+            let patch = app.and_then(|app| patches.get(&app.service));
+            let is_kept = patch.is_some_and(|it| !it.takes_image)
+                || (metadata.edits.iter().any(Edit::is_image) && !self.message.discard_edits);
             if let Some(new) =
-                app.and_then(App::image).filter(|new| !old.is_empty() && *new != old && !is_overridden)
+                app.and_then(App::image).filter(|new| !old.is_empty() && *new != old && !is_kept)
             {
                 summary.changes.push(format!("{service}: image {old} becomes {new}"));
                 let is_given = self.message.variables.keys().any(|name| sets_image(request, name, service));
@@ -266,7 +326,10 @@ impl Comparison {
             }
 
             // An orphan of an earlier update has been checked then.
-            if self.message.leave_volumes || (app.is_none() && !self.is_update) {
+            if self.message.leave_volumes
+                || patch.is_some_and(|it| !it.changes_volumes)
+                || (app.is_none() && !self.is_update)
+            {
                 continue;
             }
             for mount in release.spec.processes.values().flat_map(|process| &process.mounts) {
@@ -361,7 +424,8 @@ mod tests {
                 variables: [(name.to_owned(), "false".to_owned())].into(),
                 ..Default::default()
             };
-            Comparison { message, running: BTreeMap::new(), is_update: false }.summarize(request)
+            Comparison { message, running: BTreeMap::new(), is_update: false, state: ClusterState::default() }
+                .summarize(request)
         };
         assert_eq!(convert(&set("SIGNUP").1).unwrap().1.apps[0].variables()["SIGNUP"], "false");
         assert_eq!(set("image").0.refusals, ["the template has no variable image that reaches a service"]);

@@ -6,21 +6,23 @@ mod passwords;
 mod prepare;
 pub(crate) mod record;
 mod run;
-mod values;
 
 use super::git::PushGate;
-use super::operations::show;
-use crate::{Fault, auth};
+use crate::git::Push;
+use crate::{Api, Fault, auth};
 use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
-use nodectl_model::operation::Plan;
+use nodectl_model::operation::{Operation, Plan};
 use nodectl_project::compose::template;
 use nodectl_proto::v1;
 use std::sync::LazyLock;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A Compose file may expand to 64 MiB while it is read.
 static READERS: LazyLock<FairQueue> =
@@ -44,9 +46,6 @@ impl v1::projects_server::Projects for PushGate {
         &self,
         request: Request<v1::DeployProjectRequest>,
     ) -> Result<Response<v1::ProjectSummary>, Status> {
-        if let Some(change) = self.api.plan_values(request.get_ref()).await? {
-            return Ok(Response::new(change.summary));
-        }
         Ok(Response::new(self.api.prepare_project(request.get_ref()).await?.summary))
     }
 
@@ -55,97 +54,98 @@ impl v1::projects_server::Projects for PushGate {
         request: Request<v1::DeployProjectRequest>,
     ) -> Result<Response<Self::DeployStream>, Status> {
         let message = request.into_inner();
-        if let Some(change) = self.api.plan_values(&message).await? {
-            return Ok(Response::new(self.set_values(change, &message).await?));
-        }
+        let prepared = self.prepare(&message).await?;
+        let slot = run::Slot::take(&prepared.key)?;
+        let push = self.push_as_caller(&prepared.key)?;
 
-        let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;
-        let Prepared { key, request, summary, is_new, state } = self.api.prepare_project(&message).await?;
-        if !summary.refusals.is_empty() {
-            let reasons = summary.refusals.join("\n");
-            return Err(Fault::Invalid(format!("project {} cannot be deployed:\n{reasons}", key.app)).into());
-        }
-
-        if !message.dry_run {
-            check_not_held(&state, &key)?;
-        }
-        let slot = run::Slot::take(&key)?;
-        if is_new && !message.dry_run {
-            // This fails if another deploy has stored its own seed meanwhile.
-            self.api.store_record(&state, &key, &request.record).await?;
-        }
-
-        let (push, input) = (self.push_for(auth::Call::clone(&call), key), to_json(&request)?);
         // A slow reader holds up the deploy's output, as in a push.
         let (output, chunks) = mpsc::channel(16);
-        let stopping = self.api.stopping.clone();
-        tokio::spawn(async move {
-            let (project, arguments) = (push.app.qualified(), run::arguments(&message));
-            tracing::info!(project, template = request.record.template, "deploying a project");
-            let work = Box::pin(run::deploy(push, &arguments, &input, &output));
+        let api = self.api.clone();
+        tokio::spawn(auth::inherit(async move {
+            let project = push.app.qualified();
+            tracing::info!(project, template = prepared.request.record.template, "deploying a project");
+            let work = Box::pin(api.deploy_project(prepared, push, &message, &output));
             let stopped = Err(Fault::Unavailable("the server is stopping; deploy again to continue".into()));
-            let result = stopping.run_until_cancelled(work).await.unwrap_or(stopped);
+            let result = api.stopping.run_until_cancelled(work).await.unwrap_or(stopped);
 
             drop(slot);
             tracing::info!(project, is_ok = result.is_ok(), "the deploy of a project has ended");
             if let Err(fault) = result {
                 let _ = output.send(Err(fault.into())).await;
             }
-        });
+        }));
         Ok(Response::new(ReceiverStream::new(chunks)))
     }
 }
 
 impl PushGate {
-    async fn set_values(
-        &self,
-        change: values::ValueChange,
-        message: &v1::DeployProjectRequest,
-    ) -> Result<ReceiverStream<Result<v1::DeployProjectOutput, Status>>, Fault> {
-        let rollouts = if message.dry_run { Vec::new() } else { self.api.commit_values(change).await? };
-        let (output, chunks) = mpsc::channel(1);
-        if !message.detach {
-            let api = self.api.clone();
-            tokio::spawn(async move {
-                let result = tokio::select! {
-                    result = api.follow_values(&rollouts, &output) => result,
-                    () = output.closed() => Ok(()),
-                };
-                if let Err(fault) = result {
-                    let _ = output.send(Err(fault.into())).await;
-                }
-            });
-        }
-        Ok(ReceiverStream::new(chunks))
-    }
-
     /// Deploys a project from its record with the caller's rights, and discards the output.
     pub(crate) async fn deploy_record(&self, project: &AppKey) -> Result<(), Fault> {
-        let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;
         let message =
             v1::DeployProjectRequest { project: project.app.to_string(), yes: true, ..Default::default() };
-        let Prepared { key, request, summary, .. } = self.api.prepare_project(&message).await?;
-        if !summary.refusals.is_empty() {
-            return Err(Fault::Invalid(summary.refusals.join("; ")));
-        }
-
-        let _slot = run::Slot::take(&key)?;
-        let push = self.push_for(auth::Call::clone(&call), key);
-        let input = to_json(&request)?;
+        let prepared = self.prepare(&message).await?;
+        let _slot = run::Slot::take(&prepared.key)?;
+        let push = self.push_as_caller(&prepared.key)?;
         let (output, _) = mpsc::channel(1);
-        run::deploy(push, &run::arguments(&message), &input, &output).await
+        self.api.deploy_project(prepared, push, &message, &output).await
+    }
+
+    async fn prepare(&self, message: &v1::DeployProjectRequest) -> Result<Prepared, Fault> {
+        self.api.prepare_project(message).await?.unless_refused()
+    }
+
+    fn push_as_caller(&self, project: &AppKey) -> Result<Push, Fault> {
+        let call = auth::current().ok_or_else(|| Fault::Internal("the caller is unknown".into()))?;
+        Ok(self.push_for(auth::Call::clone(&call), project.clone()))
     }
 }
 
-/// The deploy stores the record and the secrets before its rollout, which such an operation would refuse.
-fn check_not_held(state: &ClusterState, project: &AppKey) -> Result<(), Fault> {
-    let members = record::members(state, project);
-    let mut operations = members.values().filter_map(|release| state.operation_on_app(&release.app));
-    match operations.find(|operation| !matches!(operation.plan, Plan::ProjectRollout(_))) {
-        Some(operation) => {
-            Err(Fault::Conflict(format!("nothing was changed, because {}", show::sentence(&operation))))
+impl Api {
+    async fn deploy_project(
+        &self,
+        mut prepared: Prepared,
+        push: Push,
+        message: &v1::DeployProjectRequest,
+        output: &run::Output,
+    ) -> Result<(), Fault> {
+        // An earlier deploy replaces the record at its end, and this one must build on that.
+        while let Some(earlier) = prepared.running_deploy().filter(|_| !message.dry_run && !message.force) {
+            let id = earlier.id;
+            let data =
+                format!("waiting for operation {id}, an earlier deploy of {}\n", prepared.key.app).into();
+            let _ = output.send(Ok(v1::DeployProjectOutput { data, is_diagnostic: true })).await;
+            while self.view(false).await?.state.operation(&id).is_some_and(|it| it.is_advancing()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            prepared = self.prepare_project(message).await?.unless_refused()?;
         }
-        None => Ok(()),
+
+        let Prepared { key, mut request, is_new, state, .. } = prepared;
+        if is_new && !message.dry_run {
+            // This fails if another deploy has stored its own seed meanwhile.
+            self.store_record(&state, &key, &request.record).await?;
+            request.read_at_index = self.view(false).await?.state.index;
+        }
+        drop(state);
+        run::deploy(push, &run::arguments(message), &to_json(&request)?, output).await
+    }
+}
+
+impl Prepared {
+    fn unless_refused(self) -> Result<Self, Fault> {
+        if self.summary.refusals.is_empty() {
+            return Ok(self);
+        }
+        let reasons = self.summary.refusals.join("\n");
+        Err(Fault::Invalid(format!("project {} cannot be deployed:\n{reasons}", self.key.app)))
+    }
+
+    fn running_deploy(&self) -> Option<Operation> {
+        self.state.active_operations().find(|it| {
+            matches!(&it.plan, Plan::ProjectRollout(plan) if plan.name == self.key.app.as_str())
+                && it.tenant.as_ref() == Some(&self.key.tenant)
+                && it.is_advancing()
+        })
     }
 }
 

@@ -8,13 +8,13 @@ use crate::public::images::ImageScope;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretId, VALUE_BYTES_MAX};
-use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::routes::options::TlsMode;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_model::tenant::rights::Role;
-use nodectl_project::compose::template::{self, Ingress, Origin, Record, Template};
+use nodectl_project::compose::template::{self, GivenValues, Ingress, Origin, Record, Template};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ impl Api {
         // A variable can copy a password into the summary, so a viewer's is made with other passwords.
         let may_deploy = auth::has_role(&key.tenant, None, Role::Deployer);
         let live = stored.as_ref().filter(|_| exists && may_deploy);
-        let (view, template, is_update) = choose_text(&state, message, &wanted, live)?;
+        let (view, template, is_update) = choose_text(&state, &key, message, &wanted, live)?;
         let fresh = Record {
             template: view.as_ref().map(|it| format!("{}/{}", it.catalog, it.name)).unwrap_or_default(),
             seed: nodectl_base::clock::random_bytes(),
@@ -52,6 +52,7 @@ impl Api {
         let mut record = previous.clone().unwrap_or(fresh);
         let is_outdated = has_update(&state, &record);
         record.uses_level_5 |= is_level_5 && (!exists || message.update || (is_update && is_outdated));
+        record.encrypts_passwords |= state.feature_level >= LEVEL_6 && record.template.is_empty();
         if is_level_5 && record.origin == Origin::Cluster {
             record.files = catalogs::pack_text(&template.compose, template.settings.as_deref())?;
         }
@@ -62,6 +63,8 @@ impl Api {
             .map(|(service, release)| (service, release.app.app.to_string()));
         let request = template::Request {
             project: key.app.to_string(),
+            read_at_index: state.index,
+            given: given_values(message, &record).filter(|_| !is_update),
             template,
             record,
             ingress: self.ingress_of(&state, &key),
@@ -77,7 +80,7 @@ impl Api {
         };
 
         let is_running = !running.is_empty();
-        let comparison = Comparison { message: message.clone(), running, is_update };
+        let comparison = Comparison { message: message.clone(), running, is_update, state: state.clone() };
         let (mut summary, mut request) = blocking(move || comparison.summarize(request)).await?;
         if is_outdated && !is_update {
             summary.warnings.push(format!(
@@ -157,6 +160,7 @@ impl Api {
 /// Also returns whether the text is meant to replace the project's. `live` is the record of an existing project.
 fn choose_text(
     state: &ClusterState,
+    project: &AppKey,
     message: &v1::DeployProjectRequest,
     wanted: &str,
     live: Option<&Record>,
@@ -181,6 +185,15 @@ fn choose_text(
     };
     let live = live.filter(|it| ["", it.template.as_str(), short_name(&it.template)].contains(&wanted));
     let Some(record) = live else { return from_catalog(wanted, true) };
+    if let Some(environment) = record.environment.as_ref().filter(|_| !message.update) {
+        for name in message.variables.keys() {
+            record.check_can_set(name).map_err(|error| Fault::Invalid(error.to_string()))?;
+        }
+        let images =
+            record::members(state, project).into_iter().map(|(service, it)| (service, it.image_name.clone()));
+        let compose = environment.to_compose(&images.collect());
+        return Ok((None, Template { compose, ..Template::default() }, false));
+    }
     if record.origin != Origin::Cluster && record.compose.is_empty() {
         return Err(Fault::Conflict(format!(
             "project {} needs more than one Compose file and its values: change its files, and deploy them",
@@ -200,6 +213,18 @@ fn choose_text(
         ..Default::default()
     });
     Ok((view, template, false))
+}
+
+/// `None` if the request is for the record's whole text: it sets no value, or has a flag for all services.
+fn given_values(message: &v1::DeployProjectRequest, record: &Record) -> Option<GivenValues> {
+    let given = GivenValues {
+        variables: message.variables.keys().cloned().collect(),
+        has_host: !message.host.is_empty(),
+        has_ports: !message.publish.is_empty() || !message.unpublish.is_empty(),
+    };
+    let sets_value = !given.variables.is_empty() || given.has_host || given.has_ports;
+    let is_for_all = message.pull || message.discard_edits || message.reset_scale || message.remove_orphans;
+    (record.environment.is_some() || (sets_value && !is_for_all)).then_some(given)
 }
 
 /// A script that repeats its first command changes no value, and so still updates the project.

@@ -6,7 +6,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::cluster::features::LEVEL_5;
+use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_project::compose::template::{self, Record, Template};
@@ -49,7 +49,9 @@ impl v1::project_records_server::ProjectRecords for Api {
             variables: record.variables.into_keys().collect(),
             overrides,
             problem,
-            ..Default::default()
+            services: record.services,
+            can_encrypt_passwords: state.feature_level >= LEVEL_6
+                && auth::has_role(&key.tenant, None, Role::Deployer),
         }))
     }
 }
@@ -262,7 +264,7 @@ fn listed_key(id: &SecretId) -> String {
     format!("project/record/{}/{}", id.tenant, id.name)
 }
 
-pub(super) fn secret_id(project: &AppKey, name: &str) -> Result<SecretId, Fault> {
+pub(crate) fn secret_id(project: &AppKey, name: &str) -> Result<SecretId, Fault> {
     let name = SecretName::new(name);
     Ok(SecretId {
         tenant: project.tenant.clone(),

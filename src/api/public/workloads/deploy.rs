@@ -5,6 +5,7 @@ pub(crate) use nodectl_model::app::prepare::{check_not_leaving, check_platform};
 pub use nodectl_proto::hash::content_hash;
 
 use super::rollout::deploy_source::{By, DeploySource};
+use super::rollout::patch;
 use super::{capacity, show, target};
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::{Api, Fault, StoreError, tenant};
@@ -128,12 +129,29 @@ impl Api {
         let mut deploy_source = DeploySource::read(source, request.image_override.clone(), environment)?;
         let key = AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() };
         crate::auth::check_app(&key)?;
-        let mut image = self.image_to_deploy(&tenant, &deploy_source.image).await?;
+        let named_image = if request.patch.as_ref().is_none_or(|patch| patch.takes_image) {
+            Some(self.image_to_deploy(&tenant, &deploy_source.image).await?)
+        } else {
+            self.view(false).await?;
+            None
+        };
 
-        // Finding the image made a linearizable read, so the local view is current.
+        // Both branches made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
         // A project's deploy stores its secrets after the plan, so the plan must fail too.
         holds::check(&state, &key, Aspect::Code)?;
+        if let Some(given) = &request.patch {
+            let base = patch::apply(&state, &key, given, &mut deploy_source)?;
+            if !given.takes_files {
+                request.stored_files = base.spec.stored_files.iter().map(ToString::to_string).collect();
+            }
+            if named_image.is_none() {
+                let image = self.image_of_release(&base).await?;
+                return Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await;
+            }
+        }
+
+        let mut image = named_image.expect("only a patch names no image");
         if matches!(deploy_source.by, By::Image { .. }) {
             let has_release = state.app(&key).and_then(|app| target::base_of(&state, app)).is_some();
             deploy_source.from = if has_release { SpecFrom::Release } else { deploy_source.from };
@@ -247,6 +265,10 @@ impl Api {
         let mut configured = state
             .configure(&app, &resolved.spec)
             .map_err(|missing| deploy_source.missing(&state, &app, &missing))?;
+        let patched = request.patch.as_ref().zip(state.app(&app).and_then(|app| state.base_release(app)));
+        if let Some((given, base)) = patched {
+            patch::keep_secret_versions(given, base, &mut configured.spec);
+        }
         capacity::reserve_memory(&state, &app, &mut configured.spec, &record.digest, from);
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
@@ -266,7 +288,8 @@ impl Api {
         notes.extend(spec_notes(&state, &app, &spec, &facts, request.reset_scale));
         notes.extend(kept.notes);
 
-        let basis = keep::basis(&state, &app, from);
+        let keeps_stopped = patched.is_some_and(|(given, _)| given.keeps_stopped);
+        let basis = keep::basis(&state, &app, from).map(|basis| edit::Basis { keeps_stopped, ..basis });
         let mut proposed =
             AppSpec { takes_routes_from, basis, ..without_pending(&spec, &app, &request.deployed_first) };
         let base = state.app(&app).and_then(|app| state.base_release(app));
@@ -274,7 +297,10 @@ impl Api {
         let metadata = Metadata {
             edits: kept.edits,
             rebased_edits: base.map(|base| keep::rebased_edits(base, &spec)).unwrap_or_default(),
-            source: Some(source),
+            source: match patched {
+                Some((given, base)) if !given.takes_image => base.spec.metadata.source.clone(),
+                _ => Some(source),
+            },
             warnings: keep::warnings(&notes),
             ..Metadata::default()
         };

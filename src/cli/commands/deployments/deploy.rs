@@ -85,6 +85,9 @@ pub struct DeployArguments {
     /// Remove the project's apps whose services the Compose file no longer has
     #[arg(long, help_heading = projects::HEADING)]
     pub remove_orphans: bool,
+    // A push passes it. Unlike the flag above, it spares the apps that joined the project with a manifest.
+    #[arg(long, hide = true)]
+    pub remove_deleted_services: bool,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,

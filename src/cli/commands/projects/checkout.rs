@@ -63,6 +63,7 @@ pub async fn find(
     };
     if let Some(name) = &options.name {
         options.shell = config_set(name, client).await?;
+        options.has_config_set = !options.shell.is_empty();
     }
     options.shell.extend(crate::commands::apps::exec::environment(&what.env)?);
 

@@ -65,10 +65,15 @@ fn check(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Fills the volumes of all steps, so that the rollouts need nothing from this machine. Marks a step that fails.
-pub async fn fill_all(steps: &mut [Step], client: &Client, out: &Out) -> anyhow::Result<()> {
+pub async fn fill_all(
+    steps: &mut [Step],
+    new_secrets: &BTreeSet<String>,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<()> {
     let mut filled = BTreeSet::new();
     for step in steps {
-        if let Err(error) = fill(step, &mut filled, client, out).await {
+        if let Err(error) = fill(step, new_secrets, &mut filled, client, out).await {
             step.state = State::Failed;
             return Err(error.context(step.app.name.clone()));
         }
@@ -77,7 +82,13 @@ pub async fn fill_all(steps: &mut [Step], client: &Client, out: &Out) -> anyhow:
 }
 
 /// Fills the step's volumes, except those of the directories in `filled`, which another service shares.
-async fn fill(step: &Step, filled: &mut BTreeSet<PathBuf>, client: &Client, out: &Out) -> anyhow::Result<()> {
+async fn fill(
+    step: &Step,
+    new_secrets: &BTreeSet<String>,
+    filled: &mut BTreeSet<PathBuf>,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<()> {
     let missing: Vec<Data> =
         step.app.data.iter().filter(|data| filled.insert(data.dir.clone())).cloned().collect();
     if missing.is_empty() {
@@ -85,7 +96,8 @@ async fn fill(step: &Step, filled: &mut BTreeSet<PathBuf>, client: &Client, out:
     }
 
     let app = &step.app.name;
-    let rollout = rollout_of(step.send(&step.app.without_instances(), client).await?);
+    let rollout =
+        rollout_of(step.send(&step.app.without_instances().without_secrets(new_secrets), client).await?);
     out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
     let ending = follow_among_others(out, client, &rollout).await?;
     anyhow::ensure!(ending == Ending::Done, "could not prepare its volumes");

@@ -283,7 +283,7 @@ async fn remove(
     if code != ExitCode::SUCCESS {
         return Ok(code);
     }
-    secrets::remove_unused(name, &[], None, client).await;
+    secrets::remove_unused(name, |_| false, client).await;
     if args.volumes {
         warn_of_older_volumes(name, client).await?;
     }

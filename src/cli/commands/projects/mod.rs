@@ -1,13 +1,15 @@
 //! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
 //!
-//! `deploy.rs` checks a whole project with the steps of `step.rs`, and `operation.rs` has the leader deploy them.
+//! `check.rs` builds and plans a project with the steps of `step.rs`, and `deploy.rs` submits that plan to the leader.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
 mod backups;
+mod check;
 mod checkout;
 mod data;
 pub(crate) mod deploy;
 mod development;
+mod fallback;
 pub(crate) mod import;
 pub(crate) mod manage;
 mod operation;

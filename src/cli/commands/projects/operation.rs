@@ -1,7 +1,8 @@
 //! Submits a planned project to the leader, and shows the rollouts that it starts.
 
+use super::check::Checked;
 use super::step::{State, Step, rollout_of};
-use super::{data, manage, rollout};
+use super::{data, manage};
 use crate::client::operation::{self, Follower};
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy;
@@ -54,40 +55,21 @@ pub fn repeat_skipped(steps: &mut [Step], latest: &Operation, apps: &[v1::AppSta
             apps.iter().find(|status| manage::app_of(status) == name).and_then(|it| it.deployment.as_ref());
         let has_run =
             deployment.is_some_and(|it| it.finished_at_ms.is_none_or(|at| at >= latest.started_at_ms));
-        if latest.state != "done" && was_due && !has_run {
+        let was_skipped =
+            latest.targets.iter().any(|it| it.name == name && it.state == State::Skipped.name());
+        if (latest.state != "done" || was_skipped) && was_due && !has_run {
             step.expect_change("the last deploy ended before it ran");
         }
     }
 }
 
-/// Deploys the steps, and gives each its result.
+/// Follows the operation, and gives each step its result.
 pub async fn run(
-    project: &str,
+    started: Operation,
     steps: &mut [Step],
-    detaches: bool,
-    is_from_record: bool,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
-    if steps.iter().all(|step| step.state == State::Unchanged) {
-        return Ok(ExitCode::SUCCESS);
-    }
-    if steps.iter().any(|step| !step.app.data.is_empty())
-        && let Err(exit) = copy_data(steps, client, out).await
-    {
-        return Ok(exit);
-    }
-    let started = match submit(project, steps, detaches, is_from_record, client).await {
-        Ok(Some(started)) => started,
-        Ok(None) => return Ok(rollout::run(steps, detaches, client, out).await),
-        // The caller has stored the new record, and must take it back.
-        Err(error) if is_from_record => {
-            skip_pending(steps);
-            return Ok(failure::report(&error));
-        }
-        Err(error) => return Err(error),
-    };
-
     let mut follower = Follower::new(out, client, started).announced();
     let followed = tokio::select! {
         result = Box::pin(follow(&mut follower, steps, client, out)) => Some(result),
@@ -109,15 +91,26 @@ pub async fn run(
         return Ok(ExitCode::from(INTERRUPTED));
     }
     if steps.iter().any(|step| step.state == State::Failed) {
+        follower
+            .operation
+            .notes
+            .iter()
+            .filter(|note| note.starts_with("to undo"))
+            .for_each(|note| out.note(plain(note)));
         return Ok(ExitCode::FAILURE);
     }
     Ok(follower.check_done().map_or_else(|error| failure::report(&error.into()), |()| ExitCode::SUCCESS))
 }
 
 /// After a failure or Ctrl-C, no service is deployed.
-async fn copy_data(steps: &mut [Step], client: &Client, out: &Out) -> Result<(), ExitCode> {
+pub async fn copy_data(checked: &mut Checked, client: &Client, out: &Out) -> Result<(), ExitCode> {
+    let Checked { steps, secrets, .. } = checked;
+    if steps.iter().all(|step| step.app.data.is_empty()) {
+        return Ok(());
+    }
+
     let exit = tokio::select! {
-        result = Box::pin(data::fill_all(steps, client, out)) => match result {
+        result = Box::pin(data::fill_all(steps, &secrets.new, client, out)) => match result {
             Ok(()) => return Ok(()),
             Err(error) => failure::report(&error),
         },
@@ -127,29 +120,17 @@ async fn copy_data(steps: &mut [Step], client: &Client, out: &Out) -> Result<(),
     Err(exit)
 }
 
-fn skip_pending(steps: &mut [Step]) {
+pub fn skip_pending(steps: &mut [Step]) {
     for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
         step.state = State::Skipped;
     }
 }
 
 /// `None` if this process must take the steps, because the cluster cannot.
-async fn submit(
-    project: &str,
-    steps: &[Step],
-    detach: bool,
-    is_from_record: bool,
+pub async fn submit(
+    message: v1::ProjectRolloutRequest,
     client: &Client,
 ) -> anyhow::Result<Option<Operation>> {
-    let services = steps.iter().map(Step::to_wire).collect::<anyhow::Result<_>>()?;
-    let message = v1::ProjectRolloutRequest {
-        tenant: String::new(),
-        project: project.to_owned(),
-        services,
-        detach,
-        is_from_record,
-        deploy: None,
-    };
     operation::if_supported(ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await)
 }
 

@@ -1,14 +1,13 @@
-//! `nodectl project set` and `update`, and the part that a server's deploy has in keeping a project's record.
+//! `nodectl project set` and `update`, and the record in `project show`.
 
-use super::step::{State, Step};
-use super::{secrets, template};
+use super::step::Step;
+use super::template;
 use crate::client::{Client, request};
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{from_status, may_be_unsupported};
 use crate::output::{Out, OutputArguments, plain};
 use clap::Args;
-use nodectl_project::compose::template::{Record, Request};
-use nodectl_project::compose::{Secret, Source};
+use nodectl_project::compose::template::Request;
 use nodectl_project::label::label_from;
 use nodectl_proto::v1::{self, project_records_client::ProjectRecordsClient};
 use serde_json::{Value, json};
@@ -143,83 +142,6 @@ pub async fn refresh_images(stored: Option<&Request>, client: &Client, out: &Out
     }
 }
 
-/// Comes between the plan and the first change, so that a refused deploy leaves the record as it was.
-/// Returns the advice on undoing the update, if it made a backup.
-pub async fn begin(
-    stored: &Request,
-    steps: &[Step],
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<Option<String>> {
-    let needs_backup =
-        stored.backs_up_first || (stored.backs_up_for_new_image && steps.iter().any(Step::changes_image));
-    let undo_advice = if needs_backup { back_up(stored, client, out).await? } else { None };
-    if stored.previous.as_ref().is_some_and(|previous| *previous != stored.record) {
-        store(&stored.project, &stored.record, client).await?;
-    }
-    Ok(undo_advice)
-}
-
-async fn back_up(stored: &Request, client: &Client, out: &Out) -> anyhow::Result<Option<String>> {
-    let project = &stored.project;
-    out.note(format!("backing up {project} before the update"));
-    let message = v1::BackUpProjectRequest {
-        project: project.clone(),
-        no_stop: stored.is_backup_optional,
-        ..Default::default()
-    };
-    match super::backups::create(message, client, out).await {
-        Ok(id) => {
-            let program = match client.given_tenant() {
-                None | Some("default") => "nodectl".to_owned(),
-                Some(tenant) => format!("nodectl --tenant {tenant}"),
-            };
-            let advice =
-                format!("to undo the update with its data: {program} project restore {project} --id {id}");
-            out.note(&advice);
-            Ok(Some(advice))
-        }
-        Err(error) if stored.is_backup_optional => {
-            crate::confirm::warn(&[format!("the backup failed, so this update has none: {error:#}")]);
-            Ok(None)
-        }
-        Err(error) => {
-            Err(error
-                .context("the backup failed, so nothing was updated; `project update --no-backup` skips it"))
-        }
-    }
-}
-
-/// Stores the record of a deploy from files, and returns its secret's name. The deploy does not depend on it.
-pub async fn store_files(source: &Source, client: &Client) -> anyhow::Result<Option<String>> {
-    let record = Record::of_files(source, tempfile::tempdir()?.path());
-    let name = record.secret_name(&source.name);
-    let message = request(v1::SetSecretRequest {
-        tenant: String::new(),
-        name: name.clone(),
-        value: serde_json::to_vec(&record)?,
-        roll: Some(v1::RollRequest::default()),
-    });
-    let Err(status) = client.secrets().await?.set(message).await else { return Ok(Some(name)) };
-
-    // A token for single apps may set none of the tenant's secrets.
-    if !may_be_unsupported(&status) {
-        crate::confirm::warn(&[format!("could not store the project's record: {}", status.message())]);
-    }
-    Ok(None)
-}
-
-/// If the project still runs as before, the next change must not repeat the failed one.
-pub async fn handle_failure(stored: &Request, steps: &[Step], client: &Client) -> anyhow::Result<()> {
-    let is_as_before = steps.iter().any(|step| step.was_up)
-        && steps.iter().all(|step| matches!(step.state, State::Unchanged | State::Failed | State::Skipped));
-    match stored.previous.as_ref().filter(|_| is_as_before) {
-        Some(previous) => store(&stored.project, previous, client).await,
-        None => Ok(()),
-    }
-}
-
-async fn store(project: &str, record: &Record, client: &Client) -> anyhow::Result<()> {
-    let secret = Secret { name: record.secret_name(project), value: serde_json::to_vec(record)? };
-    secrets::set(&secret, false, client).await.map(drop)
+pub fn needs_backup(stored: &Request, steps: &[Step]) -> bool {
+    stored.backs_up_first || (stored.backs_up_for_new_image && steps.iter().any(Step::changes_image))
 }

@@ -42,17 +42,12 @@ pub async fn store(project: &Project, names: &BTreeSet<String>, client: &Client)
     Ok(())
 }
 
-/// Removes the project's secrets that neither a release nor one of `apps` uses, except `record`.
+/// Removes the project's secrets that no release uses and that are not kept.
 /// A failure is only a warning.
-pub async fn remove_unused(project: &str, apps: &[App], record: Option<&str>, client: &Client) {
-    let wanted = by_name(apps);
+pub async fn remove_unused(project: &str, is_kept: impl Fn(&str) -> bool, client: &Client) {
     let remove = async {
         for view in list(client).await? {
-            if is_secret_of(project, &view.name)
-                && record != Some(view.name.as_str())
-                && view.used_by.is_empty()
-                && !wanted.contains_key(view.name.as_str())
-            {
+            if is_secret_of(project, &view.name) && view.used_by.is_empty() && !is_kept(&view.name) {
                 let message = request(v1::RemoveSecretRequest { name: view.name, ..Default::default() });
                 client.secrets().await?.remove(message).await.map_err(from_status)?;
             }

@@ -2,7 +2,9 @@
 
 pub use nodectl_model::operation::project_rollout::State;
 
+use super::check::Input;
 use super::manage::app_of;
+use super::secrets::Changes;
 use crate::client::{Client, request, request_within};
 use crate::commands::deployments::apply::step::{Action, choose_action};
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
@@ -14,6 +16,7 @@ use crate::output::{Out, states};
 use nodectl_model::ids::AppName;
 use nodectl_model::operation::project_rollout::Service;
 use nodectl_project::compose::App;
+use nodectl_project::compose::template::Patch;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -29,19 +32,24 @@ pub struct Step {
     /// Its new instance runs, although it may not be ready.
     pub is_running: bool,
     is_stopped: bool,
+    /// The values of `project set` do not reach it.
+    is_unaffected: bool,
+    image_volumes: Vec<String>,
     request: DeployRequest,
     notes: Vec<String>,
 }
 
-/// Plans the steps as a whole. `new_secrets` do not exist yet, and are left out.
+/// Plans the steps as a whole. `new_secrets` do not exist yet, and are left out. The `removed` apps give up their routes and ports.
 pub async fn plan_all(
     steps: &mut [Step],
     new_secrets: &BTreeSet<String>,
+    removed: &[String],
     apps: &[v1::AppStatus],
     client: &Client,
 ) -> anyhow::Result<()> {
     let mut batch = Vec::new();
-    for step in &*steps {
+    for step in &mut *steps {
+        step.request.takes_routes_from = removed.to_vec();
         // Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
         batch
             .push(DeployRequest { force: true, ..step.request_for(&step.app.without_secrets(new_secrets))? });
@@ -56,11 +64,13 @@ pub async fn plan_all(
         step.plan = plan
             .cloned()
             .ok_or_else(|| Failure::new("the node is too old for projects").hint("upgrade it"))?;
+        step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);
         step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));
         step.is_stopped = status.and_then(|status| status.app.as_ref()).is_some_and(|app| app.stopped);
         step.action = match status.and_then(|status| status.app.as_ref()) {
+            Some(app) if !app.stopped && step.is_unaffected => Action::Keep,
             // As `docker compose up` does, this starts it.
             Some(app) if !app.stopped => choose_action(&step.plan, app, &step.request)?,
             _ => Action::Deploy,
@@ -87,15 +97,61 @@ pub async fn plan_all(
     Ok(())
 }
 
+pub fn has_served(app: &str, apps: &[v1::AppStatus]) -> bool {
+    apps.iter()
+        .any(|status| app_of(status) == app && status.app.as_ref().is_some_and(|it| it.serving.is_some()))
+}
+
 impl Step {
-    /// Builds or pulls the image, and uploads the files.
+    /// Builds or pulls the image, and uploads the files, unless the `patch` keeps both.
     pub async fn prepare(
-        mut app: App,
-        what: &SourceArguments,
-        base: &DeployRequest,
+        app: App,
+        patch: Option<&Patch>,
+        running: &[v1::AppStatus],
+        input: Input<'_>,
         client: &Client,
         out: &Out,
     ) -> anyhow::Result<Self> {
+        let mut step = Self {
+            app,
+            plan: PlanReply::default(),
+            action: Action::Deploy,
+            state: State::Pending,
+            was_up: false,
+            is_running: false,
+            is_stopped: false,
+            is_unaffected: patch.is_some_and(Patch::is_empty),
+            image_volumes: Vec::new(),
+            request: input.base.clone(),
+            notes: Vec::new(),
+        };
+        if patch.is_none_or(|patch| patch.takes_image || patch.takes_files) {
+            step.build(input, client, out).await?;
+        } else if step.app.image().is_none() {
+            let status = running.iter().find(|status| app_of(status) == step.app.name);
+            step.request.image_override =
+                status.and_then(|it| it.release.as_ref()).map(|it| it.image_digest.clone());
+        }
+        if patch.is_none_or(|patch| patch.takes_image) {
+            let image =
+                step.request.image_override.as_deref().or(step.app.image()).unwrap_or_default().to_owned();
+            step.image_volumes = image_volumes(image, client).await?;
+            step.app.keep_image_volumes(step.image_volumes.iter().map(String::as_str));
+        }
+
+        step.request.patch = patch.map(|patch| v1::ManifestPatch {
+            baselines: patch.baselines.clone(),
+            secrets: patch.secrets.iter().cloned().collect(),
+            takes_image: patch.takes_image,
+            takes_files: patch.takes_files,
+            keeps_stopped: input.stored.is_some_and(|stored| stored.keeps_stopped),
+        });
+        Ok(step)
+    }
+
+    async fn build(&mut self, input: Input<'_>, client: &Client, out: &Out) -> anyhow::Result<()> {
+        let Input { what, base, .. } = input;
+        let app = &self.app;
         let mut args = SourceArguments {
             reset_scale: what.reset_scale,
             discard_edits: what.discard_edits,
@@ -116,30 +172,72 @@ impl Step {
             args.build.dockerfile = Some(file.path().to_owned());
         }
 
-        let mut notes = Vec::new();
-        let request = request_of_manifest(&args, source_of(&app)?, app.dir.clone(), client, out, &mut notes);
-        let request = DeployRequest {
+        let request =
+            request_of_manifest(&args, source_of(app)?, app.dir.clone(), client, out, &mut self.notes)
+                .await?;
+        self.request = DeployRequest {
             force: base.force,
             values: base.values,
             keeps_digest: base.keeps_digest,
-            ..request.await?
+            ..request
         };
+        Ok(())
+    }
 
-        let image = request.image_override.as_deref().or(app.image()).unwrap_or_default().to_owned();
-        let paths = image_volumes(image, client).await?;
-        app.keep_image_volumes(paths.iter().map(String::as_str));
+    /// Switches to `plain`, the app with unencrypted passwords, if that is what runs. Encryption alone must neither
+    /// restart a database nor repeat an import.
+    pub async fn keep_if_unchanged(
+        &mut self,
+        mut plain: App,
+        secrets: &Changes,
+        apps: &[v1::AppStatus],
+        client: &Client,
+    ) -> anyhow::Result<()> {
+        let has_new_value =
+            |app: &App| app.secrets.iter().any(|secret| secrets.changed.contains(&secret.name));
+        if !has_new_value(&self.app) || has_new_value(&plain) || !has_served(&plain.name, apps) {
+            return Ok(());
+        }
 
-        Ok(Self {
-            app,
-            plan: PlanReply::default(),
-            action: Action::Deploy,
-            state: State::Pending,
-            was_up: false,
-            is_running: false,
-            is_stopped: false,
-            request,
-            notes,
-        })
+        plain.data.clone_from(&self.app.data);
+        plain.keep_image_volumes(self.image_volumes.iter().map(String::as_str));
+        let message = DeployRequest { force: true, ..self.request_for(&plain)? };
+        let plan = match client.apps().await?.plan(request_within(message, DEPLOY_WITHIN)).await {
+            // It has changed, and may need the other services to change too.
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::FailedPrecondition | Code::InvalidArgument | Code::NotFound
+                ) =>
+            {
+                return Ok(());
+            }
+            reply => reply.map_err(from_status)?.into_inner(),
+        };
+        if plan.reused && plan.compared_with == Some(plan.release) {
+            self.notes.push(format!("{} keeps its passwords unencrypted until its next change", plain.name));
+            self.app = plain;
+        }
+        Ok(())
+    }
+
+    /// Adds the secrets that the deploy stores, which the server's plan does not know.
+    pub fn expect_secrets(&mut self, secrets: &Changes) {
+        let mut names: Vec<String> = self.app.secrets.iter().map(|secret| secret.name.clone()).collect();
+        names.retain(|name| secrets.changed.contains(name));
+        for name in names {
+            self.expect_change("it gets a new secret value");
+            self.plan.differences.push(v1::PlanDifference {
+                key: format!("secret.{name}"),
+                before: (!secrets.new.contains(&name)).then(|| "…".to_owned()),
+                after: Some("…".to_owned()),
+                ..Default::default()
+            });
+        }
+    }
+
+    pub fn is_patch(&self) -> bool {
+        self.request.patch.is_some()
     }
 
     /// The digest of its image, if that was built.
@@ -161,11 +259,21 @@ impl Step {
         (self.action, self.state) = (Action::Deploy, State::Pending);
     }
 
-    /// Leaves a stopped app alone, since a deploy would start it.
+    /// Leaves a stopped app alone, since a deploy would start it. A patch does not.
     pub fn skip_if_stopped(&mut self, project: &str) {
-        if self.is_stopped {
-            self.action = Action::Keep;
-            self.state = State::Unchanged;
+        if !self.is_stopped {
+            return;
+        }
+        if self.is_patch() && !self.is_unaffected {
+            self.notes
+                .push(format!("{} is stopped, and has the new values when you start it", self.app.name));
+            return;
+        }
+
+        self.action = Action::Keep;
+        self.state = State::Unchanged;
+        self.notes.clear();
+        if !self.is_patch() {
             self.notes = vec![format!(
                 "warning: {} is stopped and keeps its values: run `nodectl project set {project}` after you start it",
                 self.app.name
@@ -177,6 +285,12 @@ impl Step {
     pub fn show(&self, out: &Out, with_new_keys: bool) -> anyhow::Result<()> {
         let warnings = self.plan.notes.iter().filter(|note| note.starts_with("warning:"));
         let notes: Vec<String> = self.notes.iter().chain(warnings).cloned().collect();
+        if let Some(release) =
+            self.plan.compared_with.filter(|_| self.is_unaffected && self.action == Action::Keep)
+        {
+            let kept = PlanReply { release, reused: true, differences: Vec::new(), ..self.plan.clone() };
+            return deploy_plan::show(out, &kept, &notes);
+        }
         if with_new_keys || self.plan.compared_with.is_some() || out.is_json() {
             return deploy_plan::show(out, &self.plan, &notes);
         }

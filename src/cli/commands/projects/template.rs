@@ -86,9 +86,9 @@ pub struct TemplateOptions {
     /// Open a port of the template, as PUBLIC:PORT (repeatable)
     #[arg(long, value_name = "PORT", requires = "template", help_heading = super::HEADING)]
     publish: Vec<String>,
-    /// Do not back up the template's project before an update
-    #[arg(long, requires = "template", help_heading = super::HEADING)]
-    no_backup: bool,
+    /// Do not back up the project before an update
+    #[arg(long, conflicts_with = "image", help_heading = super::HEADING)]
+    pub(super) no_backup: bool,
 }
 
 pub async fn run(verb: TemplateVerb, client: Client) -> anyhow::Result<()> {

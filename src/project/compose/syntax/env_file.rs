@@ -25,7 +25,7 @@ pub fn parse(
             let (name, has_value) = take_name(&mut rest).map_err(at_line)?;
             let lookup = |name: &str| outer(name).or_else(|| variables.get(name).cloned());
             let value = match has_value {
-                true => take_value(&mut rest, &lookup, interpolator).map(Some),
+                true => take_value(name, &mut rest, &lookup, interpolator).map(Some),
                 false => interpolator.value(name, outer),
             };
             let value = value.map_err(|problem| at_line(format!("{name}: {problem}")))?;
@@ -76,6 +76,7 @@ fn take_name<'a>(rest: &mut &'a str) -> Result<(&'a str, bool), String> {
 }
 
 fn take_value(
+    name: &str,
     rest: &mut &str,
     lookup: Lookup<'_>,
     interpolator: &mut Interpolator,
@@ -83,7 +84,9 @@ fn take_value(
     let start = *rest;
     let Some(quote) = start.chars().next().filter(|c| matches!(c, '"' | '\'')) else {
         let line = take_line(rest);
-        return interpolator.expand(line.split(" #").next().unwrap_or(line).trim_end(), lookup);
+        let expression = line.split(" #").next().unwrap_or(line).trim_end();
+        interpolator.define(name, expression);
+        return interpolator.expand(expression, lookup);
     };
 
     let (mut value, mut characters) = (String::new(), start[1..].chars());
@@ -97,7 +100,11 @@ fn take_value(
     }
     *rest = characters.as_str();
 
-    if quote == '"' { interpolator.expand(&value, lookup) } else { Ok(value) }
+    if quote != '"' {
+        return Ok(value);
+    }
+    interpolator.define(name, &value);
+    interpolator.expand(&value, lookup)
 }
 
 fn push_escape(value: &mut String, escaped: char, quote: char) {

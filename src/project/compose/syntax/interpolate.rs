@@ -1,5 +1,6 @@
 //! Compose's variable syntax: `$NAME`, `${NAME}`, the operators `-`, `?` and `+`, and `$$`.
 
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 const NESTING_MAX: usize = 16;
@@ -13,7 +14,22 @@ pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub struct Interpolator {
     /// Variables that were used without a value or a default.
     pub unset: BTreeSet<String>,
+    /// The lines of env files that have referred to other variables, in order.
+    pub formulas: Vec<Formula>,
     expanded_bytes: usize,
+}
+
+/// A variable whose value is derived from others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Formula {
+    pub name: String,
+    pub expression: String,
+}
+
+impl Formula {
+    pub fn inputs(&self) -> Vec<String> {
+        references(&self.expression).into_iter().map(|it| it.name).collect()
+    }
 }
 
 /// A use of a variable.
@@ -45,6 +61,13 @@ pub fn references(text: &str) -> Vec<Reference> {
 }
 
 impl Interpolator {
+    /// Notes that `expression` is the value of `name`.
+    pub fn define(&mut self, name: &str, expression: &str) {
+        if expression.contains('$') {
+            self.formulas.push(Formula { name: name.to_owned(), expression: expression.to_owned() });
+        }
+    }
+
     pub fn expand(&mut self, mut text: &str, lookup: Lookup<'_>) -> Result<String, String> {
         let mut expanded = String::new();
         while let Some((before, after)) = text.split_once('$') {

@@ -3,14 +3,12 @@
 //! It reads the result and not the conversion's reports, so it also finds a place that the conversion overlooks.
 
 use super::Instance;
+use crate::compose::passwords::PASSWORD_BYTES_MIN;
 use crate::compose::yaml::{entries, items};
 use crate::compose::{App, Project};
 use crate::source::normalize;
 use serde_json::Value;
 use std::path::Path;
-
-/// A shorter value, such as that of `USE_TOKEN=true`, occurs in other text by chance.
-const PASSWORD_BYTES_MIN: usize = 6;
 
 impl Instance {
     /// A warning for each manifest key and uploaded file of `project` that has a password. None shows the value.

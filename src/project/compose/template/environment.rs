@@ -1,30 +1,24 @@
 //! Records how a project's values reach the environment of its services, so that a value can change without the
 //! project's files.
 
-use super::{parse_raw, references_in};
+use super::{Record, formulas, parse_raw, references_in};
 use crate::compose::canonical::to_mapping;
-use crate::compose::interpolate::{Interpolator, references};
-use crate::compose::yaml::{entries, entries_mut, items, take};
+use crate::compose::interpolate::{Formula, Interpolator, references};
+use crate::compose::yaml::{entries, entries_mut, take};
 use crate::compose::{Error, Source};
 use crate::dotenv::{self, Variables};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Environment {
     bindings: Vec<Binding>,
     /// The values that are also used elsewhere, such as in a build, with one such place.
     fixed: BTreeMap<String, String>,
-}
-
-/// The new value of a service's variable.
-pub struct Assignment {
-    pub service: String,
-    pub variable: String,
-    /// `None` unsets it.
-    pub value: Option<String>,
-    pub has_password: bool,
+    /// The passwords that `bindings` have as literal text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) passwords: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -38,6 +32,25 @@ struct Binding {
 /// The texts in the files, by service and variable.
 type Expressions = BTreeMap<(String, String), Option<String>>;
 
+impl Record {
+    /// # Errors
+    /// The record lacks the project's text, and the value needs more than the services' variables, or reaches none.
+    pub fn check_can_set(&self, name: &str) -> Result<(), Error> {
+        let Some(environment) = &self.environment else { return Ok(()) };
+        if let Some(place) = environment.fixed.get(name) {
+            return Err(Error(format!(
+                "{name} is used in {place}: change it in the project's files, and deploy them"
+            )));
+        }
+        if !formulas::with_inputs(environment.inputs(), &self.formulas).contains(name) {
+            return Err(Error(format!(
+                "no service uses ${{{name}}}: `nodectl config set` sets a variable of one app"
+            )));
+        }
+        Ok(())
+    }
+}
+
 impl Environment {
     /// `None` if the files cannot be read again, or use `include` or `extends`.
     pub(super) fn read(source: &Source) -> Option<Self> {
@@ -45,18 +58,22 @@ impl Environment {
         let mut expressions = environment.read_files(source)?;
         environment.find_indirect_uses(source);
 
-        for (service, definition) in source.services() {
-            for (variable, value) in entries(&definition["environment"]) {
-                // One without an expression may be from `env_file: .env`.
-                let expression = expressions.remove(&(service.to_owned(), variable.to_owned())).flatten();
-                let binding =
-                    Binding { service: service.to_owned(), variable: variable.to_owned(), expression };
-                let is_exact =
-                    binding.evaluate(&source.variables).is_ok_and(|it| it.as_deref() == value.as_str());
-                if is_exact && !binding.inputs().is_empty() {
-                    environment.bindings.push(binding);
-                }
+        for (service, _) in source.services() {
+            environment.bind(source, service, &mut expressions);
+        }
+
+        let repeatable: BTreeSet<String> =
+            formulas::repeatable(source).into_iter().map(|it| it.name).collect();
+        for formula in source.formulas.iter().rev() {
+            if environment.fixed.contains_key(&formula.name) || !repeatable.contains(&formula.name) {
+                environment.fix_inputs(formula);
             }
+        }
+
+        for text in environment.bindings.iter().filter_map(|binding| binding.expression.as_ref()) {
+            environment
+                .passwords
+                .extend(source.secret_values.iter().filter(|it| text.contains(it.as_str())).cloned());
         }
         Some(environment)
     }
@@ -66,36 +83,48 @@ impl Environment {
         self.bindings.iter().flat_map(Binding::inputs).collect()
     }
 
-    /// Evaluates the variables that depend on one of `changed`. `values` has all of the project's new values.
-    pub fn assignments(&self, changed: &[String], values: &Variables) -> Result<Vec<Assignment>, Error> {
-        let inputs = self.inputs();
-        for name in changed {
-            if let Some(place) = self.fixed.get(name) {
-                return Err(Error(format!(
-                    "{name} is used in {place}: change it in the project's files, and deploy them"
-                )));
+    /// A Compose file with only these variables, for the patches of the services that `images` lists in lower case.
+    pub fn to_compose(&self, images: &BTreeMap<String, String>) -> String {
+        let mut services = json!({});
+        for Binding { service, variable, expression } in &self.bindings {
+            if let Some(image) = images.get(&service.to_lowercase()) {
+                services[service]["image"] = json!(image);
+                services[service]["environment"][variable] = json!(expression);
             }
-            if !inputs.contains(name) {
-                return Err(Error(format!(
-                    "no service uses ${{{name}}}: `nodectl config set` sets a variable of one app"
-                )));
+        }
+        json!({ "services": services }).to_string().replace('\u{a0}', "\\u00a0")
+    }
+
+    /// Finds the expression that gives each variable of the service its value.
+    fn bind(&mut self, source: &Source, service: &str, expressions: &mut Expressions) {
+        let of_files = source.service_formulas.get(service).map(Vec::as_slice).unwrap_or_default();
+        let mut is_complete = true;
+        for (variable, value) in entries(&source.service(service)["environment"]) {
+            let written = expressions.remove(&(service.to_owned(), variable.to_owned()));
+            let formula = of_files.iter().rfind(|it| it.name == variable && written.is_none());
+            // A line of `env_file: .env` is the project's value of the same name.
+            let own = formula.filter(|it| !source.formulas.contains(it));
+            let expression = written.flatten().or_else(|| own.map(|it| it.expression.clone()));
+
+            let binding = Binding { service: service.to_owned(), variable: variable.to_owned(), expression };
+            let is_exact =
+                binding.evaluate(&source.variables).is_ok_and(|it| it.as_deref() == value.as_str());
+            is_complete &= is_exact || formula.is_none();
+            if is_exact && !binding.inputs().is_empty() {
+                self.bindings.push(binding);
             }
         }
 
-        let mut passwords = Source::default();
-        passwords.hide_passwords(values);
-        let mut assignments = Vec::new();
-        for binding in self.bindings.iter().filter(|it| it.inputs().iter().any(|name| changed.contains(name)))
-        {
-            let value = binding.evaluate(values)?;
-            assignments.push(Assignment {
-                service: binding.service.clone(),
-                variable: binding.variable.clone(),
-                has_password: value.as_deref().is_some_and(|text| passwords.has_secret(text)),
-                value,
-            });
+        // A line builds on another variable of the service, and would miss a change.
+        if !is_complete {
+            of_files.iter().for_each(|formula| self.fix_inputs(formula));
         }
-        Ok(assignments)
+    }
+
+    fn fix_inputs(&mut self, formula: &Formula) {
+        for name in formula.inputs().into_iter().filter(|name| *name != formula.name) {
+            self.fixed.entry(name).or_insert_with(|| format!("the line {} of an env file", formula.name));
+        }
     }
 
     fn read_files(&mut self, source: &Source) -> Option<Expressions> {
@@ -132,29 +161,17 @@ impl Environment {
         Some(expressions)
     }
 
-    /// Finds the values that are used by name alone, or inside an env file.
+    /// Finds the values that are used by name alone.
     fn find_indirect_uses(&mut self, source: &Source) {
         for section in ["secrets", "configs"] {
             let names = entries(&source.document[section]).filter_map(|(_, it)| it["environment"].as_str());
             self.fixed.extend(names.map(|name| (name.to_owned(), section.to_owned())));
         }
 
-        let mut files = BTreeSet::from([source.dir.join(".env")]);
         for (service, definition) in source.services() {
             for (name, _) in entries(&definition["build"]["args"]) {
                 self.fixed.insert(name.to_owned(), format!("services.{service}.build"));
             }
-            files.extend(
-                items(&definition["env_file"]).iter().filter_map(|it| it["path"].as_str()).map(PathBuf::from),
-            );
-        }
-
-        files.retain(|file| {
-            source.root.as_deref().is_none_or(|root| crate::compose::confine::check(root, file).is_ok())
-        });
-        for text in files.iter().filter(|file| file.is_file()).filter_map(|file| dotenv::read_text(file).ok())
-        {
-            self.fixed.extend(references(&text).into_iter().map(|it| (it.name, "an env file".to_owned())));
         }
     }
 }

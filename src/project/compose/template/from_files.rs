@@ -28,7 +28,12 @@ impl Record {
     /// It has the text only if that and the values alone give the same project. `scratch` is an empty directory.
     pub fn of_files(source: &Source, scratch: &Path) -> Self {
         let origin = if source.root.is_some() { Origin::Commit } else { Origin::Directory };
-        let bare = Self { origin, ..Self::default() };
+        let bare = Self {
+            origin,
+            encrypts_passwords: source.unencrypted.is_some(),
+            services: source.services().map(|(name, _)| name.to_lowercase()).collect(),
+            ..Self::default()
+        };
         with_text(bare.clone(), source, scratch)
             .or_else(|| with_environment(bare.clone(), source))
             .unwrap_or(bare)
@@ -50,11 +55,9 @@ fn with_text(mut record: Record, source: &Source, scratch: &Path) -> Option<Reco
     }
 
     record.compose = dotenv::read_text(file).ok()?;
-    for reference in references_in(&parse_raw(&record.compose).ok()?) {
-        if let Some(value) = source.variables.get(&reference.name).filter(|value| !value.is_empty()) {
-            record.variables.insert(reference.name, value.clone());
-        }
-    }
+    let references = references_in(&parse_raw(&record.compose).ok()?);
+    record.store_values(source, references.into_iter().map(|it| it.name).collect());
+    record.variables.retain(|_, value| !value.is_empty());
 
     let mut request = Request { project: source.name.clone(), record, ..Request::default() };
     request.template.compose.clone_from(&request.record.compose);
@@ -65,9 +68,7 @@ fn with_text(mut record: Record, source: &Source, scratch: &Path) -> Option<Reco
 
 fn with_environment(mut record: Record, source: &Source) -> Option<Record> {
     let environment = Environment::read(source)?;
-    let inputs = environment.inputs();
-    record.variables.clone_from(&source.variables);
-    record.variables.retain(|name, _| inputs.contains(name));
+    record.store_values(source, environment.inputs());
     record.environment = Some(environment);
 
     let fits = serde_json::to_vec(&record).ok()?.len() <= VALUE_BYTES_MAX;
@@ -104,17 +105,14 @@ mod tests {
     }
 
     #[test]
-    fn value_of_a_built_project_changes_only_the_variables_that_use_it() {
-        let mut record = record_of(
+    fn value_of_a_built_project_can_change_only_if_just_variables_use_it() {
+        let record = record_of(
             "services: { web: { build: { args: [TAG] }, environment: ['PAGE=$TITLE ${YEAR:-1}', A=$TITLE, B=$TAG] } }",
         );
         assert_eq!(Vec::from_iter(record.variables.keys()), ["TITLE"]);
-        record.variables.insert("YEAR".into(), "2".into());
-        let environment = record.environment.take().unwrap();
-        let set = |name: &str| environment.assignments(&[name.to_owned()], &record.variables);
+        let set = |name: &str| record.check_can_set(name);
 
-        let changed: Vec<_> = set("YEAR").unwrap().into_iter().map(|it| (it.variable, it.value)).collect();
-        assert_eq!(changed, [("PAGE".to_owned(), Some("Notes 2".to_owned()))]);
+        set("YEAR").unwrap();
         assert!(set("TAG").is_err_and(|error| error.to_string().contains("services.web.build")));
         assert!(set("TYPO").is_err_and(|error| error.to_string().contains("no service uses ${TYPO}")));
     }

@@ -12,21 +12,24 @@ mod catalog;
 mod coolify;
 mod dokploy;
 mod environment;
+mod formulas;
 mod from_files;
 mod generate;
 mod hosts;
 mod passwords;
+mod patch;
 mod ports;
 mod restrict;
 
 pub use catalog::Catalog;
-pub use environment::{Assignment, Environment};
+pub use environment::Environment;
 pub use from_files::{Origin, files_record_name};
 pub use hosts::{Ingress, host_of};
+pub use patch::{GivenValues, Patch};
 pub use ports::Port;
 
 use super::Outcome::{Changed, Refused};
-use super::interpolate::{Reference, references};
+use super::interpolate::{Formula, Reference, references};
 use super::merge::remove_marks;
 use super::order::is_awaited;
 use super::yaml::{self, items};
@@ -94,6 +97,15 @@ pub struct Record {
     /// The Compose text is that of another project, which keeps its hosts and public ports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
+    /// The lines of `.env` that derive further values from `variables`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub formulas: Vec<Formula>,
+    /// See [`Source::encrypt_passwords`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypts_passwords: bool,
+    /// The services in the files, in lower case. A push removes those that its commit lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
 }
 
 /// Everything that decides a project.
@@ -107,8 +119,14 @@ pub struct Request {
     pub apps: BTreeMap<String, String>,
     /// The TLS mode of each host that they have.
     pub tls: BTreeMap<String, String>,
-    /// The stored record. If there is one, the deploy replaces it with `record` once its plan is accepted.
+    /// The stored record. If there is one, the deploy replaces it with `record`.
     pub previous: Option<Record>,
+    /// The log index at which that was read.
+    #[serde(default)]
+    pub read_at_index: u64,
+    /// Set if the deploy applies only the effects of these values.
+    #[serde(default)]
+    pub given: Option<GivenValues>,
     pub backs_up_first: bool,
     /// It also backs up first if its plan gives a service another image.
     #[serde(default)]
@@ -235,7 +253,7 @@ impl Request {
         }
 
         source.secret_values = generator.secrets;
-        // A deploy from a directory hides none, so doing it here would restart services that have not changed.
+        // A deploy from a directory has only the rule of `encrypt_passwords`, and both must give the same releases.
         if self.record.origin != Origin::Directory {
             source.hide_passwords(&self.record.variables);
         }
@@ -256,6 +274,12 @@ impl Request {
         }
 
         self.override_environment(&mut source);
+        if let Some(environment) = &self.record.environment {
+            source.secret_values.extend(environment.passwords.iter().cloned());
+        }
+        if self.record.encrypts_passwords || self.record.environment.is_some() {
+            source.encrypt_passwords();
+        }
         Ok(Instance { source, inputs, urls, ports, generated: generator.kept, files: contents })
     }
 
@@ -278,7 +302,7 @@ impl Request {
             _ if self.record.template.is_empty() => Ok(Draft {
                 references: references_in(&parse_raw(compose)?),
                 compose: compose.to_owned(),
-                variables: given.clone(),
+                variables: self.record.values().map_err(|error| error.0)?,
                 ..Draft::default()
             }),
             Some(settings) => dokploy::read(compose, settings, given, generator),

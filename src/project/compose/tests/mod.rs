@@ -4,6 +4,7 @@ mod loading;
 mod mounts;
 mod services;
 mod templates;
+mod values;
 
 use super::*;
 use nodectl_model::app::{AppSpec, ProcessSpec};

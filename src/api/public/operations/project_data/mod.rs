@@ -9,6 +9,7 @@ mod prepare;
 pub(super) mod scheduled;
 
 pub(super) use effects::perform;
+pub(super) use order::latest_rollout;
 
 use super::start::check_size;
 use crate::public::projects::record::{self, project_key};
@@ -97,7 +98,18 @@ impl v1::project_backups_server::ProjectBackups for Api {
         }
         let swap = Box::pin(prepare::swap(self, &state, &target, &plan.backup, targets, &request)).await?;
         plan.swap = (state.feature_level >= LEVEL_6).then_some(swap);
-        self.start_project_operation(&target, plan, &content).await
+
+        let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
+        let started = self.start_project_operation(&target, plan, &content).await?;
+        let detail = format!("project {name} operation {}", started.get_ref().id);
+        for app in apps {
+            self.audit.record_for_app(
+                "ProjectBackups/Restore",
+                &AppKey { tenant: target.tenant.clone(), app },
+                &detail,
+            );
+        }
+        Ok(started)
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) fn declared(
     dependencies
 }
 
-pub(super) fn latest_rollout(state: &ClusterState, project: &AppKey) -> Vec<project_rollout::Service> {
+pub(crate) fn latest_rollout(state: &ClusterState, project: &AppKey) -> Vec<project_rollout::Service> {
     for operation in state.operations() {
         if let Plan::ProjectRollout(plan) = operation.plan
             && operation.tenant.as_ref() == Some(&project.tenant)

@@ -78,7 +78,10 @@ impl Api {
         waiting: &[Entry],
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
         let givers = entry.givers.iter().filter(|giver| waiting.iter().any(|other| other.key == **giver));
-        let takes_routes_from: Vec<String> = givers.map(|giver| giver.app.to_string()).collect();
+        let takes_routes_from: Vec<String> = givers
+            .map(|giver| giver.app.to_string())
+            .chain(entry.request.takes_routes_from.clone())
+            .collect();
         let request =
             v1::DeployRequest { takes_routes_from: takes_routes_from.clone(), ..entry.request.clone() };
 
@@ -125,7 +128,9 @@ fn find_givers(state: &ClusterState, entries: &mut [Entry]) {
         let givers = entries.iter().filter(|giver| {
             !is_stopped(taker)
                 && !is_stopped(giver)
-                && state.is_route_handover((&giver.key, &giver.spec), (&taker.key, &taker.spec))
+                && (state.is_route_handover((&giver.key, &giver.spec), (&taker.key, &taker.spec))
+                    || (giver.key.tenant == taker.key.tenant
+                        && state.is_port_handover((&giver.key, &giver.spec), &taker.spec)))
         });
         let givers = givers.map(|giver| giver.key.clone()).collect();
         entries[index].givers = givers;

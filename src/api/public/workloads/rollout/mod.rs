@@ -3,5 +3,6 @@
 pub(super) mod batch;
 pub(super) mod deploy_source;
 pub(super) mod identical;
+pub(super) mod patch;
 pub(super) mod site_rollback;
 pub(super) mod superseded;

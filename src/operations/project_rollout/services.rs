@@ -1,41 +1,31 @@
 //! Deploys the services of a project, in the order that `model::operation::project_rollout` decides.
 
+use super::{Effect, precedence};
 use crate::Error;
 use crate::attempt::{Attempt, Progress, waiting};
-use crate::kinds::{Declaration, LONG_TIMEOUT, Undo};
 use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, DeploymentId};
 use nodectl_model::operation::project_rollout::{
     HEAD_START, ProjectRollout, Service, State, may_need_others, next_to_start,
 };
-use nodectl_model::operation::{Plan, Rollout, Step};
+use nodectl_model::operation::{Plan, Rollout};
 use std::sync::Arc;
 
-pub(crate) const STEPS: &[Declaration] = &[(Step::DeployServices, Undo::Nothing, LONG_TIMEOUT)];
-
-pub enum Effect {
-    /// `Number`: the deployment's id. Deploys the service at this position in the plan.
-    Deploy { index: usize },
-}
-
-pub(crate) fn steps(_: &ProjectRollout) -> Vec<Step> {
-    vec![Step::DeployServices]
-}
-
 /// After a failure, the rollouts that have started finish, and no other starts.
-pub(crate) fn next(attempt: &mut Attempt, mut plan: ProjectRollout, _: Step) -> Result<Progress, Error> {
+pub(super) fn next(attempt: &mut Attempt, mut plan: ProjectRollout) -> Result<Progress, Error> {
     for service in plan.services.iter_mut().filter(|service| service.state == State::Started) {
         observe(attempt, service);
     }
     attempt.operation.plan = Plan::ProjectRollout(plan.clone());
 
-    while let Some(index) = next_to_start(&plan.services) {
+    if let Some(index) = next_to_start(&plan.services) {
         if attempt.state.cancellation_of(&attempt.operation).is_some() {
             return waiting("");
         }
         start(attempt, &mut plan, index)?;
-        attempt.save_plan(Plan::ProjectRollout(plan.clone()))?;
+        attempt.save_plan(Plan::ProjectRollout(plan))?;
+        return Ok(Progress::Continue);
     }
 
     let apps_in = |states: &[State]| {
@@ -92,7 +82,7 @@ fn observe(attempt: &Attempt, service: &mut Service) {
 
 /// Starts a service's rollout, or finds the one that an earlier leader or deploy has started.
 fn start(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> Result<(), Error> {
-    if skip_if_overridden(attempt, &mut plan.services[index]) {
+    if skip_if_overridden(attempt, plan, index) {
         return Ok(());
     }
 
@@ -102,12 +92,12 @@ fn start(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> Resu
     attempt.save_plan(Plan::ProjectRollout(plan.clone()))?;
 
     if find_deployment(attempt, &key, first).is_none() {
-        match attempt.query::<u64>(crate::Effect::Rollout(Effect::Deploy { index })) {
+        match attempt.query::<u64>(Effect::Deploy { index }) {
             Ok(deployment) => first = deployment,
             Err(error) => {
                 // After a change of leader, the next one finds out whether the deploy took effect.
                 attempt.refresh()?;
-                if !skip_if_overridden(attempt, &mut plan.services[index]) {
+                if !skip_if_overridden(attempt, plan, index) {
                     plan.services[index].refuse(&error.to_string());
                 }
                 return Ok(());
@@ -137,9 +127,14 @@ fn start(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> Resu
 }
 
 /// Leaves out a service that a later command has deployed, stopped or removed. Returns whether it did.
-fn skip_if_overridden(attempt: &mut Attempt, service: &mut Service) -> bool {
+fn skip_if_overridden(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> bool {
     const CAUSE: &str = "it was deployed, stopped or removed after this deploy began";
-    if !attempt.state.is_overridden(&attempt.operation, &attempt.operation.app_key(&service.app)) {
+    let service = &mut plan.services[index];
+    let key = attempt.operation.app_key(&service.app);
+    // After `first_deployment` is set, a new deployment may be its own.
+    let has_changed = service.first_deployment.is_none()
+        && plan.deploy.as_ref().is_some_and(|deploy| precedence::has_changed(&attempt.state, deploy, &key));
+    if !has_changed && !attempt.state.is_overridden(&attempt.operation, &key) {
         return false;
     }
 
