@@ -1,5 +1,6 @@
 //! Holds this version to the interfaces and the stored data of each released version.
 
+mod addresses;
 mod data;
 mod interfaces;
 mod upgrades;

@@ -1,6 +1,7 @@
 //! Operating a cluster on separate hosts: accidents, status, networks and backups.
 
 mod accidents;
+pub mod addresses;
 mod database_identity;
 mod interruptions;
 mod joins;

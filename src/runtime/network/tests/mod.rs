@@ -11,6 +11,7 @@ mod neighbours;
 mod outside;
 mod reach;
 mod space;
+mod subnets;
 mod udp;
 
 use std::io::{self, Read, Write};

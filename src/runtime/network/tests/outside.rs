@@ -26,7 +26,7 @@ fn a_container_sees_the_client_that_the_proxy_names() {
     }
 }
 
-fn add_addresses(space: &Space, link: &'static str, addresses: &'static [&str]) {
+pub(super) fn add_addresses(space: &Space, link: &'static str, addresses: &'static [&str]) {
     space.run(move || {
         let mut socket = netlink::Socket::route().unwrap();
         let index = links::index_of(&mut socket, link).unwrap().unwrap();
