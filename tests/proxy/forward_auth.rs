@@ -14,7 +14,7 @@ const ROUTES: &str = "{host='a', forward_auth='http://auth.internal/check?group=
     {host='foreign', forward_auth='http://auth.other.tenant.internal'}";
 
 /// Approves the cookie `session=ann`. Any other request gets a redirect whose body is that request's head.
-async fn authenticator() -> SocketAddr {
+pub async fn authenticator() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

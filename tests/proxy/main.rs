@@ -17,6 +17,7 @@ mod interop;
 mod lifecycle;
 mod limits;
 mod mesh;
+mod outside;
 mod parking;
 mod remote;
 mod retries;

@@ -6,5 +6,6 @@ mod dns;
 pub(super) mod https;
 mod names;
 mod on_demand;
+mod outside;
 mod paths;
 mod routing;

@@ -107,3 +107,23 @@ fn rehearsal_has_only_the_failures_of_services_that_it_uses() {
     let conditions = cluster.conditions();
     assert_eq!((conditions.len(), conditions[0].as_str()), (2, "users cannot sign in: down"));
 }
+
+#[test]
+fn unhealthy_server_of_a_declared_service_raises_an_alert() {
+    use nodectl_model::outside::{Declaration, status_key};
+
+    let mut cluster = Cluster::new();
+    cluster.world.state.feature_level = nodectl_model::cluster::features::LEVEL_6;
+    let declaration = Declaration { addresses: vec!["old.test".into()], ..Declaration::default() };
+    let found = declaration.parse_addresses().unwrap()[0].servers(vec!["192.0.2.7".parse().unwrap()]);
+    for change in cluster.world.state.plan_declare_service(&key("old"), declaration, found).unwrap() {
+        cluster.set(change);
+    }
+
+    let mut status = cluster.world.state.outside_status(&key("old"));
+    for (error, verb) in [(Some("refused".to_owned()), "firing"), (None, "resolved")] {
+        status.servers[0].error = error;
+        cluster.set(SettingChange::json(status_key(&key("old")), &status));
+        assert_eq!(cluster.run(MINUTE), [format!("ops {verb} outside-service-failing old")]);
+    }
+}

@@ -62,7 +62,7 @@ pub(super) fn route(world: &mut World, app: &str, host: &str) -> Result<(), Stri
     deploy(world, app, &format!("route = [{{ host = '{host}', path = '/{path}', process = 'web' }}]"))
 }
 
-fn end(world: &mut World, app: &str, status: DeploymentStatus) {
+pub(super) fn end(world: &mut World, app: &str, status: DeploymentStatus) {
     let deployment = world.state.app(&key(app)).unwrap().deployment.unwrap();
     let kind = ChangeKind::EndDeployment { app: key(app), deployment, status, message: String::new() };
     act(world, Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] }).unwrap();

@@ -10,6 +10,7 @@ mod image_retention;
 mod internal_names;
 mod network_policy;
 mod operations;
+mod outside;
 mod platforms;
 mod projections;
 mod projects;
