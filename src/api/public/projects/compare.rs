@@ -84,9 +84,15 @@ impl Comparison {
             is_generated: input.is_generated,
         }));
         summary.services.extend(project.apps.iter().map(|app| {
+            let keeps_image = patches.get(&app.service).is_some_and(|it| !it.takes_image);
+            let running = self.running.get(&app.service.to_lowercase()).filter(|_| keeps_image);
             v1::ProjectService {
                 name: app.service.clone(),
-                image: app.image().unwrap_or_default().to_owned(),
+                image: running
+                    .map(|it| it.release.image_name.as_str())
+                    .or(app.image())
+                    .unwrap_or_default()
+                    .to_owned(),
                 ports: app.ports(),
                 volumes: app.volumes(),
                 urls: urls.remove(&app.service).unwrap_or_default(),
@@ -258,9 +264,7 @@ impl Comparison {
         }
 
         // An invalid manifest is among the refusals.
-        if patch.is_none()
-            && let Ok(new) = manifest::parse(&app.service, &app.text()?)
-        {
+        if let Ok(new) = manifest::parse(&app.service, &app.text()?) {
             for difference in manifest::edit::patch::differences(&self.state, &running.release, &new.spec) {
                 let key = match &difference.path[..] {
                     [table, _, key, ..] if table == "process" => key,
@@ -268,7 +272,8 @@ impl Comparison {
                     _ => continue,
                 };
                 let is_from_image = difference.value.is_none() && ["port", "volumes"].contains(&key.as_str());
-                changes.extend((!is_from_image).then(|| format!("{key} changes")));
+                let is_deployed = patch.is_none_or(|it| it.keys.contains(key));
+                changes.extend((is_deployed && !is_from_image).then(|| format!("{key} changes")));
             }
         }
         Ok(changes)
@@ -327,7 +332,7 @@ impl Comparison {
 
             // An orphan of an earlier update has been checked then.
             if self.message.leave_volumes
-                || patch.is_some_and(|it| !it.changes_volumes)
+                || patch.is_some_and(|it| !it.keys.contains("volumes"))
                 || (app.is_none() && !self.is_update)
             {
                 continue;

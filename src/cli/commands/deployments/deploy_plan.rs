@@ -112,6 +112,10 @@ pub fn headline(reply: &PlanReply) -> String {
     let PlanReply { app, release, reused, compared_with, .. } = reply;
     match (compared_with, reused) {
         (None, false) => format!("{app}: a new app, v{release}"),
+        // The server plans without the secrets that a project's deploy is about to store.
+        (Some(current), true) if reply.differences.iter().any(|it| it.key.starts_with("secret.")) => {
+            format!("{app}: a new release, replacing v{current}")
+        }
         (Some(current), true) if current == release => {
             format!("{app}: no changes, v{release} is current")
         }

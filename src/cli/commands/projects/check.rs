@@ -154,7 +154,7 @@ fn limit_to_patches(
         }
         if let Some(patch) = patches.get(&app.service) {
             app.secrets.retain(|secret| patch.secrets.contains(&secret.name));
-            app.data.retain(|_| patch.changes_volumes);
+            app.data.retain(|_| patch.keys.contains("volumes"));
         }
     }
     Ok(patches)

@@ -225,6 +225,12 @@ impl Step {
     pub fn expect_secrets(&mut self, secrets: &Changes) {
         let mut names: Vec<String> = self.app.secrets.iter().map(|secret| secret.name.clone()).collect();
         names.retain(|name| secrets.changed.contains(name));
+
+        // The plan takes a variable that moves into a new secret for a removed one.
+        let variables = self.app.variables();
+        let is_set = |key: &str| key.strip_prefix("env.").is_some_and(|name| variables.contains_key(name));
+        self.plan.differences.retain(|it| it.after.is_some() || !is_set(&it.key));
+
         for name in names {
             self.expect_change("it gets a new secret value");
             self.plan.differences.push(v1::PlanDifference {

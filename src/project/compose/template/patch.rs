@@ -23,12 +23,12 @@ pub struct GivenValues {
 pub struct Patch {
     /// Its manifests with other values, as far as they differ from the new one.
     pub baselines: Vec<String>,
-    /// The variables and the secrets that change.
+    /// The manifest keys, the variables and the secrets that change.
+    pub keys: BTreeSet<String>,
     pub variables: BTreeSet<String>,
     pub secrets: BTreeSet<String>,
     pub takes_image: bool,
     pub takes_files: bool,
-    pub changes_volumes: bool,
 }
 
 struct Converted {
@@ -111,7 +111,7 @@ impl Patch {
             || old.dockerfile != new.dockerfile
             || old.build_secrets != new.build_secrets
             || (has_other_files && new.image().is_none());
-        self.changes_volumes |= keys.contains("volumes");
+        self.keys.extend(keys.iter().cloned());
 
         let before = old.variables();
         let after = new.variables();
