@@ -1,11 +1,10 @@
 //! The `Routing` service: `route ls`, `route explain` and `logs --access`.
 
-use super::scope::Scope;
+use super::scope::{Routed, Scope};
 use super::workloads::{redact, target};
 use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use nodectl_model::app::App;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{NodeId, ProcessName};
 use nodectl_model::routes::internal::is_internal;
@@ -29,10 +28,8 @@ impl v1::routing_server::Routing for Api {
     ) -> Result<Response<v1::ListRoutesReply>, Status> {
         let request = request.into_inner();
         let (scope, state) = (Scope::of(&request.tenant)?, self.view_of_here().await?.state);
-        let is_outside =
-            state.declared_services_of(&scope.tenant).iter().any(|it| it.name.as_str() == request.app);
-        if !request.app.is_empty() && !is_outside {
-            scope.app(&state, &request.app)?;
+        if !request.app.is_empty() {
+            scope.routed(&state, &request.app)?;
         }
 
         let table = table(&state);
@@ -69,25 +66,25 @@ impl Api {
         }
 
         let state = self.view_of_here().await?.state;
-        let app = scope.app(&state, target.app.as_str())?;
-        if let Some(process) = &target.process {
+        let app = scope.routed(&state, target.app.as_str())?;
+        if let Some((app, process)) = state.app(&app.key).zip(target.process.as_ref()) {
             target::process(&state, app, process)?;
         }
-        Ok(self.read_proxies(&state, app, target.process.as_ref(), request).await)
+        Ok(self.read_proxies(&state, &app, target.process.as_ref(), request).await)
     }
 
     /// The requests in the proxies' memory, with their query values. Takes only the bounds from `request`.
     pub(crate) async fn read_proxies(
         &self,
         state: &ClusterState,
-        app: &App,
+        app: &Routed,
         process: Option<&ProcessName>,
         request: v1::AccessLogRequest,
     ) -> v1::AccessLogReply {
         let mut reply = v1::AccessLogReply { cursors: request.cursors, ..Default::default() };
 
         // Older entries belong to a removed app of the same name.
-        let created_ms = app.created_at.unix_ms;
+        let created_ms = app.created_ms;
         let mut calls = Vec::new();
         for node in state.nodes.values() {
             let (id, name) = (node.id, node.name.to_string());

@@ -13,6 +13,13 @@ pub(crate) struct Scope {
     rights: Rights,
 }
 
+/// An app or an outside service: both have routes, requests and alerts.
+pub(crate) struct Routed {
+    pub key: AppKey,
+    pub number: u16,
+    pub created_ms: u64,
+}
+
 impl Scope {
     /// The scope of the current call. `name` is the `tenant` field of its request.
     pub fn of(name: &str) -> Result<Self, Fault> {
@@ -47,6 +54,18 @@ impl Scope {
     /// The name of an app, with its tenant if that is not the selected one.
     pub fn name(&self, key: &AppKey) -> String {
         if key.tenant == self.tenant { key.to_string() } else { key.qualified() }
+    }
+
+    /// As [`Self::app`], but the name may also be that of an outside service.
+    pub fn routed(&self, state: &ClusterState, name: &str) -> Result<Routed, Fault> {
+        let key = AppKey { tenant: self.tenant.clone(), app: target::app_name(name)? };
+        auth::check_app(&key)?;
+        if let Some(service) = state.declared_service(&key) {
+            return Ok(Routed { key, number: service.number, created_ms: service.created_at_ms });
+        }
+
+        let app = target::app(state, &key.tenant, &key.app)?;
+        Ok(Routed { key: app.key.clone(), number: app.number, created_ms: app.created_at.unix_ms })
     }
 
     /// The app of that name in the tenant, if the caller has the call's role for it.

@@ -42,12 +42,18 @@ impl ClusterState {
         status.lookup_errors.retain(|name, _| names.contains(name));
 
         let record = record_key(key);
-        let number = match self.read(&OUTSIDE_SERVICE, &record)? {
-            Some(old) => old.number,
-            None => self.allot_number(key)?,
+        let (number, created_at_ms) = match self.read(&OUTSIDE_SERVICE, &record)? {
+            Some(old) => (old.number, old.created_at_ms),
+            None => (self.allot_number(key)?, self.now.unix_ms),
         };
-        let service =
-            OutsideService { tenant: key.tenant.clone(), name: key.app.clone(), number, declaration, routes };
+        let service = OutsideService {
+            tenant: key.tenant.clone(),
+            name: key.app.clone(),
+            number,
+            created_at_ms,
+            declaration,
+            routes,
+        };
         let version = self.setting_version(&record);
         Ok(vec![
             SettingChange::json(record, &service).if_version(version),

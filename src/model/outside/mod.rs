@@ -39,6 +39,7 @@ pub struct OutsideService {
     pub name: AppName,
     /// Determines its internal address, as an app's number does.
     pub number: u16,
+    pub created_at_ms: u64,
     pub declaration: Declaration,
     /// Parsed once, so that `apply` does not depend on the version of the manifest parser.
     pub routes: Vec<Route>,

@@ -82,6 +82,9 @@ impl Server {
         original: &UpstreamRequest,
         needs_new_connection: bool,
     ) -> Result<UpstreamResponse, Failure> {
+        // The access log names only instances.
+        original.last_backend.set(None);
+
         let connect_timeout = original.settings.connect_timeout.or(Some(CONNECT_TIMEOUT));
         let mut request = UpstreamRequest {
             method: original.method.clone(),

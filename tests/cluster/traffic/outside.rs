@@ -119,6 +119,8 @@ fn site_moves_from_an_outside_server_to_an_app_without_a_failed_request() {
         assert_eq!(new_among(50), 0);
         assert_eq!(visits.try_iter().find(|body| body != "old\n"), None);
 
+        assert!(node.ok(&["logs", "old", "--access"]).contains("shop.test"));
+
         outside(&node, "set old --app-percent 10");
         wait_for("a visit to the app", SOON, || (new_among(50) > 0).then_some(()).ok_or_else(String::new));
         // The bounds are six standard deviations from 40.

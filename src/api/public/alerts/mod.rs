@@ -28,7 +28,7 @@ impl v1::alerts_server::Alerts for Api {
         let state = self.view(request.stale).await?.state;
         let app = match request.app.as_str() {
             "" => None,
-            name => Some(&scope.app(&state, name)?.key),
+            name => Some(scope.routed(&state, name)?.key),
         };
 
         let mut records = Records::of(&state);
@@ -37,7 +37,7 @@ impl v1::alerts_server::Alerts for Api {
             records.alerts.retain(|_, alert| alert.is_firing() || alert.started_ms >= created.unix_ms);
         }
 
-        Ok(Response::new(list(&records, &scope, app, request.all, self.store.now())))
+        Ok(Response::new(list(&records, &scope, app.as_ref(), request.all, self.store.now())))
     }
 
     async fn silence(

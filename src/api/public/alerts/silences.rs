@@ -201,7 +201,7 @@ fn resolve(
     }
 
     let key = AppName::new(text).ok().map(|app| AppKey { tenant: scope.tenant.clone(), app });
-    let app = key.filter(|key| state.app(key).is_some());
+    let app = key.filter(|key| state.app(key).is_some() || state.is_declared_service(key));
     let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}"), format!("{LOG_SINKS}{text}")];
     let is_of_cluster =
         state.nodes.values().any(|node| node.name.as_str() == text || node.zone.as_str() == text)
@@ -211,7 +211,12 @@ fn resolve(
         || rule.starts_with("database-")
         || matches!(
             Kind::from_name(rule),
-            Some(Kind::ImageUnavailable | Kind::VolumeStranded | Kind::VolumeMissing)
+            Some(
+                Kind::ImageUnavailable
+                    | Kind::VolumeStranded
+                    | Kind::VolumeMissing
+                    | Kind::OutsideServiceFailing
+            )
         );
     match (app, is_of_cluster) {
         (Some(_), true) if rule.is_empty() => Err(Fault::Invalid(format!(
@@ -236,8 +241,8 @@ fn resolve_in_app(
     app: &str,
     part: Option<&str>,
 ) -> Result<(Option<AppKey>, String), Fault> {
+    let Some(part) = part else { return Ok((Some(scope.routed(state, app)?.key), String::new())) };
     let app = scope.app(state, app)?;
-    let Some(part) = part else { return Ok((Some(app.key.clone()), String::new())) };
     if !state.jobs_of(&app.key).any(|(job, _)| job.name.as_str() == part) {
         target::process(state, app, &target::process_name(part)?)?;
     }

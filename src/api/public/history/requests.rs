@@ -48,10 +48,10 @@ impl Api {
         let state = self.store.view().state;
         let scope = Scope::of(&request.tenant)?;
         let target = target::parse(&request.target)?;
-        let app = scope.app(&state, target.app.as_str())?;
+        let app = scope.routed(&state, target.app.as_str())?;
         let shows_values = request.with_query_values && scope.allows(&app.key, Role::Deployer);
         let since = v1::AccessLogRequest { since_ms: request.since_ms.unwrap_or(0), ..Default::default() };
-        let mut memory = self.read_proxies(&state, app, target.process.as_ref(), since).await;
+        let mut memory = self.read_proxies(&state, &app, target.process.as_ref(), since).await;
         memory.unavailable.retain(|node, _| request.node.is_empty() || *node == request.node);
 
         let latest = memory.entries.into_iter().map(|entry| to_line(entry, shows_values));

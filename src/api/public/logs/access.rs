@@ -17,7 +17,7 @@ impl Api {
         let scope = Scope::of(&request.tenant)?;
         let target = target::parse(&request.target)?;
         let state = self.store.view().state;
-        let app = scope.app(&state, target.app.as_str())?;
+        let app = scope.routed(&state, target.app.as_str())?;
         if target.slot.is_some() {
             return Err(Fault::Invalid("the access log is kept per process: name APP or APP/PROCESS".into()));
         }
@@ -27,7 +27,7 @@ impl Api {
         check_request(&bounds, &state, &app.key)?;
 
         // Earlier requests belong to a removed app with the same number.
-        let created_ms = app.created_at.unix_ms;
+        let created_ms = app.created_ms;
         let query = Query {
             app: app.key.dotted(),
             process: target.process.as_ref().map(ToString::to_string),
@@ -44,7 +44,9 @@ impl Api {
             node: Some(request.node).filter(|name| !name.is_empty()),
             follows: false,
             reads_only_copies: false,
-            unknown_target: target.process.and_then(|process| target::process(&state, app, &process).err()),
+            unknown_target: target
+                .process
+                .and_then(|process| target::process(&state, state.app(&app.key)?, &process).err()),
             expired: expired_part(&bounds, &state, &app.key, self.store.now().unix_ms),
         };
         Ok(search::start(self.clone(), plan))
