@@ -21,7 +21,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// fd6e:6f64:6563::/96. With such a unique local source, resolvers prefer IPv4 where a host has both.
-pub const PREFIX: [u8; 12] = [0xfd, 0x6e, 0x6f, 0x64, 0x65, 0x63, 0, 0, 0, 0, 0, 0];
+pub const PREFIX: [u8; 12] = nodectl_model::outside::guard::CONTAINER_PREFIX_V6;
 pub const SOURCE: (Layer, u32) = (Layer::Network, 8);
 pub const DESTINATION: (Layer, u32) = (Layer::Network, 24);
 /// The set of the other nodes' addresses.
@@ -31,15 +31,7 @@ const DEFAULT_ROUTE: Ipv6Prefix = (Ipv6Addr::UNSPECIFIED, 0);
 /// A host with more routes gives its containers a default route instead.
 const ROUTES_MAX: usize = 256;
 
-/// The metadata services of AWS (two), Google, Linode, Oracle and Scaleway.
-const METADATA: [Ipv6Addr; 6] = [
-    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
-    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
-    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
-];
+const METADATA: [Ipv6Addr; 6] = nodectl_model::outside::guard::METADATA_V6;
 
 #[derive(Debug, Default)]
 pub struct Ipv6 {

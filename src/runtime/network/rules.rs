@@ -451,9 +451,8 @@ fn forward(facts: &Facts) -> Chain {
     }
 }
 
-/// Cloud metadata services (credentials, settings) outside the link-local range: Azure, Alibaba, Oracle.
-pub const METADATA: [Ipv4Addr; 3] =
-    [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(192, 0, 0, 192)];
+/// Cloud metadata services outside the link-local range.
+pub const METADATA: [Ipv4Addr; 3] = nodectl_model::outside::guard::METADATA_V4;
 
 fn to_world(facts: &Facts) -> Vec<Rule> {
     // An invalid packet would bypass NAT and leak the container's address.
