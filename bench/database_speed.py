@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""pgbench and Redis through nodectl beside a Docker-style bridge. Debian: postgresql redis-server busybox-static iptables.
+"""pgbench and Redis through nodectl beside a Docker-style bridge. Debian: postgresql redis-server busybox-static iptables haproxy.
 
 The reference is the same Postgres on a bridge with br_netfilter, with synchronous replication to one of two standbys.
 Ours has three members on three nodes. Clients run in the network of an app's container, on the server's node or on
-another one.
+another one. The peer for another node is two HAProxys on the bridge, with mutual TLS between them. The proxies' CPU
+time is compared for Redis, which has no replication.
 
 The places take turns, and each figure is the median of the rounds.
 
@@ -24,6 +25,7 @@ from bridge import bridge, enter
 from cluster import DISK, stage
 from common import busybox_archive, machine, median, need, own_network, run
 from database_failover import POSTGRES, Ours
+from tunnel import cpu_us, tunnel
 
 LOADS = {"commits": "--builtin=tpcb-like", "select-only": "--builtin=select-only"}
 TARGETS = {"commits": 0.85, "select-only": 0.95, "Redis GET": 0.95}
@@ -77,6 +79,10 @@ def redis_gets(prefix: list[str], address: str, requests: int) -> float:
     return float(re.findall(r'"GET","([\d.]+)"', output)[0])
 
 
+def proxy_of(machine_pid: int) -> int:
+    return int(run("pgrep", "--ns", str(machine_pid), "--nslist", "net", "-f", "^nodectl proxy "))
+
+
 def pgbench(client: tuple[list[str], str], *arguments: str) -> str:
     prefix, url = client
     return run(*prefix, str(POSTGRES / "pgbench"), *arguments, url)
@@ -93,15 +99,16 @@ def transactions_per_second(client: tuple[list[str], str], load: str, seconds: i
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="of each pgbench run; a round has six")
+    parser.add_argument("--seconds", type=int, default=5, help="of each pgbench run; a round has eight")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale; 10 is 150 MB")
-    parser.add_argument("--requests", type=int, default=200_000, help="of each Redis run; a round has three")
+    parser.add_argument("--requests", type=int, default=200_000, help="of each Redis run; a round has four")
     options = parser.parse_args()
     own_network()
-    need("busybox", "iptables", "redis-server", "redis-benchmark", str(POSTGRES / "postgres"))
+    need("busybox", "haproxy", "openssl", "pgrep", "ss", "iptables", "redis-server", "redis-benchmark", str(POSTGRES / "postgres"))
 
     results: dict[tuple[str, str], list[float]] = {}
-    with stage(3) as nodes, bridge(4) as bridged, reference(bridged[:3]) as url, contextlib.ExitStack() as servers:
+    costs: dict[str, list[float]] = {}
+    with stage(3) as nodes, bridge(6) as bridged, reference(bridged[:3]) as url, contextlib.ExitStack() as servers:
         ours = Ours(nodes)
         ours.wait_until_whole()
         busybox_archive(f"{nodes.data}/shop.tar")
@@ -109,10 +116,15 @@ def main() -> None:
         servers.enter_context(redis(bridged[0]))
         servers.enter_context(redis(container(ours, "cache", ours.node_of("primary"))))
         cache = json.loads(ours.run("status", "cache", "-o", "json"))["apps"][0]["internal"]["address"]
+        proxies = {
+            "other node": [proxy_of(node["process"]) for node in nodes.machines()],
+            "two HAProxys": servers.enter_context(tunnel(bridged[4], bridged[5], "172.17.0.7", "172.17.0.2", [5441, 6379])),
+        }
         places = {
             "bridge": (bridged[3], url),
             "same node": (container(ours, "near", ours.node_of("primary")), ours.url),
             "other node": (container(ours, "far", ours.node_of("standby")), ours.url),
+            "two HAProxys": (bridged[3], url.replace("172.17.0.2", "172.17.0.6")),
         }
         for place in "bridge", "same node":
             pgbench(places[place], "--initialize", f"--scale={options.scale}")
@@ -120,8 +132,11 @@ def main() -> None:
         for _, load, place in itertools.product(range(options.rounds), LOADS, places):
             results.setdefault((load, place), []).append(transactions_per_second(places[place], load, options.seconds))
         for _, place in itertools.product(range(options.rounds), places):
-            address = "172.17.0.2" if place == "bridge" else cache
+            address = {"bridge": "172.17.0.2", "two HAProxys": "172.17.0.6"}.get(place, cache)
+            before_us = cpu_us(proxies.get(place, []))
             results.setdefault(("Redis GET", place), []).append(redis_gets(places[place][0], address, options.requests))
+            if place in proxies:
+                costs.setdefault(place, []).append((cpu_us(proxies[place]) - before_us) / options.requests)
 
     print(machine())
     print(run(str(POSTGRES / "postgres"), "--version").strip())
@@ -129,6 +144,9 @@ def main() -> None:
         ratio = median(figures) / median(results[load, "bridge"])
         target = f" (target: at least {TARGETS[load]}×)" if place == "same node" else ""
         print(f"{load}, {place}: {median(figures):.0f} tps ({min(figures):.0f} to {max(figures):.0f}); {ratio:.2f}×{target}")
+    for place, figures in costs.items():
+        ratio = median(figures) / median(costs["two HAProxys"])
+        print(f"proxies' CPU time per Redis GET, {place}: {median(figures):.1f} µs; {ratio:.2f}×")
 
 
 if __name__ == "__main__":
