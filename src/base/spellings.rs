@@ -32,7 +32,6 @@ pub const SPELLINGS: &[(&str, &str)] = &[
     ("port-forward", "app port-forward"),
     ("uptest", "app uptest"),
     ("validate", "app validate"),
-    ("apply", "app apply"),
     ("promote", "rollout promote"),
     ("pause", "rollout pause"),
     ("resume", "rollout resume"),
@@ -69,7 +68,7 @@ pub const SPELLINGS: &[(&str, &str)] = &[
 ];
 
 /// Further spellings that are accepted but not shown, each with its declared spelling.
-const ALIASES: [(&str, &str); 2] = [("node init", "init"), ("node join", "join")];
+const ALIASES: [(&str, &str); 3] = [("node init", "init"), ("node join", "join"), ("app apply", "apply")];
 
 /// The options that may precede a command. Each takes a value.
 const GLOBAL_OPTIONS: [&str; 3] = ["--addr", "--context", "--tenant"];

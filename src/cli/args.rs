@@ -137,7 +137,7 @@ pub enum Verb {
     /// Request another tenant's app, or answer such requests
     #[command(subcommand)]
     Dependency(super::commands::teams::dependency::DependencyVerb),
-    /// Deploy a directory of manifests in dependency order
+    /// Make the cluster match a directory of manifests and settings
     Apply(super::commands::deployments::apply::ApplyArguments),
     /// Check manifests without a cluster
     Validate(super::commands::deployments::validate::ValidateArguments),

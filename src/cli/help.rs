@@ -4,8 +4,8 @@
 use crate::tree;
 use clap::Command;
 
-const EVERYDAY: &str = "dev init join login deploy status logs why dashboard run exec config secret domain db \
-    scale restart rollback";
+const EVERYDAY: &str = "dev init join login deploy apply status logs why dashboard run exec config secret \
+    domain db scale restart rollback";
 
 /// The headings of `help --all`, with their commands. Any other command is listed last.
 const GROUPS: [(&str, &str); 3] = [
@@ -30,7 +30,7 @@ in ./nodectl.toml. Run `nodectl help COMMAND` for options and examples.";
 pub(super) fn command() -> Command {
     let root = tree::visible();
     let list = list(&root, EVERYDAY.split(' '));
-    root.help_template(format!("{{about-with-newline}}{{usage-heading}} {{usage}}\n{list}\n{FIRST_STEPS}"))
+    root.help_template(format!("{{about-with-newline}}{{usage-heading}} {{usage}}\n{list}{FIRST_STEPS}"))
 }
 
 /// The visible commands, with a help that lists them all.

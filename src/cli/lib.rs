@@ -416,6 +416,9 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Rebalance(args) => commands::nodes::rebalance::run(args, client).await?,
         Verb::Simulate(args) => commands::nodes::cluster::simulate(args, client).await?,
         Verb::Cluster(ClusterVerb::Subnet(verb)) => commands::nodes::subnets::run(verb, client).await?,
+        Verb::Cluster(ClusterVerb::Export(args)) => {
+            Box::pin(commands::deployments::apply::cluster::export::run(args, client)).await?
+        }
         Verb::Cluster(ClusterVerb::Record(verb)) => commands::nodes::records::run(verb, client).await?,
         Verb::Cluster(ClusterVerb::RotateKeys(args)) => {
             commands::nodes::rotate_keys::run(args, client).await?

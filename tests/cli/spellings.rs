@@ -42,7 +42,7 @@ pub fn visible_spelling(renamed: &BTreeMap<String, String>, command: &str) -> St
 fn help_fits_one_screen_and_leads_to_the_other_commands() {
     let help = run("--help").stdout;
     assert!(help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80), "{help}");
-    assert_eq!(listed(&help).len(), 18, "{help}");
+    assert_eq!(listed(&help).len(), 19, "{help}");
     assert!(help.contains("nodectl help --all"));
 
     let all = run("help --all");
@@ -68,6 +68,7 @@ fn every_released_command_works_and_is_documented_under_its_visible_spelling() {
         let old = match old {
             "node init" => "init",
             "node join" => "join",
+            "app apply" => "apply",
             other => other,
         };
         assert!(help.stdout.contains(&format!("Usage: nodectl {old}")), "{old}: {}", help.stdout);

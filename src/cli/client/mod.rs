@@ -55,6 +55,8 @@ pub struct Client {
     given: Option<String>,
     context: Option<String>,
     tenant: Option<String>,
+    /// Set by [`Client::connected`].
+    shared: Option<Box<Channel>>,
 }
 
 impl Client {
@@ -64,7 +66,7 @@ impl Client {
 
     /// A client for the global options `--addr`, `--context` and `--tenant`.
     pub(super) fn selecting(given: Option<String>, context: Option<String>, tenant: Option<String>) -> Self {
-        Self { given, context, tenant }
+        Self { given, context, tenant, shared: None }
     }
 
     /// The global options that make another process of this program use the same client.
@@ -76,16 +78,21 @@ impl Client {
             .collect()
     }
 
+    /// A client whose requests share one connection, for a command that makes hundreds.
+    pub(super) async fn connected(&self) -> anyhow::Result<Self> {
+        Ok(Self { shared: Some(Box::new(self.channel().await?)), ..self.clone() })
+    }
+
     /// The same cluster, in another tenant.
     pub(super) fn with_tenant(&self, tenant: impl Into<String>) -> Self {
-        Self { tenant: Some(tenant.into()), ..self.clone() }
+        Self { tenant: Some(tenant.into()), shared: None, ..self.clone() }
     }
 
     /// Another cluster. `--tenant` still applies, and so does a socket for the local node.
     pub(super) fn with_context(&self, context: &str) -> Self {
         let given =
             self.given.clone().filter(|given| context == login::LOCAL && given.starts_with("unix://"));
-        Self { given, context: Some(context.to_owned()), tenant: self.tenant.clone() }
+        Self { given, context: Some(context.to_owned()), tenant: self.tenant.clone(), shared: None }
     }
 
     /// The context from `--context`, else the current one.
@@ -194,6 +201,10 @@ impl Client {
     }
 
     async fn open_channel(&self) -> anyhow::Result<Channel> {
+        if let Some(channel) = &self.shared {
+            return Ok(Channel::clone(channel));
+        }
+
         let address = self.address()?;
         let tenant = self.tenant_at(&address).map(http::HeaderValue::try_from).transpose()?;
         // An address that was given may be that of a restored copy of the cluster.

@@ -71,6 +71,10 @@ impl Api {
                 check_administrator()?;
                 without_secrets(self.option_writes(state, request.values)?)
             }
+            Kind::SetOutside(request) => {
+                check_administrator()?;
+                crate::public::outside::plan_set(state, request).await?
+            }
             Kind::SetReceiver(request) => return self.assume_receiver(state, request),
             Kind::ChangeConfig(request) => config_action(state, request)?,
             Kind::CreateDatabase(request) => {

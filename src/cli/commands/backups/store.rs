@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Every node tries the store, and retries one that does not answer.
-const SET_WITHIN: Duration = Duration::from_secs(600);
+pub(crate) const SET_WITHIN: Duration = Duration::from_secs(600);
 
 /// The way to reach an S3 store.
 #[derive(Args, Debug, Default, PartialEq)]

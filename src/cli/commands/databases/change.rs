@@ -210,26 +210,36 @@ async fn update(
 
     let mut status = announce(&out, if reply.changed { "updating" } else { "unchanged:" }, &reply)?;
     if reply.changed && !follow.detach {
-        let is_over: fn(&DatabaseStatus) -> bool = match reply.deployment {
-            0 => |status| status.state == "ready",
-            _ => |status| status.state == "ready" || !status.last_failure.is_empty(),
-        };
-        let Some(last) = wait::until(&out, client, &name, is_over).await? else {
+        let Some(last) = await_update(&out, client, &name, reply.deployment).await? else {
             return Ok(INTERRUPTED.into());
         };
-        if reply.deployment != 0 && !last.last_failure.is_empty() {
-            return Err(Failure::new(format!(
-                "database {name} was not changed: {}",
-                plain(&last.last_failure)
-            ))
-            .hint(format!("see `nodectl db show {name}` and `nodectl logs {name} --previous`"))
-            .into());
-        }
         status = last;
     }
 
     finish(&out, reply, status)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the status once an update is in effect, or `None` after Ctrl-C. `deployment` is 0 if it needs no rollout.
+pub(crate) async fn await_update(
+    out: &Out,
+    client: &Client,
+    name: &str,
+    deployment: u64,
+) -> anyhow::Result<Option<DatabaseStatus>> {
+    let is_over: fn(&DatabaseStatus) -> bool = match deployment {
+        0 => |status| status.state == "ready",
+        _ => |status| status.state == "ready" || !status.last_failure.is_empty(),
+    };
+    let Some(last) = wait::until(out, client, name, is_over).await? else {
+        return Ok(None);
+    };
+    if deployment != 0 && !last.last_failure.is_empty() {
+        return Err(Failure::new(format!("database {name} was not changed: {}", plain(&last.last_failure)))
+            .hint(format!("see `nodectl db show {name}` and `nodectl logs {name} --previous`"))
+            .into());
+    }
+    Ok(Some(last))
 }
 
 /// Prints the database that a change asks for, and returns its status.

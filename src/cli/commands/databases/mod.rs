@@ -3,7 +3,7 @@
 mod archive;
 mod attach;
 mod before_level_5;
-mod change;
+pub(crate) mod change;
 mod import;
 mod import_undo;
 mod operation;
@@ -11,7 +11,7 @@ mod password;
 mod prerequisites;
 mod primary;
 mod session;
-mod settings;
+pub(crate) mod settings;
 mod sql_filter;
 mod status;
 mod upgrade;

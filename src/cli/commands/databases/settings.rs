@@ -50,7 +50,7 @@ pub async fn run(args: SetArguments, client: &Client) -> anyhow::Result<ExitCode
 }
 
 /// Returns the settings once they are in effect, or `None` after Ctrl-C.
-pub(super) async fn apply(
+pub(crate) async fn apply(
     out: &Out,
     client: &Client,
     message: ConfigureDatabaseRequest,

@@ -55,6 +55,9 @@ pub struct SourceArguments {
     /// Drop the changes made with `app set` and `domain`, which otherwise outlast a deploy
     #[arg(long)]
     pub discard_edits: bool,
+    /// The cluster is known to have the image.
+    #[arg(skip)]
+    pub skips_pull: bool,
     #[command(flatten)]
     pub fetched: FetchedArguments,
     #[command(flatten)]

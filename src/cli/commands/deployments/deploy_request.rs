@@ -35,7 +35,9 @@ pub(crate) async fn request_of(
 
     let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;
     let mut message = prepare(args, source, client, out, notes).await?;
-    notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
+    if !args.skips_pull {
+        notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
+    }
 
     // The server gets the author's text, so that its errors name the right lines.
     if let Some(original) = original {

@@ -1,6 +1,8 @@
 //! `nodectl validate`: checks manifests without a cluster.
 
-use super::apply::directory::Directory;
+use super::apply::cluster::file::ClusterFile;
+use super::apply::cluster::references::load_projects;
+use super::apply::directory::{Directory, is_cluster_file};
 use super::apply::order::{self, ManifestFile};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -19,7 +21,7 @@ use std::process::ExitCode;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  nodectl app validate\n  nodectl app validate deploy shop/nodectl.toml")]
 pub struct ValidateArguments {
-    /// Manifests, Compose files, or directories as for `app apply`
+    /// Manifests, Compose files, or directories as for `apply`
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath, default_value = ".")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
@@ -79,6 +81,8 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
     let tenant = client.given_tenant();
     let (directories, paths): (Vec<PathBuf>, Vec<PathBuf>) =
         args.paths.into_iter().partition(|path| path.is_dir());
+    let (mut cluster_files, paths): (Vec<PathBuf>, Vec<PathBuf>) =
+        paths.into_iter().partition(|path| is_cluster_file(path));
     let (projects, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
         paths.into_iter().partition(|path| nodectl_project::compose::is_compose_file(path));
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
@@ -108,6 +112,14 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         schedules.extend(files.iter().flat_map(schedules_of));
         scaling.extend(files.iter().flat_map(scaling_of));
         paths.extend(directory.manifests);
+        cluster_files.extend(directory.cluster_file);
+    }
+
+    for path in cluster_files {
+        if let Err(more) = ClusterFile::read(&path).and_then(|file| load_projects(&file)) {
+            errors.extend(more);
+        }
+        paths.push(path);
     }
 
     for file in projects {

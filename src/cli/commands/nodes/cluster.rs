@@ -22,6 +22,8 @@ pub enum ClusterVerb {
     /// Show the leader, nodes and fault tolerance
     #[command(after_help = "Example:\n  nodectl cluster show")]
     Status(OutputOnly),
+    /// Write the apps and settings into a directory for `nodectl apply`
+    Export(crate::commands::deployments::apply::cluster::export::ExportArguments),
     /// Replace the CA key and the cluster key, while apps keep serving
     #[command(
         after_help = "Examples:\n  nodectl cluster rotate-keys\n  nodectl cluster rotate-keys --status\n\n\

@@ -107,7 +107,7 @@ pub async fn run(
             || (input.removal == Removal::DeletedServices && was_in_files(app))
     });
 
-    let planned = step::plan_all(&mut steps, &secrets.new, &removed, apps, client).await;
+    let planned = step::plan_all(&mut steps, &secrets.new, &removed, &input.base.assumed, apps, client).await;
     let planned = planned.map_err(|error| with_advice_on_orphans(error, &project.orphans));
     planned.context("could not plan the project, so nothing was deployed")?;
 

@@ -21,10 +21,12 @@ use serde::Serialize;
 use std::process::ExitCode;
 
 /// The changes that a deploy would make.
-#[allow(dead_code)]
 pub(crate) struct Planned {
+    /// One for each service.
+    pub all: Vec<v1::PlanReply>,
     pub changed: Vec<v1::PlanReply>,
-    pub orphans: Vec<String>,
+    /// The requests that plan the changed services.
+    pub requests: Vec<v1::DeployRequest>,
 }
 
 /// The last line of `-o json`.
@@ -120,19 +122,27 @@ pub async fn preview(
         .into())
 }
 
-/// Like [`preview`], but returns the changes.
-#[allow(dead_code)]
+/// Like [`preview`], but returns the changes, as they will be after the `assumed` ones. It removes no service.
 pub(crate) async fn plan(
     source: &Source,
     what: &SourceArguments,
+    assumed: &[v1::AssumedChange],
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<Planned> {
-    let base = v1::DeployRequest { force: true, ..Default::default() };
-    let input = Input { stored: None, what, base: &base, removal: Removal::AllOrphans };
-    let Checked { project, steps, .. } = Box::pin(check::run(source.clone(), input, client, out)).await?;
-    let changed = steps.into_iter().filter(|step| step.state != State::Unchanged).map(|step| step.plan);
-    Ok(Planned { changed: changed.collect(), orphans: project.orphans })
+    let base = v1::DeployRequest { force: true, assumed: assumed.to_vec(), ..Default::default() };
+    let input = Input { stored: None, what, base: &base, removal: Removal::Nothing };
+    let Checked { steps, secrets, .. } = Box::pin(check::run(source.clone(), input, client, out)).await?;
+
+    let changed = steps.iter().filter(|step| step.state != State::Unchanged);
+    Ok(Planned {
+        all: steps.iter().map(|step| step.plan.clone()).collect(),
+        requests: changed
+            .clone()
+            .map(|step| step.plan_request(&secrets.new))
+            .collect::<anyhow::Result<_>>()?,
+        changed: changed.map(|step| step.plan.clone()).collect(),
+    })
 }
 
 /// Has the leader carry out the plan, and gives each step its result.

@@ -130,21 +130,21 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn list_apps(client: &Client) -> anyhow::Result<v1::ListAppsReply> {
+pub(crate) async fn list_apps(client: &Client) -> anyhow::Result<v1::ListAppsReply> {
     let message = request(v1::ListAppsRequest::default());
     Ok(client.apps().await?.list(message).await.map_err(from_status)?.into_inner())
 }
 
-pub(super) async fn list_volumes(client: &Client) -> anyhow::Result<Vec<v1::VolumeView>> {
+pub(crate) async fn list_volumes(client: &Client) -> anyhow::Result<Vec<v1::VolumeView>> {
     let message = request(v1::ListVolumesRequest::default());
     Ok(client.volumes().await?.list(message).await.map_err(from_status)?.into_inner().volumes)
 }
 
-pub(super) fn project_of(status: &v1::AppStatus) -> Option<&str> {
+pub(crate) fn project_of(status: &v1::AppStatus) -> Option<&str> {
     status.project.as_ref().map(|project| project.name.as_str())
 }
 
-pub(super) fn app_of(status: &v1::AppStatus) -> &str {
+pub(crate) fn app_of(status: &v1::AppStatus) -> &str {
     status.app.as_ref().and_then(|app| app.key.as_ref()).map_or("", |key| key.app.as_str())
 }
 

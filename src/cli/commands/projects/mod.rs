@@ -16,7 +16,7 @@ mod operation;
 mod record;
 pub(crate) mod report;
 mod rollout;
-mod secrets;
+pub(crate) mod secrets;
 mod step;
 pub(crate) mod template;
 

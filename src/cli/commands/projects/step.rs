@@ -44,19 +44,18 @@ pub async fn plan_all(
     steps: &mut [Step],
     new_secrets: &BTreeSet<String>,
     removed: &[String],
+    assumed: &[v1::AssumedChange],
     apps: &[v1::AppStatus],
     client: &Client,
 ) -> anyhow::Result<()> {
     let mut batch = Vec::new();
     for step in &mut *steps {
         step.request.takes_routes_from = removed.to_vec();
-        // Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
-        batch
-            .push(DeployRequest { force: true, ..step.request_for(&step.app.without_secrets(new_secrets))? });
+        batch.push(step.plan_request(new_secrets)?);
     }
 
     let first = batch.first().cloned().unwrap_or_default();
-    let message = request_within(DeployRequest { batch, ..first }, DEPLOY_WITHIN);
+    let message = request_within(DeployRequest { batch, assumed: assumed.to_vec(), ..first }, DEPLOY_WITHIN);
     let plans = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch;
 
     for step in steps {
@@ -244,6 +243,11 @@ impl Step {
 
     pub fn is_patch(&self) -> bool {
         self.request.patch.is_some()
+    }
+
+    /// Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
+    pub fn plan_request(&self, new_secrets: &BTreeSet<String>) -> anyhow::Result<DeployRequest> {
+        Ok(DeployRequest { force: true, ..self.request_for(&self.app.without_secrets(new_secrets))? })
     }
 
     /// The digest of its image, if that was built.

@@ -1,5 +1,6 @@
-//! Finds the manifests of a directory.
+//! Finds the manifests and the cluster file of a directory.
 
+use super::cluster::file::FILE_NAME;
 use crate::failure::Failure;
 use crate::target::MANIFEST;
 use nodectl_model::manifest::TEXT_BYTES_MAX;
@@ -13,6 +14,7 @@ const SKIPPED_DIRECTORIES: [&str; 3] = ["node_modules", "target", "vendor"];
 pub(crate) struct Directory {
     /// Sorted by path.
     pub manifests: Vec<PathBuf>,
+    pub cluster_file: Option<PathBuf>,
     /// TOML files that belong to other programs.
     pub ignored: Vec<PathBuf>,
 }
@@ -21,18 +23,20 @@ impl Directory {
     /// Finds the manifests among `*.toml` in `root`, and `nodectl.toml` in its subdirectories.
     ///
     /// # Errors
-    /// The directory is unreadable or has no manifest.
+    /// The directory is unreadable or has neither a manifest nor a cluster file.
     pub fn scan(root: &Path) -> Result<Self, Failure> {
         let mut found = Self::default();
         for path in entries(root)? {
             if path.is_dir() {
                 found.scan_subdirectory(&path, 1)?;
+            } else if is_cluster_file(&path) {
+                found.cluster_file = Some(path);
             } else if path.extension().is_some_and(|extension| extension == "toml") {
                 if is_manifest(&path) { found.manifests.push(path) } else { found.ignored.push(path) }
             }
         }
 
-        if found.manifests.is_empty() {
+        if found.manifests.is_empty() && found.cluster_file.is_none() {
             return Err(Failure::usage(format!("no manifests in {}", root.display())).hint(format!(
                 "a manifest is a .toml file with app = \"NAME\", or a {MANIFEST} in a subdirectory"
             )));
@@ -79,6 +83,15 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
 
     paths.sort();
     Ok(paths)
+}
+
+/// A manifest that happens to have the name stays a manifest.
+pub(crate) fn is_cluster_file(path: &Path) -> bool {
+    let names_app = |text: String| {
+        toml::from_str::<toml::Table>(&text)
+            .is_ok_and(|table| table.get("app").is_some_and(toml::Value::is_str))
+    };
+    path.ends_with(FILE_NAME) && !(path.is_file() && crate::input::read_manifest(path).is_ok_and(names_app))
 }
 
 /// A file that may be a broken manifest counts as one, so that its error is reported.

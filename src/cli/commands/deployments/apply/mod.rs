@@ -1,28 +1,38 @@
-//! `nodectl apply`: deploys a directory of manifests in dependency order.
+//! `nodectl apply`: makes the cluster match a directory of manifests and its cluster file.
 //!
-//! `directory.rs` finds the files, `order.rs` validates and orders them, and `step.rs` plans and
-//! deploys them. The server plans all apps together before the first is deployed, and may reorder them.
+//! `directory.rs` finds the files, and `order.rs` validates and orders the manifests. `plan.rs` has the server plan
+//! everything together before the first change. Then come the changes of `cluster/`, the projects, and the apps of
+//! `step.rs`. Nothing records the progress: the next run compares again, and so finds the rest.
 
+pub(crate) mod cluster;
 pub(super) mod directory;
 pub(super) mod order;
+mod plan;
 pub(crate) mod step;
+mod summary;
 
+use super::deploy::{DeployArguments, SourceArguments};
 use super::deploy_plan;
 use super::deploy_watch::INTERRUPTED;
 use crate::client::Client;
+use crate::commands::projects;
 use crate::failure::{self, Failure};
-use crate::output::{Out, OutputArguments, Table, plain};
+use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
-use directory::Directory;
-use order::ManifestFile;
-use serde::Serialize;
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use plan::{Plan, Project};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use step::{Action, Step};
+use summary::{AppResult, Summary, TableResult};
 
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Examples:\n  nodectl app apply deploy --dry-run\n  nodectl app apply deploy --environment staging"
+    after_help = "Examples:\n  nodectl apply deploy --dry-run\n  nodectl apply deploy --environment staging\n  \
+    nodectl apply deploy --check\n\n\
+    The directory's nodectl-cluster.toml describes databases, config sets, ingress, backups and more.\n\
+    Apps, databases and volumes are never deleted."
 )]
 pub struct ApplyArguments {
     /// A directory with NAME.toml manifests, or with subdirectories that have a nodectl.toml
@@ -34,6 +44,9 @@ pub struct ApplyArguments {
     /// Show the plans without deploying
     #[arg(long)]
     dry_run: bool,
+    /// Change nothing; exit with 3 if there are changes to apply, and with 4 for other differences
+    #[arg(long)]
+    check: bool,
     /// Pull images again, and build apps whose source is unchanged
     #[arg(long)]
     pull: bool,
@@ -53,34 +66,75 @@ pub struct ApplyArguments {
     output: OutputArguments,
 }
 
-/// The last line of `-o json`.
-#[derive(Serialize)]
-#[serde(tag = "type", rename = "summary")]
-struct Summary<'a> {
-    apps: &'a [AppResult],
+impl ApplyArguments {
+    /// The flags that every deploy gets.
+    fn source(&self) -> SourceArguments {
+        let mut source = SourceArguments {
+            reset_scale: self.reset_scale,
+            discard_edits: self.discard_edits,
+            ..SourceArguments::default()
+        };
+        source.build.pull = self.pull;
+        source.build.reuse_unchanged = true;
+        source
+    }
 }
 
-#[derive(Serialize)]
-struct AppResult {
-    app: String,
-    file: String,
-    /// `unchanged`, `stopped`, `deployed`, `failed`, `interrupted` or `skipped`; in a dry run also `pending` or `may-change`.
-    result: &'static str,
-}
-
-pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let tenant = client.tenant()?.unwrap_or_else(|| "default".to_owned());
-    let files = load(&args, &tenant, &out)?;
-    let mut steps = step::plan_all(&files, &tenant, &args, &client, &out).await?;
+    // For a check, the rollout of another release is a difference, not an error.
+    args.force |= args.check;
+    let mut plan = Box::pin(Plan::make(&args, &client, &out)).await?;
 
+    plan.show_cluster(&out)?;
+    let mut summary = Summary {
+        apps: show_apps(&plan.steps, &plan.tenant, &out)?,
+        changes: plan
+            .changes
+            .iter()
+            .map(|change| TableResult { name: change.subject(), result: "pending" })
+            .collect(),
+        projects: plan.projects.iter().map(expected_result).collect(),
+        left_alone: std::mem::take(&mut plan.leftovers),
+    };
+    if args.check {
+        summary.show(&out)?;
+        return Ok(summary.check(&out));
+    }
+    if args.dry_run {
+        summary.show(&out)?;
+        let unplaced: Vec<&str> =
+            plan.deploys().flat_map(|plan| &plan.unplaced).map(String::as_str).collect();
+        if unplaced.is_empty() || args.yes {
+            return Ok(ExitCode::SUCCESS);
+        }
+
+        return Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))
+            .hint("add capacity, or use --yes to deploy anyway and wait for it")
+            .into());
+    }
+
+    if !args.yes {
+        plan.confirm(&out)?;
+    }
+    let code = Box::pin(perform(plan, &mut summary, &args, &client, &out)).await;
+
+    summary.show(&out)?;
+    if code != ExitCode::SUCCESS {
+        out.note("the finished changes stay; the same command continues with the rest");
+    }
+    Ok(code)
+}
+
+/// Shows the plans, and returns the results of a dry run.
+fn show_apps(steps: &[Step], tenant: &str, out: &Out) -> anyhow::Result<Vec<AppResult>> {
     let mut results = Vec::<AppResult>::new();
-    for step in &steps {
+    for step in steps {
         let is_pending =
             |app: &&str| results.iter().any(|other| other.app == *app && other.result == "pending");
         let deployed_first: Vec<&str> =
-            step.file.local_dependencies(Some(&tenant)).into_iter().filter(is_pending).collect();
-        step.show(&out)?;
+            step.file.local_dependencies(Some(tenant)).into_iter().filter(is_pending).collect();
+        step.show(out)?;
         if !deployed_first.is_empty() && !step.is_stopped {
             out.note(format!("{} is planned again after {}", step.file.app(), deployed_first.join(", ")));
         }
@@ -101,120 +155,114 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
         });
     }
 
-    let to_confirm = steps.iter().filter(|step| step.action == Action::Deploy && !args.yes);
-    if args.dry_run {
-        show_summary(&out, &results)?;
-        let unplaced: Vec<&str> =
-            to_confirm.flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
-        if unplaced.is_empty() {
-            return Ok(ExitCode::SUCCESS);
-        }
-
-        return Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))
-            .hint("add capacity, or use --yes to deploy anyway and wait for it")
-            .into());
-    }
-
-    for step in to_confirm {
-        deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.plan.app.clone()))?;
-    }
-    let code = deploy_in_order(&mut steps, &mut results, args.yes, &client, &out).await;
-
-    show_summary(&out, &results)?;
-    Ok(code)
+    Ok(results)
 }
 
-/// The directory's manifests in the chosen environment, dependencies first.
-fn load(args: &ApplyArguments, tenant: &str, out: &Out) -> Result<Vec<ManifestFile>, Failure> {
-    if args.dir.is_file() {
-        let file = args.dir.display();
-        return Err(
-            Failure::usage(format!("{file} is a file")).hint(format!("use `nodectl deploy -f {file}`"))
-        );
-    }
-
-    let directory = Directory::scan(&args.dir)?;
-    if let Some(note) = directory.note() {
-        out.note(plain(&note));
-    }
-
-    let environment = args.environment.as_deref();
-    let read = |path: &PathBuf| ManifestFile::read(path).map(|file| file.in_environment(environment));
-    let (files, errors) = order::partition(directory.manifests.iter().map(read));
-    if !errors.is_empty() {
-        return Err(Failure::of_manifest(errors));
-    }
-    if let Some(name) = environment.filter(|_| files.iter().all(|file| file.environment.is_none())) {
-        return Err(Failure::usage(format!(
-            "no manifest in {} has [environment.{name}]",
-            args.dir.display()
-        )));
-    }
-
-    order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)
+fn expected_result(project: &Project) -> TableResult {
+    let result = match project.planned.changed.is_empty() {
+        true => "unchanged",
+        false if project.is_stopped => "stopped",
+        false => "pending",
+    };
+    TableResult { name: format!("project.{}", project.source.name), result }
 }
 
-/// Stops at the first app that fails, and returns its exit status.
-async fn deploy_in_order(
-    steps: &mut [Step],
-    results: &mut [AppResult],
-    accepts_unplaced: bool,
+/// Stops at the first part that fails, and returns its exit status.
+async fn perform(
+    mut plan: Plan,
+    summary: &mut Summary,
+    args: &ApplyArguments,
     client: &Client,
     out: &Out,
 ) -> ExitCode {
-    let (mut code, mut has_deployed) = (ExitCode::SUCCESS, false);
-    // The first rollout installs a handler for Ctrl-C, which would swallow it between rollouts.
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    for (step, entry) in steps.iter_mut().zip(results) {
-        if code != ExitCode::SUCCESS {
-            entry.result = match step.action {
-                Action::Keep => "unchanged",
-                Action::Stopped => "stopped",
-                Action::Deploy | Action::Follow { .. } => "skipped",
+    let mut run = Run { code: ExitCode::SUCCESS, interrupt: tokio::signal::ctrl_c().boxed_local() };
+    let (last, first): (Vec<_>, Vec<_>) =
+        plan.changes.iter().zip(&mut summary.changes).partition(|(change, _)| change.follows_apps());
+
+    for (change, entry) in first {
+        entry.result = run.part(&entry.name, change.perform(client, out).boxed_local()).await;
+    }
+    for (project, entry) in plan.projects.into_iter().zip(&mut summary.projects) {
+        if entry.result == "pending" {
+            let mut what = args.source();
+            // The plan has pulled and built the images, and was confirmed.
+            what.build.pull = false;
+            let flags = DeployArguments {
+                what,
+                force: args.force,
+                yes: true,
+                output: args.output,
+                ..DeployArguments::default()
             };
-            continue;
+            let deploy = projects::deploy::run(project.source, None, flags, client.clone());
+            entry.result = run.part(&entry.name, deploy.boxed_local()).await;
         }
+    }
 
-        let deploy = async {
-            // The app may also have been stopped during a build or a prompt.
-            if has_deployed || step.action == Action::Deploy {
-                let before = step.plan.differences.clone();
-                step.refresh(accepts_unplaced, client).await?;
-                if step.plan.differences != before {
-                    deploy_plan::show(out, &step.plan, &[])?;
-                }
-            }
-            step.execute(client, out).await
-        };
-
-        code = tokio::select! {
-            // A rollout that is being followed reports the interruption itself.
-            biased;
-            result = deploy => result.unwrap_or_else(|error| failure::report(&error.context(entry.app.clone()))),
-            _ = &mut interrupt => ExitCode::from(INTERRUPTED),
-        };
-
-        entry.result = match step.action {
-            _ if code == ExitCode::from(INTERRUPTED) => "interrupted",
-            _ if code != ExitCode::SUCCESS => "failed",
-            Action::Keep => "unchanged",
-            Action::Stopped => "stopped",
-            Action::Deploy | Action::Follow { .. } => "deployed",
+    let mut has_deployed = summary.projects.iter().any(|entry| entry.result == "applied");
+    for (step, entry) in plan.steps.iter_mut().zip(&mut summary.apps) {
+        let result =
+            run.part(&entry.app, deploy_app(step, has_deployed, args.yes, client, out).boxed_local()).await;
+        entry.result = match (result, step.action) {
+            ("applied" | "skipped", Action::Keep) => "unchanged",
+            ("applied" | "skipped", Action::Stopped) => "stopped",
+            ("applied", _) => "deployed",
+            (other, _) => other,
         };
         has_deployed |= entry.result == "deployed";
     }
 
-    code
+    for (change, entry) in last {
+        entry.result = run.part(&entry.name, change.perform(client, out).boxed_local()).await;
+    }
+    run.code
 }
 
-fn show_summary(out: &Out, results: &[AppResult]) -> anyhow::Result<()> {
-    if out.is_json() {
-        return out.json_line(&Summary { apps: results });
+async fn deploy_app(
+    step: &mut Step,
+    follows_deploy: bool,
+    accepts_unplaced: bool,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    // The app may also have been stopped during a build or a prompt.
+    if follows_deploy || step.action == Action::Deploy {
+        let before = step.plan.differences.clone();
+        step.refresh(accepts_unplaced, client).await?;
+        if step.plan.differences != before {
+            deploy_plan::show(out, &step.plan, &[])?;
+        }
     }
-    let mut table = Table::new(&["APP", "RESULT", "MANIFEST"]);
-    for AppResult { app, file, result } in results {
-        table.row(vec![app.as_str().into(), (*result).into(), file.as_str().into()]);
+    step.execute(client, out).await
+}
+
+/// The exit status so far.
+struct Run {
+    code: ExitCode,
+    /// The first rollout installs a handler for Ctrl-C, which would swallow it between rollouts.
+    interrupt: LocalBoxFuture<'static, std::io::Result<()>>,
+}
+
+impl Run {
+    /// Performs one part unless an earlier one has failed, and returns its result for the summary.
+    async fn part(&mut self, name: &str, work: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> &'static str {
+        if self.code != ExitCode::SUCCESS {
+            return "skipped";
+        }
+
+        let code = tokio::select! {
+            // A rollout that is being followed reports the interruption itself.
+            biased;
+            result = work => result.unwrap_or_else(|error| failure::report(&error.context(name.to_owned()))),
+            _ = &mut self.interrupt => ExitCode::from(INTERRUPTED),
+        };
+        self.code = code;
+        if code == ExitCode::SUCCESS {
+            "applied"
+        } else if code == ExitCode::from(INTERRUPTED) {
+            "interrupted"
+        } else {
+            "failed"
+        }
     }
-    out.line("")?;
-    out.table(&table)
 }

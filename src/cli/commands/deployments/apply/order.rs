@@ -44,6 +44,16 @@ impl ManifestFile {
         self.manifest().app.as_str()
     }
 
+    /// The app's names, without overrides and in each environment.
+    pub fn all_apps(&self) -> Vec<String> {
+        self.variants
+            .named
+            .values()
+            .chain([&self.variants.base])
+            .map(|manifest| manifest.app.to_string())
+            .collect()
+    }
+
     /// The dependencies in the app's own tenant, which is `tenant` if that is known.
     pub fn local_dependencies(&self, tenant: Option<&str>) -> Vec<&str> {
         let all = self.manifest().spec.network.depends_on.iter();

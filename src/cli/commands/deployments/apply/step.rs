@@ -1,16 +1,22 @@
 //! Plans the manifests of `nodectl apply`, and deploys each of them.
 
 use super::ApplyArguments;
+use super::cluster::leftovers::short_name;
 use super::order::ManifestFile;
 use crate::client::{Client, request, request_within};
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
+use crate::commands::projects::manage::{app_of, list_apps};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
 use anyhow::Context;
-use nodectl_proto::v1::{App, DeployRequest, PlanDifference, PlanReply, StatusRequest};
+use nodectl_proto::v1::assumed_change::Kind;
+use nodectl_proto::v1::{
+    App, AppStatus, AssumedChange, DeployRequest, PlanDifference, PlanReply, StatusRequest,
+};
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 /// The action that brings an app to its manifest.
@@ -35,22 +41,39 @@ pub(super) struct Step {
     notes: Vec<String>,
 }
 
+/// The work of the cluster file, which precedes the apps.
+#[derive(Default)]
+pub(super) struct Earlier {
+    pub changes: Vec<AssumedChange>,
+    /// Of the projects' services.
+    pub deploys: Vec<DeployRequest>,
+    /// The apps that `--reset-scale` skips, because they have exactly the counts of the file.
+    pub keeps_scale: BTreeSet<String>,
+}
+
 /// Builds or pulls every image, and returns the steps in the order in which to perform them. `files` have
 /// their dependencies first.
 pub(super) async fn plan_all(
     files: &[ManifestFile],
+    earlier: &Earlier,
     tenant: &str,
     args: &ApplyArguments,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<Vec<Step>> {
     let failed = |subject: &str| format!("could not plan {subject}, so nothing was deployed");
+    let mut apps = statuses(client).await?;
     let mut waiting = Vec::new();
     for file in files {
-        waiting.push(Step::prepare(file, args, client, out).await.with_context(|| failed(file.app()))?);
+        let prepared = Step::prepare(file, apps.get(file.app()), earlier, args, client, out).await;
+        waiting.push(prepared.with_context(|| failed(file.app()))?);
     }
 
-    let mut plans = plan_batch(&waiting, client).await.with_context(|| failed("the apps"))?.into_iter();
+    let plans = plan_batch(&waiting, earlier, client).await.with_context(|| failed("the apps"))?;
+    let mut plans = plans.into_iter().filter(|plan| files.iter().any(|file| file.app() == plan.app));
+    // The builds may have taken minutes.
+    apps = statuses(client).await?;
+
     let mut steps = Vec::<Step>::new();
     while !waiting.is_empty() {
         let plan = plans.next();
@@ -59,7 +82,10 @@ pub(super) async fn plan_all(
         let mut step = waiting.remove(index.unwrap_or(0));
 
         let result = match plan {
-            Some(plan) => step.adopt(plan, client).await,
+            Some(plan) => {
+                let app = apps.remove(&plan.app).and_then(|status| status.app);
+                step.adopt(plan, &app.unwrap_or_default())
+            }
             None => step.plan_alone(&steps, tenant, client).await,
         };
         result.with_context(|| failed(step.file.app()))?;
@@ -69,30 +95,47 @@ pub(super) async fn plan_all(
     Ok(steps)
 }
 
+async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>> {
+    Ok(list_apps(client).await?.apps.into_iter().map(|status| (app_of(&status).to_owned(), status)).collect())
+}
+
 /// Empty from a node before version 0.3, which plans only the request that carries the batch.
-async fn plan_batch(steps: &[Step], client: &Client) -> anyhow::Result<Vec<PlanReply>> {
-    let batch: Vec<DeployRequest> = steps.iter().map(Step::plan_request).collect();
-    let first = batch.first().cloned().unwrap_or_default();
-    let message = request_within(DeployRequest { batch, ..first }, DEPLOY_WITHIN);
+async fn plan_batch(steps: &[Step], earlier: &Earlier, client: &Client) -> anyhow::Result<Vec<PlanReply>> {
+    let batch: Vec<DeployRequest> =
+        earlier.deploys.iter().cloned().chain(steps.iter().map(Step::plan_request)).collect();
+    let Some(first) = batch.first().cloned() else { return Ok(Vec::new()) };
+    let message =
+        request_within(DeployRequest { batch, assumed: earlier.changes.clone(), ..first }, DEPLOY_WITHIN);
     Ok(client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch)
 }
 
 impl Step {
     async fn prepare(
         file: &ManifestFile,
+        status: Option<&AppStatus>,
+        earlier: &Earlier,
         args: &ApplyArguments,
         client: &Client,
         out: &Out,
     ) -> anyhow::Result<Self> {
+        let release = status.and_then(|status| status.release.as_ref());
+        let is_running = |image: &str| {
+            release.is_some_and(|release| {
+                short_name(&release.image_name) == short_name(image) || image.ends_with(&release.image_digest)
+            })
+        };
         let mut source = SourceArguments {
             file: vec![file.path.clone()],
             environment: file.environment.clone(),
-            reset_scale: args.reset_scale,
-            discard_edits: args.discard_edits,
-            ..SourceArguments::default()
+            reset_scale: args.reset_scale && !earlier.keeps_scale.contains(file.app()),
+            skips_pull: !args.pull && file.manifest().image.as_deref().is_none_or(is_running),
+            ..args.source()
         };
-        source.build.pull = args.pull;
-        source.build.reuse_unchanged = true;
+        for change in &earlier.changes {
+            if let Some(Kind::ChangeConfig(config)) = &change.kind {
+                source.build.assumed_configs.push(config.clone());
+            }
+        }
 
         let mut notes = Vec::new();
         let request = request_of(&source, client, out, &mut notes).await?;
@@ -106,13 +149,13 @@ impl Step {
     }
 
     /// Takes the app's plan from the batch.
-    async fn adopt(&mut self, plan: PlanReply, client: &Client) -> anyhow::Result<()> {
+    fn adopt(&mut self, plan: PlanReply, app: &App) -> anyhow::Result<()> {
         for giver in &plan.takes_routes_from {
             self.notes.push(format!("{} takes over routes from {giver}", plan.app));
         }
         self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
         self.plan = plan;
-        self.decide(client).await
+        self.decide(app)
     }
 
     /// Plans in the present state, except that the dependencies among `earlier` need not exist yet.
@@ -124,16 +167,8 @@ impl Step {
 
         let message = request(DeployRequest { deployed_first, ..self.plan_request() });
         self.plan = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
-        self.decide(client).await
-    }
-
-    /// Chooses the action from the plan and the app's present state.
-    async fn decide(&mut self, client: &Client) -> anyhow::Result<()> {
-        // An app that was stopped during its first rollout has nothing to compare with either.
-        let is_new = self.plan.release == 1 && !self.plan.reused;
-        if is_new {
-            self.action = Action::Deploy;
-            return Ok(());
+        if self.is_new() {
+            return self.decide(&App::default());
         }
 
         let query = StatusRequest { target: self.plan.app.clone(), ..StatusRequest::default() };
@@ -141,9 +176,23 @@ impl Step {
             client.apps().await?.status(request(query)).await.map_err(from_status)?.into_inner();
         let reply = replies.message().await.map_err(from_status)?.unwrap_or_default();
         let app = reply.apps.into_iter().find_map(|status| status.app).unwrap_or_default();
+        self.decide(&app)
+    }
+
+    /// An app that was stopped during its first rollout has nothing to compare with either.
+    fn is_new(&self) -> bool {
+        self.plan.release == 1 && !self.plan.reused
+    }
+
+    /// Chooses the action from the plan and the app's present state.
+    fn decide(&mut self, app: &App) -> anyhow::Result<()> {
+        if self.is_new() {
+            self.action = Action::Deploy;
+            return Ok(());
+        }
 
         self.is_stopped = app.stopped;
-        self.action = choose_action(&self.plan, &app, &self.request)?;
+        self.action = choose_action(&self.plan, app, &self.request)?;
         if self.request.reset_scale && !app.scale.is_empty() {
             let counts: Vec<String> =
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();

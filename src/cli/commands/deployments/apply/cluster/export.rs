@@ -1,0 +1,151 @@
+//! `nodectl cluster export`: writes a directory for `nodectl apply` from a running cluster.
+
+use super::description::{Description, EAB_KEY_VARIABLE, is_default};
+use super::file::FILE_NAME;
+use super::observe::Observed;
+use super::values::Joined;
+use crate::client::{Client, request};
+use crate::commands::projects::manage::project_of;
+use crate::commands::projects::secrets;
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, plain};
+use crate::target::MANIFEST;
+use anyhow::Context;
+use nodectl_model::manifest::TEXT_BYTES_MAX;
+use nodectl_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// The file has no place for these.
+const ALWAYS_LEFT_OUT: [&str; 3] = [
+    "images, and the data of volumes and databases",
+    "nodes, users, tokens, sign-in, git connections, registries, stacks and catalogues",
+    "certificates, DNS, floating addresses, network rules, priorities, log sinks, alert destinations and database users",
+];
+
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Examples:\n  nodectl cluster export production\n  nodectl cluster export billing --tenant billing"
+)]
+pub struct ExportArguments {
+    /// A new or empty directory
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    check_empty(&args.dir)?;
+    let client = client.connected().await?;
+    let observed = Observed::read(&client).await?;
+
+    let description = toml::to_string(&describe(&observed))?;
+    let mut files = BTreeMap::from([(FILE_NAME.to_owned(), description)]);
+    let mut warnings = Vec::new();
+    for (app, _) in observed.apps.iter().filter(|(_, status)| status.release.is_some()) {
+        let message = v1::AppRequest { app: app.clone(), names_image: true, ..Default::default() };
+        let reply = client.edits().await?.export(request(message)).await.map_err(from_status);
+        let reply = reply.with_context(|| format!("could not export {app}"))?.into_inner();
+        warnings.extend(
+            reply.notes.iter().map(|note| format!("{app}: {}", note.trim_start_matches("warning: "))),
+        );
+        // With this suffix, no app's name can make it another kind of file, such as `fly.toml`.
+        files.insert(format!("{app}.{MANIFEST}"), reply.manifest);
+    }
+    for (name, _) in files.iter().filter(|(_, text)| text.len() > TEXT_BYTES_MAX) {
+        warnings.push(format!("{name} is larger than the {TEXT_BYTES_MAX} bytes that apply reads"));
+    }
+
+    let left_out = left_out(&observed, &secrets::list(&client).await?);
+    write(&args.dir, &files).with_context(|| format!("could not write to {}", args.dir.display()))?;
+
+    confirm::warn(&warnings);
+    if out.is_json() {
+        let files: Vec<&String> = files.keys().collect();
+        return out.json(&serde_json::json!({ "files": files, "left_out": left_out, "warnings": warnings }));
+    }
+    for name in files.keys() {
+        out.line(format!("wrote {}", args.dir.join(name).display()))?;
+    }
+    out.line("left out:")?;
+    left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
+    out.note("the files have the values of plain variables: read them before you commit them");
+    Ok(())
+}
+
+fn check_empty(dir: &Path) -> anyhow::Result<()> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries.with_context(|| format!("could not read {}", dir.display()))?,
+    };
+    for entry in entries {
+        if !entry?.file_name().as_encoded_bytes().starts_with(b".") {
+            let failure = Failure::usage(format!("{} is not empty", dir.display()));
+            return Err(failure.hint("an export never replaces files: name a new directory").into());
+        }
+    }
+    Ok(())
+}
+
+fn write(dir: &Path, files: &BTreeMap<String, String>) -> std::io::Result<()> {
+    fs::create_dir_all(dir)?;
+    files.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))
+}
+
+/// The cluster file, without tables that say nothing.
+fn describe(observed: &Observed) -> Description {
+    let mut description = observed.actual.clone();
+    let is_whole = observed.is_whole_cluster();
+    description.app.retain(|name, app| !is_default(app) && observed.apps[name].release.is_some());
+    description.tenant.retain(|name, quota| is_whole && (name != "default" || !is_default(quota)));
+    description.backups = description.backups.filter(|_| is_whole);
+    description.ingress = description.ingress.filter(|options| is_whole && !options.is_empty());
+
+    if let Some(options) = description.ingress.as_mut().filter(|options| options.contains_key("acme_eab_kid"))
+    {
+        options.insert(EAB_KEY_VARIABLE.to_owned(), Joined("ACME_EAB_KEY".to_owned()));
+    }
+    description
+}
+
+fn left_out(observed: &Observed, secrets: &[v1::SecretView]) -> Vec<String> {
+    let apps = |is_meant: fn(&v1::AppStatus) -> bool| -> BTreeSet<&str> {
+        observed.apps.iter().filter(|(_, status)| is_meant(status)).map(|(name, _)| name.as_str()).collect()
+    };
+    let built = apps(|status| status.source.as_ref().is_some_and(|source| source.image.is_empty()));
+    let stopped = apps(|status| status.app.as_ref().is_some_and(|app| app.stopped));
+    let with_files = apps(|status| {
+        status.release.iter().flat_map(|release| &release.spec).any(|spec| spec.stored_files.is_some())
+    });
+    let secrets = secrets.iter().filter(|view| !view.is_of_database).map(|view| view.name.as_str());
+    let tenants = observed.actual.tenant.keys().map(String::as_str).filter(|name| *name != observed.tenant);
+    let stores = observed.actual.backups.iter().map(|backups| backups.store.as_str());
+
+    let lists: [(&str, BTreeSet<&str>); 11] = [
+        ("the values of secrets", secrets.collect()),
+        (
+            "the URLs and passwords of receivers",
+            observed.actual.receiver.keys().map(String::as_str).collect(),
+        ),
+        ("the credentials of the backup store", stores.filter(|store| store.starts_with("s3://")).collect()),
+        ("the source of built apps, whose manifests name the running image", built),
+        ("the mounted files of apps", with_files),
+        (
+            "the Compose files and templates of projects, whose services became manifests",
+            observed.apps.values().filter_map(project_of).collect(),
+        ),
+        ("the stopped state of apps, which another cluster would start", stopped),
+        ("apps without a release", apps(|status| status.release.is_none())),
+        ("previews", observed.previews.iter().map(String::as_str).collect()),
+        ("the contents of other tenants, which --tenant exports", tenants.collect()),
+        ("tables that you may not read", observed.denied.keys().copied().collect()),
+    ];
+    let filled = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    let lines = filled.map(|(kind, names)| format!("{kind}: {}", Vec::from_iter(names).join(", ")));
+    lines.chain(ALWAYS_LEFT_OUT.map(str::to_owned)).collect()
+}

@@ -1,0 +1,158 @@
+//! The differences that `apply` leaves alone, each with the command that removes it. Pure.
+
+use super::description::{App, Database, Description};
+use super::observe::Observed;
+use crate::commands::projects::manage::project_of;
+use nodectl_proto::v1;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The start of a plan's note about an edit that outlasts the deploy.
+const KEPT_EDIT: &str = "keeping the edit ";
+
+#[derive(Serialize)]
+pub struct Leftover {
+    pub description: String,
+    pub command: String,
+    /// False for a state that no directory can describe.
+    pub drift: bool,
+}
+
+/// The cluster, and the directory that is compared with it.
+pub struct Inputs<'a> {
+    pub wanted: &'a Description,
+    pub observed: &'a Observed,
+    pub volumes: &'a [v1::VolumeView],
+    /// Of the manifests and of the projects' services.
+    pub plans: Vec<&'a v1::PlanReply>,
+    /// The manifests' apps in all their environments.
+    pub known_apps: BTreeSet<String>,
+}
+
+pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
+    let Inputs { wanted, observed, .. } = *inputs;
+    let actual = &observed.actual;
+    let mut list = List { tenant: &observed.tenant, found: Vec::new() };
+
+    for (name, status) in &observed.apps {
+        match inputs.plans.iter().find(|plan| plan.app == *name) {
+            Some(plan) => list.edits(plan, status, inputs),
+            None if inputs.known_apps.contains(name) => {}
+            None => {
+                let project =
+                    project_of(status).map_or_else(String::new, |project| format!(" of project {project}"));
+                list.add(format!("app {name}{project} is not in the directory"), format!("app rm {name}"));
+            }
+        }
+    }
+    for (name, database) in &actual.database {
+        wanted.database.get(name).into_iter().for_each(|wanted| list.database(name, database, wanted));
+    }
+
+    list.unlisted("database", &actual.database, &wanted.database, "db rm ");
+    list.unlisted("config set", &actual.config, &wanted.config, "config rm ");
+    list.unlisted("outside service", &actual.outside, &wanted.outside, "ingress outside rm ");
+    let remove_receiver = format!("alert receiver rm {}", observed.receiver_prefix());
+    list.unlisted("receiver", &actual.receiver, &wanted.receiver, &remove_receiver);
+    if observed.is_whole_cluster() {
+        let mut tenants = actual.tenant.clone();
+        tenants.remove("default");
+        list.unlisted("tenant", &tenants, &wanted.tenant, "tenant rm ");
+    }
+
+    for record in inputs.volumes.iter().filter(|view| view.path.is_empty()).flat_map(|view| &view.record) {
+        let app = record.app.as_ref().map_or("", |key| key.app.as_str());
+        let volume = format!("{app}/{}.{}", record.name, record.slot);
+        list.push(format!("volume {volume} is not mounted"), format!("volume rm {volume}"), false);
+    }
+    list.found
+}
+
+struct List<'a> {
+    tenant: &'a str,
+    found: Vec<Leftover>,
+}
+
+impl List<'_> {
+    fn edits(&mut self, plan: &v1::PlanReply, status: &v1::AppStatus, inputs: &Inputs<'_>) {
+        let name = &plan.app;
+        let empty = App::default();
+        let wanted = inputs.wanted.app.get(name).unwrap_or(&empty);
+        let actual = inputs.observed.actual.app.get(name).unwrap_or(&empty);
+
+        for edit in plan.notes.iter().filter_map(|note| note.strip_prefix(KEPT_EDIT)) {
+            self.add(format!("app {name} has the edit {edit}"), "apply DIR --discard-edits".to_owned());
+        }
+        for variable in actual.config.keys().filter(|variable| !wanted.config.contains_key(*variable)) {
+            self.add(
+                format!("app {name} has the variable {variable}"),
+                format!("config unset {variable} -a {name}"),
+            );
+        }
+        for (process, count) in &actual.scale {
+            if !wanted.scale.contains_key(process) {
+                self.add(
+                    format!("app {name} is scaled to {process}={count}"),
+                    "apply DIR --reset-scale".to_owned(),
+                );
+            }
+        }
+        if status.app.as_ref().is_some_and(|app| app.stopped) {
+            self.push(format!("app {name} is stopped"), format!("app start {name}"), false);
+        }
+    }
+
+    fn database(&mut self, name: &str, actual: &Database, wanted: &Database) {
+        if let Some((running, image)) = actual.image.as_ref().zip(wanted.image.as_ref())
+            && short_name(running) != short_name(image)
+        {
+            self.add(format!("database {name} runs {running}"), format!("db upgrade {name} --image {image}"));
+        }
+        if let Some((running, members)) = actual.members.zip(wanted.members)
+            && running > members
+        {
+            self.add(
+                format!("database {name} has {running} members"),
+                format!("db resize {name} --members {members}"),
+            );
+        }
+        for app in actual.attach.keys().filter(|app| !wanted.attach.contains_key(*app)) {
+            self.add(format!("database {name} is attached to {app}"), format!("db detach {name} -a {app}"));
+        }
+        for key in actual.settings.iter().filter(|_| wanted.settings.is_none()).flat_map(|it| it.keys()) {
+            self.add(
+                format!("database {name} has the setting {key}"),
+                format!("db set {name} --unset {key}"),
+            );
+        }
+    }
+
+    fn unlisted<T>(
+        &mut self,
+        kind: &str,
+        actual: &BTreeMap<String, T>,
+        wanted: &BTreeMap<String, T>,
+        command: &str,
+    ) {
+        for name in actual.keys().filter(|name| !wanted.contains_key(*name)) {
+            self.add(format!("{kind} {name} is not in the directory"), format!("{command}{name}"));
+        }
+    }
+
+    fn add(&mut self, description: String, command: String) {
+        self.push(description, command, true);
+    }
+
+    fn push(&mut self, description: String, command: String, drift: bool) {
+        let command = match self.tenant {
+            "default" => format!("nodectl {command}"),
+            tenant => format!("nodectl --tenant {tenant} {command}"),
+        };
+        self.found.push(Leftover { description, command, drift });
+    }
+}
+
+/// An image's name without the parts that are implied.
+pub fn short_name(image: &str) -> &str {
+    image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+}

@@ -1,0 +1,20 @@
+//! The cluster file, which describes everything around the apps of a directory.
+//!
+//! ```text
+//!   nodectl-cluster.toml ──file──▶ Description ─┐
+//!                                               ├─compare──▶ Changes ──perform──▶ the API's requests
+//!   the API ──observe──▶ Description ───────────┘
+//!                             └──export──▶ nodectl-cluster.toml
+//! ```
+//!
+//! `leftovers` lists the differences that `apply` leaves alone.
+
+pub(super) mod compare;
+mod description;
+pub(crate) mod export;
+pub(crate) mod file;
+pub(super) mod leftovers;
+pub(super) mod observe;
+pub(super) mod perform;
+pub(crate) mod references;
+mod values;

@@ -1,0 +1,260 @@
+//! Reads a running cluster into the form of the cluster file, as far as the caller may see it.
+
+use super::description::{App, Backups, Database, Description, Outside, Quota, Receiver, Variables};
+use super::values::{Cpu, Joined, Period, Size, Text};
+use crate::client::{Client, request};
+use crate::commands::projects::manage::{app_of, list_apps};
+use crate::failure::{Failure, from_status};
+use futures_util::future::try_join_all;
+use nodectl_model::app::config::Origin;
+use nodectl_model::cluster::features::LEVEL_6;
+use nodectl_model::database::Engine;
+use nodectl_proto::v1::{self, config_key::Owner};
+use std::collections::{BTreeMap, BTreeSet};
+use tonic::{Code, Response, Status};
+
+/// Far below the limit on the streams of one connection.
+const CONCURRENT_READS: usize = 32;
+
+#[derive(Default)]
+pub struct Observed {
+    pub tenant: String,
+    pub is_administrator: bool,
+    /// It has an entry in `app` for each of `apps`, and no projects.
+    pub actual: Description,
+    /// Without databases, previews and apps that are being removed.
+    pub apps: BTreeMap<String, v1::AppStatus>,
+    /// Such as `ready`, by database.
+    pub database_states: BTreeMap<String, String>,
+    /// The apps and databases of previews.
+    pub previews: BTreeSet<String>,
+    /// The tables that the caller may not read, each with the refusal.
+    pub denied: BTreeMap<&'static str, String>,
+}
+
+impl Observed {
+    pub async fn read(client: &Client) -> anyhow::Result<Self> {
+        let listed = list_apps(client).await?;
+        if listed.feature_level < LEVEL_6 {
+            let failure = Failure::new("comparing or exporting a cluster needs nodectl 0.6 on every node");
+            return Err(failure.hint("see `nodectl cluster upgrade`").into());
+        }
+
+        let mut observed = Self::default();
+        observed.read_tenants(client).await?;
+        observed.read_apps(listed.apps, client).await?;
+        observed.read_databases(client).await?;
+        observed.read_config_sets(client).await?;
+        observed.read_receivers(client).await?;
+        observed.read_ingress(client).await?;
+        observed.read_backups(client).await?;
+        Ok(observed)
+    }
+
+    /// Whether the settings of the whole cluster belong to this directory, and not only those of one tenant.
+    pub fn is_whole_cluster(&self) -> bool {
+        self.is_administrator && self.tenant == "default"
+    }
+
+    /// An administrator writes a tenant's receiver as `TENANT/NAME`.
+    pub fn receiver_prefix(&self) -> String {
+        if self.is_administrator && !self.is_whole_cluster() {
+            format!("{}/", self.tenant)
+        } else {
+            String::new()
+        }
+    }
+
+    /// The reply, or an empty one if the caller may not read `table`.
+    fn permitted<T: Default>(
+        &mut self,
+        table: &'static str,
+        reply: Result<Response<T>, Status>,
+    ) -> anyhow::Result<T> {
+        match reply {
+            Err(status) if status.code() == Code::PermissionDenied => {
+                self.denied.insert(table, status.message().to_owned());
+                Ok(T::default())
+            }
+            reply => Ok(reply.map_err(from_status)?.into_inner()),
+        }
+    }
+
+    async fn read_tenants(&mut self, client: &Client) -> anyhow::Result<()> {
+        let mut tenants = v1::tenants_client::TenantsClient::new(client.channel().await?);
+        let caller = tenants.who_am_i(request(v1::WhoAmIRequest {})).await.map_err(from_status)?.into_inner();
+        self.tenant = client.tenant()?.unwrap_or(caller.tenant);
+        self.is_administrator = caller.user.is_some_and(|user| user.is_administrator);
+
+        let reply = tenants.list(request(v1::ListTenantsRequest::default())).await;
+        for view in reply.map_err(from_status)?.into_inner().tenants {
+            self.actual.tenant.insert(view.name, Quota::from_wire(view.quota.unwrap_or_default()));
+        }
+        Ok(())
+    }
+
+    async fn read_apps(&mut self, mut apps: Vec<v1::AppStatus>, client: &Client) -> anyhow::Result<()> {
+        let mut previews = v1::previews_client::PreviewsClient::new(client.channel().await?);
+        let reply = previews.list(request(v1::ListPreviewsRequest::default())).await;
+        for preview in reply.map_err(from_status)?.into_inner().previews {
+            self.previews
+                .extend([preview.name, preview.database].into_iter().filter(|name| !name.is_empty()));
+        }
+        apps.retain(|status| {
+            !status.is_database
+                && !self.previews.contains(app_of(status))
+                && status.app.as_ref().is_some_and(|app| !app.removing)
+        });
+
+        for chunk in apps.chunks(CONCURRENT_READS) {
+            let mut reads = Vec::new();
+            for status in chunk {
+                reads.push(read_app(app_of(status), client));
+            }
+            for (status, own) in chunk.iter().zip(try_join_all(reads).await?) {
+                let scale = status.app.iter().flat_map(|app| app.scale.clone()).collect();
+                self.actual.app.insert(app_of(status).to_owned(), App { scale, ..own });
+            }
+        }
+        self.apps = apps.into_iter().map(|status| (app_of(&status).to_owned(), status)).collect();
+        Ok(())
+    }
+
+    async fn read_databases(&mut self, client: &Client) -> anyhow::Result<()> {
+        let mut databases = v1::databases_client::DatabasesClient::new(client.channel().await?);
+        let reply = databases.list(request(v1::ListDatabasesRequest::default())).await;
+        for status in reply.map_err(from_status)?.into_inner().databases {
+            if status.state == "removing" || self.previews.contains(&status.name) {
+                continue;
+            }
+
+            let settings = status.settings.unwrap_or_default();
+            let state = if settings.changing && status.state == "ready" {
+                "updating".to_owned()
+            } else {
+                status.state
+            };
+            let values: Variables =
+                settings.values.into_iter().map(|(key, value)| (key, Text(value))).collect();
+            let attached = status
+                .attachments
+                .into_iter()
+                .filter(|it| it.is_explicit && !self.previews.contains(&it.app));
+            let database = Database {
+                engine: if status.engine == Engine::Postgres.as_str() {
+                    Engine::Postgres
+                } else {
+                    Engine::Valkey
+                },
+                image: Some(status.image),
+                members: Some(status.wanted_members),
+                memory: Some(Size(status.memory_bytes)),
+                cpu: Some(Cpu(status.cpu_milli)),
+                settings: Some(values).filter(|values| !values.is_empty()),
+                attach: attached.map(|it| (it.app, it.variable)).collect(),
+            };
+            self.database_states.insert(status.name.clone(), state);
+            self.actual.database.insert(status.name, database);
+        }
+        Ok(())
+    }
+
+    async fn read_config_sets(&mut self, client: &Client) -> anyhow::Result<()> {
+        let reply = client.config().await?.list_sets(request(v1::ListConfigSetsRequest::default())).await;
+        for set in self.permitted("config", reply)?.sets {
+            let values = read_config(Owner::Set(set.name.clone()), client).await?;
+            self.actual
+                .config
+                .insert(set.name, values.into_iter().map(|it| (it.variable, Text(it.value))).collect());
+        }
+        Ok(())
+    }
+
+    async fn read_receivers(&mut self, client: &Client) -> anyhow::Result<()> {
+        let mut alerts = v1::alerts_client::AlertsClient::new(client.channel().await?);
+        let reply = alerts.list_receivers(request(v1::ListAlertReceiversRequest {})).await;
+        let prefix = self.receiver_prefix();
+        for view in self.permitted("receiver", reply)?.receivers {
+            let Some(name) = view.name.strip_prefix(prefix.as_str()).filter(|name| !name.contains('/'))
+            else {
+                continue;
+            };
+            let receiver = Receiver {
+                kind: view.kind,
+                url_env: format!("RECEIVER_{}_URL", name.to_ascii_uppercase().replace('-', "_")),
+                password_env: None,
+                teams: view.teams,
+                critical_only: view.critical_only,
+                interval: Some(Period(view.interval_ms)),
+                from: view.from,
+                to: view.to,
+                tls: Some(view.tls).filter(|mode| !mode.is_empty()),
+                ca: view.ca_pem,
+            };
+            self.actual.receiver.insert(name.to_owned(), receiver);
+        }
+        Ok(())
+    }
+
+    async fn read_ingress(&mut self, client: &Client) -> anyhow::Result<()> {
+        let reply = client.ingress().await?.get_options(request(v1::GetIngressOptionsRequest {})).await;
+        let v1::IngressOptions { values, set_names, .. } = self.permitted("ingress", reply)?;
+        let set = values.into_iter().filter(|(name, _)| set_names.contains(name));
+        self.actual.ingress =
+            Some(set.map(|(name, value)| (name.replace('-', "_"), Joined(value))).collect());
+
+        let mut outside = v1::outside_client::OutsideClient::new(client.channel().await?);
+        let message = v1::ListOutsideRequest { tenant: self.tenant.clone(), name: String::new() };
+        let reply = outside.list(request(message)).await;
+        for view in self.permitted("outside", reply)?.services {
+            if view.tenant == self.tenant {
+                self.actual.outside.insert(view.name, Outside::from_wire(view.spec.unwrap_or_default())?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_backups(&mut self, client: &Client) -> anyhow::Result<()> {
+        let mut backups = v1::backups_client::BackupsClient::new(client.channel().await?);
+        let reply = backups.get_store(request(v1::GetBackupStoreRequest {})).await;
+        let view = self.permitted("backups", reply)?;
+        self.actual.backups = view.is_on.then_some(Backups {
+            store: view.url,
+            endpoint: view.endpoint,
+            region: view.region,
+            path_style: view.path_style,
+            ca: view.ca_pem,
+            schedule: Some(view.schedule),
+            retention: Some(Period(view.retention_ms)),
+        });
+        Ok(())
+    }
+}
+
+/// An app's own variables and secrets, which it may have before its first deploy.
+pub async fn read_app(name: &str, client: &Client) -> anyhow::Result<App> {
+    let origin = Origin::App.to_string();
+    let mut app = App::default();
+    for value in read_config(Owner::App(name.to_owned()), client).await? {
+        if value.origin == origin && value.is_secret {
+            app.secrets.push(value.variable);
+        } else if value.origin == origin {
+            app.config.insert(value.variable, Text(value.value));
+        }
+    }
+    Ok(app)
+}
+
+async fn read_config(owner: Owner, client: &Client) -> anyhow::Result<Vec<v1::ConfigValue>> {
+    let key = Some(v1::ConfigKey { tenant: String::new(), owner: Some(owner) });
+    let values = match client.config().await?.show(request(v1::ShowConfigRequest { key })).await {
+        Err(status) if status.code() == Code::NotFound => Vec::new(),
+        reply => reply.map_err(from_status)?.into_inner().values,
+    };
+
+    if values.iter().any(|value| value.is_hidden) {
+        let failure = Failure::new("a viewer cannot read config values, so this needs the role deployer");
+        return Err(failure.kind(Code::PermissionDenied).into());
+    }
+    Ok(values)
+}

@@ -1,0 +1,231 @@
+//! Reads a directory, checks it as a whole, and shows its differences from the cluster. It builds and pulls images,
+//! and changes nothing else.
+
+use super::ApplyArguments;
+use super::cluster::compare::{self, Change};
+use super::cluster::file::{ClusterFile, FILE_NAME};
+use super::cluster::leftovers::{self, Leftover};
+use super::cluster::observe::{self, Observed};
+use super::cluster::{perform, references};
+use super::directory::Directory;
+use super::order::{self, ManifestFile};
+use super::step::{self, Action, Earlier, Step};
+use crate::client::Client;
+use crate::commands::deployments::deploy_plan;
+use crate::commands::projects::deploy::Planned;
+use crate::commands::projects::{self, manage, secrets};
+use crate::confirm;
+use crate::failure::Failure;
+use crate::output::{Out, plain};
+use anyhow::Context;
+use nodectl_project::compose::Source;
+use nodectl_proto::v1::PlanReply;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub tenant: String,
+    pub changes: Vec<Change>,
+    pub projects: Vec<Project>,
+    pub steps: Vec<Step>,
+    pub leftovers: Vec<Leftover>,
+}
+
+pub(super) struct Project {
+    pub source: Source,
+    pub planned: Planned,
+    /// One of its services is stopped, and a deploy would start it.
+    pub is_stopped: bool,
+}
+
+impl Plan {
+    pub async fn make(args: &ApplyArguments, client: &Client, out: &Out) -> anyhow::Result<Self> {
+        let tenant = client.tenant()?.unwrap_or_else(|| "default".to_owned());
+        let (manifests, file) = load(args, &tenant, out)?;
+        let client = &client.connected().await?;
+
+        let mut plan = Self { tenant, ..Self::default() };
+        if file.is_some() || args.check {
+            Box::pin(plan.add_cluster(file.unwrap_or_default(), &manifests, args, client, out)).await?;
+        } else {
+            plan.steps =
+                Box::pin(step::plan_all(&manifests, &Earlier::default(), &plan.tenant, args, client, out))
+                    .await?;
+        }
+        Ok(plan)
+    }
+
+    async fn add_cluster(
+        &mut self,
+        mut file: ClusterFile,
+        manifests: &[ManifestFile],
+        args: &ApplyArguments,
+        client: &Client,
+        out: &Out,
+    ) -> anyhow::Result<()> {
+        let known_apps: BTreeSet<String> = manifests.iter().flat_map(ManifestFile::all_apps).collect();
+        // The others are those of another environment.
+        file.wanted
+            .app
+            .retain(|name, _| !known_apps.contains(name) || manifests.iter().any(|it| it.app() == name));
+        let sources = references::load_projects(&file).map_err(Failure::of_manifest)?;
+
+        let mut observed = Observed::read(client).await?;
+        for name in file.wanted.app.keys().filter(|name| !observed.apps.contains_key(*name)) {
+            observed.actual.app.insert(name.clone(), observe::read_app(name, client).await?);
+        }
+        if args.reset_scale {
+            // The deploy removes all counts of such an app, so those of the file are set again.
+            for (name, app) in &mut observed.actual.app {
+                if file.wanted.app.get(name).is_none_or(|wanted| wanted.scale != app.scale) {
+                    app.scale.clear();
+                }
+            }
+        }
+        self.changes = checked_changes(&file, manifests, &observed, client).await?;
+
+        let scaled = observed.actual.app.iter().filter(|(_, app)| !app.scale.is_empty());
+        let mut earlier = Earlier {
+            changes: perform::assumed(&self.changes),
+            deploys: Vec::new(),
+            keeps_scale: scaled.map(|(name, _)| name.clone()).collect(),
+        };
+        for source in sources {
+            let what = args.source();
+            let planned =
+                Box::pin(projects::deploy::plan(&source, &what, &earlier.changes, client, out)).await;
+            let planned =
+                planned.with_context(|| file.error(&["project", &source.name], "invalid project"))?;
+            let mut services =
+                planned.all.iter().filter_map(|plan| observed.apps.get(&plan.app)?.app.as_ref());
+            let is_stopped = services.any(|app| app.stopped);
+            earlier.deploys.extend(planned.requests.iter().filter(|_| !is_stopped).cloned());
+            self.projects.push(Project { source, planned, is_stopped });
+        }
+
+        let services = self.projects.iter().flat_map(|project| &project.planned.all);
+        let names: Vec<&str> = services.clone().map(|plan| plan.app.as_str()).collect();
+        references::check_apps(&file, manifests, &names, &observed).map_err(Failure::of_manifest)?;
+        self.steps = Box::pin(step::plan_all(manifests, &earlier, &self.tenant, args, client, out)).await?;
+
+        self.leftovers = leftovers::list(&leftovers::Inputs {
+            wanted: &file.wanted,
+            observed: &observed,
+            volumes: &manage::list_volumes(client).await?,
+            plans: services.chain(self.steps.iter().map(|step| &step.plan)).collect(),
+            known_apps,
+        });
+        Ok(())
+    }
+
+    /// Shows the changes of the cluster file and of its projects.
+    pub fn show_cluster(&self, out: &Out) -> anyhow::Result<()> {
+        self.changes.iter().try_for_each(|change| change.show(out))?;
+        for project in &self.projects {
+            project.planned.changed.iter().try_for_each(|plan| deploy_plan::show(out, plan, &[]))?;
+            if project.is_stopped {
+                out.note(format!(
+                    "warning: project {} has a stopped service, so it is not deployed",
+                    project.source.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The plans of the apps and services that will be deployed.
+    pub fn deploys(&self) -> impl Iterator<Item = &PlanReply> {
+        let projects = self.projects.iter().filter(|project| !project.is_stopped);
+        let apps = self.steps.iter().filter(|step| step.action == Action::Deploy);
+        projects.flat_map(|project| &project.planned.changed).chain(apps.map(|step| &step.plan))
+    }
+
+    /// As a deploy does, asks a person before anything is removed.
+    pub fn confirm(&self, out: &Out) -> anyhow::Result<()> {
+        for plan in self.deploys() {
+            deploy_plan::confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
+        }
+
+        let mut removed = Vec::new();
+        for change in &self.changes {
+            let keys = change.differences.iter().filter(|difference| difference.after.is_none());
+            removed.extend(keys.map(|difference| format!("{}.{}", change.subject(), difference.key)));
+        }
+        if removed.is_empty() || !confirm::is_interactive(out) {
+            return Ok(());
+        }
+        confirm::require(&format!("this removes {}; apply anyway?", removed.join(", ")))
+    }
+}
+
+/// Reports all missing secrets together, before any image is built.
+async fn checked_changes(
+    file: &ClusterFile,
+    manifests: &[ManifestFile],
+    observed: &Observed,
+    client: &Client,
+) -> anyhow::Result<Vec<Change>> {
+    let mut errors = Vec::new();
+    // A token for one app sees neither config sets nor all secrets.
+    if !observed.denied.contains_key("config") {
+        errors = references::missing_secrets(file, manifests, &secrets::list(client).await?);
+    }
+
+    let shell =
+        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let shell: BTreeMap<String, String> = shell.filter(|(_, value)| !value.is_empty()).collect();
+    let mut changes = Vec::new();
+    match compare::changes(file, observed, &shell) {
+        Ok(found) => changes = found,
+        Err(more) => errors.extend(more),
+    }
+    if !errors.is_empty() {
+        return Err(Failure::of_manifest(errors).into());
+    }
+
+    perform::check(&mut changes, file, client).await?;
+    Ok(changes)
+}
+
+/// The directory's manifests in the chosen environment, dependencies first, and its cluster file.
+fn load(
+    args: &ApplyArguments,
+    tenant: &str,
+    out: &Out,
+) -> Result<(Vec<ManifestFile>, Option<ClusterFile>), Failure> {
+    if args.dir.is_file() {
+        let file = args.dir.display();
+        if args.dir.ends_with(FILE_NAME) {
+            return Err(Failure::usage(format!("{file} is a file")).hint("name its directory instead"));
+        }
+        return Err(
+            Failure::usage(format!("{file} is a file")).hint(format!("use `nodectl deploy -f {file}`"))
+        );
+    }
+
+    let directory = Directory::scan(&args.dir)?;
+    if let Some(note) = directory.note() {
+        out.note(plain(&note));
+    }
+
+    let environment = args.environment.as_deref();
+    let read = |path: &PathBuf| ManifestFile::read(path).map(|file| file.in_environment(environment));
+    let (files, mut errors) = order::partition(directory.manifests.iter().map(read));
+    let cluster_file = directory.cluster_file.as_deref().map(ClusterFile::read).transpose();
+    let cluster_file = cluster_file.unwrap_or_else(|more| {
+        errors.extend(more);
+        None
+    });
+    if !errors.is_empty() {
+        return Err(Failure::of_manifest(errors));
+    }
+    if let Some(name) = environment.filter(|_| files.iter().all(|file| file.environment.is_none())) {
+        return Err(Failure::usage(format!(
+            "no manifest in {} has [environment.{name}]",
+            args.dir.display()
+        )));
+    }
+
+    Ok((order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)?, cluster_file))
+}
