@@ -76,6 +76,10 @@ fn every_toml_example_is_a_valid_manifest() {
     for path in pages() {
         let page = read(&path);
         for example in enclosed(&page, "```toml\n", "```") {
+            // `schemas.py` checks cluster files.
+            if example.lines().next().is_some_and(|line| line.ends_with("nodectl-cluster.toml")) {
+                continue;
+            }
             examples += 1;
             if let Err(errors) = manifest::parse("example", &complete(example)) {
                 problems.extend(errors.iter().map(|error| format!("{}: {error}\n{example}", path.display())));

@@ -36,7 +36,9 @@ create_workstation() {
     printf '%s\n' 'StrictHostKeyChecking accept-new' 'Compression no' >.ssh/config
     ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
     install -D .ssh/id_ed25519.pub /root/.ssh/authorized_keys
-    code_block toml >nodectl.toml
+    code_block toml | sed '/^# nodectl-cluster.toml/,$d' >nodectl.toml
+    code_block toml | sed -n 's|"s3://.*"|"/srv/backups"|; /^# nodectl-cluster.toml/,$p' >nodectl-cluster.toml
+    echo 'ingress.acme_directory = "https://127.0.0.1:14000/dir"' >>nodectl-cluster.toml
     cat >image/migrate <<'SCRIPT'
 #!/bin/sh
 exec psql "$DATABASE_URL" -c 'create table if not exists orders as select 42 as id'
@@ -65,9 +67,8 @@ add_node_behind_firewalld() {
 }
 
 follow_example() {
-    workstation 'nodectl ingress set --acme-directory https://127.0.0.1:14000/dir'
     workstation 'nodectl image load postgres.tar; nodectl image build image -t shop:1.4'
-    expect 'v1 serves' workstation "$(code_block sh | sed '1d; s|s3://.*|/srv/backups|')"
+    expect 'v1 serves' workstation "$(code_block sh | sed 1d)"
     expect '^healthy$' workstation 'busybox wget -qO- --header "Host: shop.localhost" http://10.0.0.1/healthz'
 
     expect 'v2 serves' workstation 'nodectl config set MODE=new'

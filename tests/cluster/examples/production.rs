@@ -49,9 +49,13 @@ fn the_production_guide_works_as_written() {
 
         let page = fs::read_to_string(format!("{ROOT}/docs/production.md")).unwrap();
         assert!(page.contains(&fs::read_to_string(home.join("examples/shop/nodectl.toml")).unwrap()));
+        let cluster_file = home.join("examples/shop/nodectl-cluster.toml");
+        let database = fs::read_to_string(&cluster_file).unwrap();
+        assert!(page.contains(&database));
+        fs::write(cluster_file, format!("{database}image = {:?}\n", postgres_image::TAG)).unwrap();
+
         let page = page
             .replace("s3://acme-backups/prod --region eu-central-1", home.join("store").to_str().unwrap())
-            .replace("db add postgres", &format!("db add --image {} postgres", postgres_image::TAG))
             .replace("nodectl db restore", &format!("{AWAIT_UPLOAD}nodectl db restore"));
         assert_eq!(super::page::follow(&page, &node), 3);
         assert!(node.ok(&["db", "show", "main"]).contains("; restorable from "));

@@ -12,8 +12,11 @@ fn every_manifest_in_the_readme_deploys() {
     let Some(postgres) = postgres_image::archive() else { return };
     on_own_network(move || {
         let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
-        let blocks: Vec<&str> =
-            readme.split("```").filter_map(|block| block.strip_prefix("toml\n")).collect();
+        let blocks: Vec<&str> = readme
+            .split("```")
+            .filter_map(|block| block.strip_prefix("toml\n"))
+            .filter(|block| !block.starts_with("# nodectl-cluster.toml"))
+            .collect();
         assert!(!blocks.is_empty());
 
         let node = Node::start();
