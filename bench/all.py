@@ -40,6 +40,7 @@ MEASUREMENTS = {
     "traffic": "bench/traffic.py",
     "uploads": "bench/uploads.py",
     "zones": "bench/zones.py",
+    "apply": "bench/apply.py",
     "jobs": "bench/jobs.py --runs 15",
     "autoscale": "bench/autoscale.py --quick",
     "dashboard": "bench/dashboard.py --changes 30",

@@ -5,6 +5,7 @@
 //! Read the difference before you accept it: JSON field names are a promise.
 
 mod changes;
+mod cluster_file;
 mod config;
 mod deploy;
 mod exec;

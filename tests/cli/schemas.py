@@ -113,6 +113,8 @@ class Format:
                     yield f"{document}: only one side has {different}: {errors}"
                 if not self.refusal(document):
                     yield f"{document}: the schema accepts an unknown key"
+            elif self.name == CLUSTER and isinstance(document.get("app"), str):
+                continue  # Such a file is read as a manifest.
             elif not errors and (refusal := self.refusal(document)):
                 yield f"{document}: only the schema refuses it: {refusal}"
 

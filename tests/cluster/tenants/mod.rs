@@ -4,6 +4,7 @@ mod access;
 mod audit;
 mod dependencies;
 mod dependency_requests;
+mod directory;
 mod egress;
 mod hosts;
 mod images;

@@ -4,14 +4,14 @@ use crate::operations::lab::{Host, Lab, assert_contains, wait_for_text, with_lab
 use serde_json::{Value, json};
 
 /// A user with a configuration directory of their own.
-struct User<'a> {
+pub(super) struct User<'a> {
     host: &'a Host<'a>,
     name: &'static str,
 }
 
 impl<'a> User<'a> {
     /// Runs the line that an invitation printed.
-    fn accept(host: &'a Host<'a>, name: &'static str, line: &str) -> Self {
+    pub(super) fn accept(host: &'a Host<'a>, name: &'static str, line: &str) -> Self {
         let user = Self { host, name };
         user.ok(&format!("{} --name {name}", line.trim().strip_prefix("nodectl ").expect("a command")));
         user
@@ -21,11 +21,11 @@ impl<'a> User<'a> {
         format!("env -u NODECTL_ADDR XDG_CONFIG_HOME=\"$HOME/{}\" \"$NODECTL\" {arguments}", self.name)
     }
 
-    fn ok(&self, arguments: &str) -> String {
+    pub(super) fn ok(&self, arguments: &str) -> String {
         self.host.shell(&self.command(arguments))
     }
 
-    fn fails(&self, arguments: &str) -> String {
+    pub(super) fn fails(&self, arguments: &str) -> String {
         self.host.shell(&format!("! {} 2>&1", self.command(arguments)))
     }
 

@@ -1,0 +1,186 @@
+//! `nodectl apply` with a cluster file, and `cluster export`, on a real node.
+
+use super::users::User;
+use crate::harness::wait_for;
+use crate::operations::lab::{Host, Lab, assert_contains, with_lab};
+use crate::postgres_image;
+use serde_json::Value;
+use std::fs;
+
+const FILE: &str = "nodectl-cluster.toml";
+const CLUSTER: &str = r#"[ingress]
+domain = "Apps.Example.Test"
+domain_tls = "off"
+[tenant.billing]
+memory = "1000MB"
+[receiver.chat]
+kind = "webhook"
+url_env = "CHAT_URL"
+[config.common]
+MODE = "one"
+[app.shop]
+secrets = ["KEY"]
+config = { OWN = 1 }
+scale = { web = 2 }
+[project.tools]
+files = ["compose.yaml"]
+"#;
+const COMPOSE: &str = "services: {cache: {image: 'shop:1', expose: [8080], stop_grace_period: 1s}}";
+const SHOP: &str = "app = 'shop'\nimage = 'shop:1'\nprocess.web = { port = 8080, stop = { grace = '1s' } }\n";
+const URL: &str = "CHAT_URL=http://127.0.0.1:7400/hunter2";
+
+fn write(lab: &Lab, name: &str, text: &str) {
+    fs::create_dir_all(lab.path("site")).unwrap();
+    fs::write(lab.path("site").join(name), text).unwrap();
+}
+
+/// Waits until the new cluster has raised its feature level.
+fn await_level(host: &Host<'_>) {
+    wait_for("an export", crate::stage::SOON, || {
+        let output = host.shell("\"$NODECTL\" cluster export empty 2>&1 || true");
+        if output.contains("left out") { Ok(()) } else { Err(output) }
+    });
+}
+
+/// The output, which ends with the exit status.
+fn apply(host: &Host<'_>, variables: &str, arguments: &str) -> String {
+    let output = host
+        .shell(&format!("{variables} \"$NODECTL\" apply {arguments} 2>&1 && echo exit 0 || echo exit $?"));
+    assert!(!output.contains("hunter2"), "{output}");
+    output
+}
+
+/// The parts of the summary that are not unchanged, and the exit status.
+fn results(host: &Host<'_>, variables: &str, arguments: &str) -> String {
+    let output = apply(host, variables, &format!("{arguments} -o json"));
+    let line = output.lines().rfind(|line| line.contains("\"type\":\"summary\""));
+    let summary: Value = serde_json::from_str(line.unwrap_or_else(|| panic!("{output}"))).unwrap();
+
+    let mut words = Vec::new();
+    for (list, key) in [("changes", "name"), ("projects", "name"), ("apps", "app")] {
+        let changed = summary[list].as_array().into_iter().flatten().filter(|it| it["result"] != "unchanged");
+        words.extend(changed.map(|it| format!("{}={}", it[key], it["result"]).replace('"', "")));
+    }
+    words.extend(output.lines().last().map(str::to_owned));
+    words.join(" ")
+}
+
+#[test]
+fn a_directory_is_checked_as_a_whole_and_finished_after_a_failure() {
+    with_lab(|lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        let shop = format!("{SHOP}config = ['common']\ndepends_on = ['tools-cache']\n");
+        write(lab, FILE, CLUSTER);
+        write(lab, "compose.yaml", COMPOSE);
+        write(lab, "shop.toml", &format!("{shop}env.TOKEN = {{ secret = 'token' }}"));
+
+        let refusal = apply(&admin, "", "site");
+        for place in
+            ["cluster.toml:8: receiver.chat.url_env", "cluster.toml:12: app.shop.secrets", "shop.toml:6:"]
+        {
+            assert_contains(&refusal, place);
+        }
+        admin.shell("echo hunter2 | \"$NODECTL\" secret set KEY -a shop");
+        write(lab, "shop.toml", &shop);
+        write(lab, FILE, &format!("{CLUSTER}[tenant.default]\ninstances = 1"));
+        assert_contains(&apply(&admin, URL, "site"), "quota");
+        admin.shell("\"$NODECTL\" cluster export refused && diff -r empty refused");
+
+        write(lab, FILE, CLUSTER);
+        write(lab, "shop.toml", &format!("{shop}deploy.release_command = ['sh', '-c', 'exit 1']"));
+        assert_eq!(
+            results(&admin, URL, "site"),
+            "tenant.billing=applied ingress=applied receiver.chat=applied config.common=applied \
+             app.shop.config=applied app.shop.scale=skipped project.tools=applied shop=failed exit 1"
+        );
+        write(lab, "shop.toml", &shop);
+        assert_eq!(results(&admin, URL, "site"), "app.shop.scale=applied shop=deployed exit 0");
+        assert_contains(&admin.ok("exec shop/web.1 -- sh -c 'echo $MODE $OWN'"), "one 1");
+
+        // A project's plan asks for its images, which is audited.
+        let writes = || admin.ok("audit | grep -v Registry/Pull");
+        let audit = writes();
+        assert_eq!(results(&admin, URL, "site"), "exit 0");
+        assert_eq!(results(&admin, "", "site --check"), "exit 0");
+        assert_eq!(writes(), audit);
+        assert_eq!(results(&admin, &format!("{URL}/new"), "site --check"), "receiver.chat=pending exit 3");
+        write(lab, FILE, &CLUSTER.replace("one", "two"));
+        assert_eq!(results(&admin, "", "site --check"), "config.common=pending shop=pending exit 3");
+
+        admin.ok("app set web.pids=99 -a shop");
+        admin.ok("cluster export copy");
+        assert_eq!(results(&admin, "", "copy --check"), "exit 0");
+        write(lab, FILE, "");
+        assert_eq!(results(&admin, "", "site"), "exit 0");
+        let left = apply(&admin, "", "site --check");
+        for text in ["process.web.pids", "nodectl app rm tools-cache", "nodectl tenant rm billing", "exit 4"]
+        {
+            assert_contains(&left, text);
+        }
+    });
+}
+
+#[test]
+fn a_directory_is_applied_with_the_rights_of_its_caller() {
+    with_lab(|lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        admin.ok("tenant add billing");
+        let ann = User::accept(&admin, "ann", &admin.ok("tenant invite billing --role deployer"));
+        let bot = User::accept(&admin, "bot", &admin.ok("tenant invite billing --role deployer --app shop"));
+
+        for table in
+            ["[tenant.billing]\ninstances = 9", "[tenant.other]", "[ingress]", "[backups]\nstore = '/a'"]
+        {
+            write(lab, FILE, &format!("[config.common]\n{table}"));
+            let refusal = ann.fails("apply site");
+            assert_contains(&refusal, "nodectl-cluster.toml:2: ");
+            assert_contains(&refusal, "administrator");
+        }
+        assert!(!ann.ok("config ls").contains("common"));
+        write(lab, FILE, "[database.main]\nengine = 'valkey'");
+        assert_contains(&bot.fails("apply site --dry-run"), "for all of tenant billing");
+
+        write(lab, FILE, "config.common.MODE = 'one'");
+        ann.ok("apply site");
+        assert_contains(&ann.ok("cluster export copy"), "may not read: backups, ingress, outside, receiver");
+        assert_eq!(
+            fs::read_to_string(lab.path("copy").join(FILE)).unwrap(),
+            "[config.common]\nMODE = \"one\"\n"
+        );
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn a_database_is_created_and_resized_but_never_upgraded_or_removed() {
+    let Some(postgres) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        admin.ok(&format!("image load {}", postgres.display()));
+        let main = "[database.main]\nengine = 'postgres'\nattach.shop = 'DB'\nsettings.work_mem = '5MB'\n";
+        write(lab, FILE, &format!("{main}image = '{}'", postgres_image::TAG));
+        write(lab, "shop.toml", SHOP);
+
+        assert_eq!(
+            results(&admin, "", "site"),
+            "database.main=applied database.main.settings=applied database.main.attach.shop=applied \
+             shop=deployed exit 0"
+        );
+        assert_contains(&admin.ok("db connect main -Atc 'show work_mem'"), "5MB");
+        assert_contains(&admin.ok("exec shop -- sh -c 'echo $DB'"), "@main.internal");
+        assert_eq!(results(&admin, "", "site --check"), "exit 0");
+
+        write(lab, FILE, &format!("{main}image = 'postgres:99'\nmemory = '600MB'"));
+        assert_eq!(results(&admin, "", "site"), "database.main=applied exit 0");
+        assert_contains(&apply(&admin, "", "site"), "nodectl db upgrade main --image postgres:99");
+        write(lab, FILE, "");
+        assert_contains(&apply(&admin, "", "site"), "nodectl db rm main");
+
+        admin.ok("cluster export copy");
+        assert_contains(&fs::read_to_string(lab.path("copy").join(FILE)).unwrap(), "memory = \"600MB\"");
+        assert_eq!(results(&admin, "", "copy --check"), "exit 0");
+    });
+}
