@@ -62,6 +62,7 @@ MEASUREMENTS = {
     "bombs": "bench/bombs.py --seconds 2 --console",
     "plan": "bench/plan.py",
     "streams": "bench/streams.py --changes 6",
+    "fleet": "bench/fleet.py",
     "state-size": "bench/state_size.py",
     "simulator": "cargo test --locked --release --test sim thousands_of_apps -- --ignored --nocapture",
     "stability": "bench/stability.py",

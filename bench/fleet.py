@@ -1,0 +1,238 @@
+#!/usr/bin/env python3
+"""Runs up to 100 real nodes on one host, and compares their costs with the targets of docs/design/0007-thousands.md.
+
+Each scenario builds a cluster with default timing and prints one line of JSON. CPU is that of the node processes and
+their proxies. Bytes include Ethernet headers. If `host_busy` is near 1, trust bytes and counts, but not times.
+The exit status is 1 if a scenario could not finish, but not if it missed its target.
+Needs root. Debian: busybox-static iproute2.
+
+  cargo build --release && bench/fleet.py [--binary FILE] [SCENARIO...]
+  bench/fleet.py --nodes 5 --servers 3 --instances 20 --neighbours 10 --seconds 5 --rounds 1    # a short check"""
+
+import argparse
+import json
+import os
+import random
+import signal
+import statistics
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from common import machine, need, own_network
+from fleet_lab import (
+    NODES_MAX,
+    Failure,
+    Fleet,
+    Json,
+    Machine,
+    Metrics,
+    boot,
+    open_fleet,
+    power_off,
+)
+
+CLIENTS = 4
+
+
+@dataclass
+class Size:
+    nodes: int
+    servers: int
+    instances: int
+    neighbours: int
+    seconds: int
+    rounds: int
+
+
+def zone_loss(size: Size) -> Json:
+    """The whole fleet idles within one core, and survives the silent loss of the leader's zone."""
+    with open_fleet(size.nodes, size.servers) as fleet:
+        fleet.fill(size.instances)
+        cores = sum(rates["cpu_ms"] for rates in idle_rates(fleet, size).values()) / 1000
+
+        zone = fleet.leader().zone
+        survivors = [each for each in fleet.machines if each.zone != zone]
+        with clients(fleet, survivors) as outcomes:
+            power_off([each for each in fleet.machines if each.zone == zone])
+            recovery_s = fleet.wait_for_instances()
+
+        marked_down = fleet.times_marked_down()
+        false_deaths = sum(marked_down[each.name] for each in survivors)
+    return {
+        "idle_cores": cores,
+        "recovery_s": recovery_s,
+        "requests": len(outcomes),
+        "failed_requests": outcomes.count(False),
+        "false_deaths": false_deaths,
+        "meets_target": cores <= 1 and bool(outcomes) and all(outcomes) and false_deaths == 0,
+    }
+
+
+def idle_bytes(size: Size) -> Json:
+    """The median idle worker sends and receives at most 5 kB/s each."""
+    with open_fleet(size.nodes, size.servers) as fleet:
+        fleet.fill(size.instances)
+        rates = idle_rates(fleet, size)
+        sent = statistics.median(rates[worker]["sent_kb"] for worker in fleet.workers)
+        received = statistics.median(rates[worker]["received_kb"] for worker in fleet.workers)
+        return {
+            "nodes_with_instances": len(set(fleet.ready_instances().values())),
+            "sent_kb_per_s": sent,
+            "received_kb_per_s": received,
+            "meets_target": max(sent, received) <= 5,
+        }
+
+
+def crowded_deploy(size: Size) -> Json:
+    """Beside idle neighbours, replacing five instances takes at most 1.5 times the CPU that it takes alone."""
+    with open_fleet(1, 1) as fleet:
+        fleet.deploy("shop", 5)
+        alone = deploy_cpu_ms(fleet, size)
+        fleet.fill(size.neighbours)
+        crowded = deploy_cpu_ms(fleet, size)
+    return {"alone_cpu_ms": alone, "crowded_cpu_ms": crowded, "meets_target": crowded <= 1.5 * alone}
+
+
+def server_off(size: Size) -> Json:
+    """With any one server off, a deploy to two workers takes at most 1.5 times as long."""
+    with open_fleet(size.servers + 2, size.servers) as fleet:
+
+        def deploy_s(rounds: int) -> float:
+            return statistics.median(fleet.deploy("shop", 4, 'where.kind = "worker"') for _ in range(rounds))
+
+        deploy_s(1)  # The first deploy copies the image, and replaces nothing.
+        healthy = deploy_s(size.rounds)
+        slowest = 0.0
+        for server in fleet.servers:
+            power_off([server])
+            fleet.wait_for_nodes()
+            slowest = max(slowest, deploy_s(size.rounds))
+            boot([server])
+            fleet.wait_for_nodes()
+    return {"healthy_s": healthy, "slowest_s": slowest, "meets_target": slowest <= 1.5 * healthy}
+
+
+def full_node(size: Size) -> Json:
+    """One node with all the instances idles within a tenth of a core."""
+    with open_fleet(1, 1) as fleet:
+        fleet.fill(size.instances)
+        cores = idle_rates(fleet, size)[fleet.machines[0]]["cpu_ms"] / 1000
+    return {"idle_cores": cores, "meets_target": cores <= 0.1}
+
+
+SCENARIOS: dict[str, Callable[[Size], Json]] = {
+    scenario.__name__.replace("_", "-"): scenario
+    for scenario in (zone_loss, idle_bytes, crowded_deploy, server_off, full_node)
+}
+
+
+def idle_rates(fleet: Fleet, size: Size) -> dict[Machine, Metrics]:
+    """The growth of each machine's counters in one second, after the fleet has settled."""
+    time.sleep(size.seconds / 2)
+    before = [(each, each.counters(), time.monotonic()) for each in fleet.machines]
+    time.sleep(size.seconds)
+
+    rates = {}
+    for each, old, read_at in before:
+        new = each.counters()
+        seconds = time.monotonic() - read_at
+        rates[each] = {key: (new[key] - old[key]) / seconds for key in new}
+    return rates
+
+
+def deploy_cpu_ms(fleet: Fleet, size: Size) -> float:
+    """The mean CPU time of a deploy on a single node, beyond what the node uses when it is idle."""
+    node = fleet.machines[0]
+    idle_ms_per_s = idle_rates(fleet, size)[node]["cpu_ms"]
+    before_ms = node.counters()["cpu_ms"]
+    started = time.monotonic()
+    for _ in range(size.rounds):
+        fleet.deploy("shop", 5)
+        time.sleep(1)  # The last old container is still being removed.
+
+    used_ms = node.counters()["cpu_ms"] - before_ms
+    return (used_ms - idle_ms_per_s * (time.monotonic() - started)) / size.rounds
+
+
+@contextmanager
+def clients(fleet: Fleet, entries: list[Machine]) -> Iterator[list[bool]]:
+    """Requests random apps from random `entries`, about 20 times a second. Yields whether each was served."""
+    outcomes: list[bool] = []
+    finished = threading.Event()
+
+    def send_requests() -> None:
+        while not finished.wait(0.2):
+            outcomes.append(random.choice(entries).serves(random.choice(list(fleet.counts))))
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        tasks = [pool.submit(send_requests) for _ in range(CLIENTS)]
+        try:
+            time.sleep(2)  # Some proxies then have connections to their peers.
+            yield outcomes
+        finally:
+            finished.set()
+    for task in tasks:
+        task.result()
+
+
+def host_idle_s() -> float:
+    idle, waiting = Path("/proc/stat").read_text().split()[4:6]
+    return (int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
+def measure(name: str, size: Size) -> bool:
+    """Prints the scenario's result, and returns whether it finished."""
+    idle_before = host_idle_s()
+    started = time.monotonic()
+    try:
+        result = SCENARIOS[name](size)
+    except Failure as failure:
+        result = {"failure": str(failure)}
+
+    result["host_busy"] = 1 - (host_idle_s() - idle_before) / (time.monotonic() - started)
+    rounded = {key: round(value, 3) if isinstance(value, float) else value for key, value in result.items()}
+    print(json.dumps({"scenario": name, **rounded}), flush=True)
+    return "failure" not in result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="\n".join(f"{name:16}{scenario.__doc__}" for name, scenario in SCENARIOS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="*", metavar="SCENARIO", help="default: all")
+    parser.add_argument("--nodes", type=int, default=100, help="for zone-loss and idle-bytes")
+    parser.add_argument("--servers", type=int, default=5, choices=(3, 5))
+    parser.add_argument("--instances", type=int, default=500)
+    parser.add_argument("--neighbours", type=int, default=300, help="the idle instances of crowded-deploy")
+    parser.add_argument("--seconds", type=int, default=30, help="the length of an idle measurement")
+    parser.add_argument("--rounds", type=int, default=5, help="the deploys in one measurement")
+    options = vars(parser.parse_args())
+    names = options.pop("names") or list(SCENARIOS)
+    size = Size(**options)
+
+    if unknown := [name for name in names if name not in SCENARIOS]:
+        parser.error(f"no such scenario: {', '.join(unknown)}")
+    if not size.servers < size.nodes <= NODES_MAX:
+        parser.error(f"--nodes must be from {size.servers + 1} to {NODES_MAX}")
+    if min(options.values()) < 1:
+        parser.error("all numbers must be at least 1")
+
+    need("busybox", "ip", "nsenter", "unshare")
+    own_network()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    print(json.dumps({"host": machine(), **options}, ensure_ascii=False), flush=True)
+    failed = [name for name in names if not measure(name, size)]
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
