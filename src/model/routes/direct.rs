@@ -113,6 +113,7 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
     let mut paths = Paths { ipv6_nodes: is_enabled(table).then(|| ipv6_nodes(table)), ..Paths::default() };
     paths.callers.extend(containers.keys().map(|address| (*address, Steering::default())));
     let mut calls: usize = previous.callers.values().map(|steering| steering.callees.len()).sum();
+    let mut open_callers = callers_by_callee(previous);
 
     for (address, container) in containers {
         let Some(key) = container.app() else { continue };
@@ -126,8 +127,13 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
         let is_listed = callee.as_ref().is_some_and(Callee::is_listed);
         let calls_max = if container.is_service(table) { CALLS_MAX } else { INSTANCE_CALLS_MAX };
 
+        let open = open_callers.remove(address).unwrap_or_default();
+        if open.is_empty() && calls >= calls_max {
+            continue;
+        }
+
         for ((from, steering), caller) in paths.callers.iter_mut().zip(containers.values()) {
-            let is_open = previous.callers.get(from).is_some_and(|it| it.callees.contains(address));
+            let is_open = open.binary_search(from).is_ok();
             let is_wanted = is_open || (is_listed && from != address && calls < calls_max);
             if is_wanted && app.is_none_or(|app| app.callers.check(&caller.identity, &key).is_ok()) {
                 calls += usize::from(!is_open);
@@ -160,6 +166,17 @@ pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> 
 /// Whether the table shows feature level 5. A table without apps does not.
 pub fn is_enabled(table: &RoutingTable) -> bool {
     table.internal.values().any(|app| app.direct.is_some())
+}
+
+/// The sorted callers of each container that has any.
+fn callers_by_callee(paths: &Paths) -> BTreeMap<Ipv4Addr, Vec<Ipv4Addr>> {
+    let mut callers: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>> = BTreeMap::new();
+    for (caller, steering) in &paths.callers {
+        for callee in &steering.callees {
+            callers.entry(*callee).or_default().push(*caller);
+        }
+    }
+    callers
 }
 
 fn ipv6_nodes(table: &RoutingTable) -> BTreeSet<Ipv6Addr> {

@@ -55,10 +55,10 @@ impl Caller {
     ///
     /// A container that `is_called` needs tables too. If tracking began in the middle of an incoming connection, that
     /// could look like an outgoing one, and be reset.
-    pub fn steer(&mut self, new: &Steering, is_called: bool) -> io::Result<()> {
+    pub fn steer(&mut self, new: &Steering, is_called: impl FnOnce() -> bool) -> io::Result<()> {
         let needs_tables =
-            is_called || !new.callees.is_empty() || !new.absent.is_empty() || !new.held.is_empty();
-        if self.written.as_ref().map_or(!needs_tables, |old| old == new) {
+            || !new.callees.is_empty() || !new.absent.is_empty() || !new.held.is_empty() || is_called();
+        if self.written.as_ref().map_or_else(|| !needs_tables(), |old| old == new) {
             return Ok(());
         }
         let is_first = self.written.is_none();

@@ -19,7 +19,7 @@ use super::netlink::Socket;
 use super::subnet::Subnet;
 use caller::Caller;
 use nodectl_model::routes::direct::Paths;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
@@ -34,6 +34,8 @@ pub struct Direct {
     /// `None` until the kernel has been probed.
     is_supported: Option<bool>,
     switch: Option<Switch>,
+    /// The callees of each caller, if the switch is known to have exactly these.
+    forwarded: Option<BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>>,
     callers: BTreeMap<Ipv4Addr, Caller>,
 }
 
@@ -65,7 +67,10 @@ impl Direct {
 
     /// Restores the host's table after a flush. If that fails, new connections use the proxy.
     pub fn repair(&mut self) -> io::Result<()> {
-        self.switch.as_mut().map_or(Ok(()), Switch::repair).inspect_err(|_| self.callers.clear())
+        self.switch.as_mut().map_or(Ok(()), Switch::repair).inspect_err(|_| {
+            self.callers.clear();
+            self.forwarded = None;
+        })
     }
 
     /// Fails if the host's table does. Otherwise returns the failure of a container, if there was one.
@@ -74,21 +79,31 @@ impl Direct {
             Some(switch) => switch,
             none => none.insert(Switch::open(&host.table)?),
         };
-        let wanted = forwarding(host, paths)?;
-        switch.add(&wanted)?;
+
+        // Most steps of a rollout change only the steering, and the host's table has an entry for each pair.
+        let callees: BTreeMap<_, _> =
+            paths.callers.iter().map(|(caller, steering)| (*caller, steering.callees.clone())).collect();
+        let mut wanted = None;
+        if self.forwarded.as_ref() != Some(&callees) {
+            self.forwarded = None;
+            switch.add(wanted.insert(forwarding(host, paths)?))?;
+        }
 
         let mut failure = None;
         for (address, steering) in &paths.callers {
             let Some(caller) = self.callers.get_mut(address) else { continue };
             caller.layout = host.layout();
-            let is_called = paths.callers.values().any(|other| other.callees.contains(address));
+            let is_called = || paths.callers.values().any(|other| other.callees.contains(address));
             if let Err(error) = caller.steer(steering, is_called) {
                 self.callers.remove(address);
                 failure = Some(error);
             }
         }
 
-        switch.set(&wanted)?;
+        if let Some(wanted) = wanted {
+            switch.set(&wanted)?;
+            self.forwarded = Some(callees);
+        }
         Ok(failure)
     }
 
@@ -145,15 +160,18 @@ fn forwarding(host: &Host, paths: &Paths) -> io::Result<Forwarding> {
         veths.extend(host.address_behind(&link.name).map(|address| (address, link)));
     }
 
-    let mut wanted = Forwarding::default();
+    let mut calls = Vec::new();
+    let mut used_links = BTreeMap::new();
     for (caller, steering) in &paths.callers {
+        let Some(from) = veths.get(caller) else { continue };
         for callee in &steering.callees {
-            let Some((from, to)) = veths.get(caller).zip(veths.get(callee)) else { continue };
-            wanted.calls.insert(((*caller, from.index), (*callee, to.index)));
+            let Some(to) = veths.get(callee) else { continue };
+            calls.push(((*caller, from.index), (*callee, to.index)));
             for link in [from, to] {
-                wanted.links.entry(link.index).or_insert_with(|| link.name.clone());
+                used_links.entry(link.index).or_insert_with(|| link.name.clone());
             }
         }
     }
-    Ok(wanted)
+    // The calls are sorted, so this takes linear time.
+    Ok(Forwarding { links: used_links, calls: calls.into_iter().collect() })
 }

@@ -53,7 +53,7 @@ impl Switch {
     pub fn add(&mut self, wanted: &Forwarding) -> io::Result<()> {
         let mut both = self.written.clone().unwrap_or_default();
         both.links.extend(wanted.links.clone());
-        both.calls.extend(&wanted.calls);
+        both.calls.append(&mut wanted.calls.clone());
         self.write(&both).or_else(|_| self.write(wanted))
     }
 
