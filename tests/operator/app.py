@@ -98,8 +98,8 @@ def write_catalogue(directory: Path, commit: Commit) -> Path:
     return directory.resolve()
 
 
-def write_image(path: Path) -> Path:
-    """Writes IMAGE as an OCI archive."""
+def write_image(path: Path, name: str = IMAGE, page: str = "") -> Path:
+    """Writes an OCI archive. A `page` in the image takes precedence over the variable PAGE."""
     files = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
 
     def blob(kind: str, data: bytes) -> dict[str, object]:
@@ -115,7 +115,8 @@ def write_image(path: Path) -> Path:
     busybox = Path(shutil.which("busybox") or "/bin/busybox").read_bytes()
     programs = {"bin/busybox": busybox, "bin/sh": busybox}
     scripts = {"www/cgi-bin/show": SHOW.encode(), "www/cgi-bin/write": WRITE.encode()}
-    layer = blob("layer.v1.tar", tar(programs | scripts))
+    pages = {"www/page": f"{page}\n".encode()} if page else {}
+    layer = blob("layer.v1.tar", tar(programs | scripts | pages))
 
     command = "trap exit TERM; busybox httpd -f -p 8080 -h /www & wait"
     config = {
@@ -127,7 +128,7 @@ def write_image(path: Path) -> Path:
     config_blob = blob("config.v1+json", json.dumps(config).encode())
     manifest = {"schemaVersion": 2, "config": config_blob, "layers": [layer]}
     image = blob("manifest.v1+json", json.dumps(manifest).encode())
-    image["annotations"] = {"io.containerd.image.name": f"docker.io/library/{IMAGE}"}
+    image["annotations"] = {"io.containerd.image.name": f"docker.io/library/{name}"}
 
     index = {"schemaVersion": 2, "manifests": [image]}
     path.write_bytes(tar(files | {"index.json": json.dumps(index).encode()}))

@@ -9,6 +9,9 @@ class Rule(Enum):
     SECRET = "a secret's value appears in no output, and a withdrawn grant is gone"
     RESTORED = "a restore gives exactly the data of the backup that it names"
     SUCCEEDS = "a valid command succeeds, and an invalid one fails"
+    LASTS = "an accepted command lasts: an operation that began earlier never undoes it"
+    RESUMES = "what an operation stops can start again"
+    ATOMIC = "an operation ends done or undone, without a person"
 
 
 class Violation(Exception):

@@ -1,4 +1,4 @@
-"""A one-node cluster in the current directory, and the commands and requests that reach it."""
+"""A node in the current directory, and the commands and requests that reach it."""
 
 import http.client
 import json
@@ -19,28 +19,35 @@ PATIENCE_SECONDS = int(os.environ.get("NODECTL_OPERATOR_PATIENCE", "300"))
 HTTP_PORT = 8080
 
 
-def wait_for(condition: Callable[[], object]) -> bool:
-    deadline, pause = time.monotonic() + PATIENCE_SECONDS, 0.05
+def wait_for(condition: Callable[[], object], longest_pause: float = 0.5) -> bool:
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    pause = longest_pause / 10
     while not condition():
         if time.monotonic() > deadline:
             return False
         time.sleep(pause)
-        pause = min(pause * 1.5, 0.5)
+        pause = min(pause * 1.5, longest_pause)
     return True
 
 
 class Node:
-    def __init__(self) -> None:
-        self.data = Path("data").resolve()
-        self.log = Path("node.log").resolve()
+    def __init__(self, number: int = 1, token: str = "") -> None:
+        """Creates a cluster, or with a token joins that of node 1."""
+        self.name = f"m{number}"
+        self.ip = f"127.0.0.{number}"
+        self.data = Path(f"data-{number}").resolve()
+        self.log = Path(f"node-{number}.log").resolve()
         self.log_bytes_read = 0
         # The commands of the current step, what they printed, and the replies to its queries.
         self.commands: list[str] = []
         self.output = self.replies = ""
+        init = ["init", "--no-tokens", "--recovery-key-file=recovery.key"]
+        join = ["join", "127.0.0.1", f"--token={token}", f"--zone=z{number}"]
         self.start(
-            *["init", "--name=m1", "--no-tokens", "--recovery-key-file=recovery.key"],
-            *["--listen=127.0.0.1:7400", "--hop=127.0.0.1:7401"],
-            *[f"--http=127.0.0.1:{HTTP_PORT}", "--https=off"],
+            *(join if token else init),
+            f"--name={self.name}",
+            *[f"--listen={self.ip}:7400", f"--hop={self.ip}:7401"],
+            *[f"--http={self.ip}:{HTTP_PORT}", "--https=off"],
         )
 
     def start(self, *arguments: str) -> None:
@@ -98,7 +105,7 @@ class Node:
 
     def get(self, host: str, path: str) -> tuple[int, str]:
         """The status is 0 if the connection fails."""
-        proxy = http.client.HTTPConnection("127.0.0.1", HTTP_PORT, PATIENCE_SECONDS)
+        proxy = http.client.HTTPConnection(self.ip, HTTP_PORT, PATIENCE_SECONDS)
         try:
             with closing(proxy):
                 proxy.request("GET", path, headers={"Host": host})

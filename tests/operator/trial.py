@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -35,17 +36,22 @@ class Failure:
 
 
 def run(binary: Path, steps: list[Step]) -> Failure | None:
+    return run_isolated(binary, __file__, "\n".join(map(str, steps)))
+
+
+def run_isolated(binary: Path, program: str, steps: str) -> Failure | None:
+    """`program` is a Python file that calls `serve`."""
     with tempfile.TemporaryDirectory(prefix="operator-") as scratch:
         root = Path(scratch)
         (root / "bin").mkdir()
         (root / "bin/nodectl").symlink_to(binary)
-        (root / "steps").write_text("\n".join(map(str, steps)))
+        (root / "steps").write_text(steps)
 
-        command = [*ISOLATION, sys.executable, "-B", __file__]
+        command = [*ISOLATION, sys.executable, "-B", program]
         try:
             wait_for_end(subprocess.Popen(command, cwd=root, env=environment(root)), root)
         finally:
-            remove_cgroups(root / "data/identity")
+            remove_cgroups(root)
         result = json.loads((root / "result").read_text())
         return Failure(**result) if result else None
 
@@ -56,7 +62,7 @@ def environment(root: Path) -> dict[str, str]:
     return {
         "PATH": f"{root}/bin:{os.environ['PATH']}",
         "HOME": str(root),
-        "NODECTL_ADDR": f"unix://{root}/data/api.sock",
+        "NODECTL_ADDR": f"unix://{root}/data-1/api.sock",
         "NODECTL_NO_DOCKER_HUB": "1",
         "GIT_SSH_COMMAND": f"{ssh} -o StrictHostKeyChecking=accept-new",
         **{f"GIT_AUTHOR_{key}": value for key, value in person.items()},
@@ -69,7 +75,7 @@ def wait_for_end(trial: subprocess.Popen[bytes], root: Path) -> None:
     """With cgroup v1, a container that a backup has paused outlasts SIGKILL, and its namespace with it."""
     while trial.poll() is None:
         time.sleep(0.2)
-        for top in cgroups(root / "data/identity") if (root / "ended").exists() else []:
+        for top in cgroups(root) if (root / "ended").exists() else []:
             for directory, _, files in os.walk(top):
                 if "freezer.state" in files:
                     with suppress(OSError):
@@ -78,29 +84,39 @@ def wait_for_end(trial: subprocess.Popen[bytes], root: Path) -> None:
         raise subprocess.CalledProcessError(trial.returncode, trial.args)
 
 
-def cgroups(identity: Path) -> list[Path]:
-    """They are all that outlasts the namespaces, and are named after the node's id."""
-    lines = identity.read_text().splitlines() if identity.exists() else []
+def cgroups(scratch: Path) -> list[Path]:
+    """They are all that outlasts the namespaces, and are named after the nodes' ids."""
+    identities = scratch.glob("data-*/identity")
+    lines = [line for it in identities for line in it.read_text().splitlines()]
     names = [f"nodectl-{line.split()[1][:6]}" for line in lines if line.startswith("node ")]
     root = Path("/sys/fs/cgroup")
     return [top for name in names for top in [*root.glob(name), *root.glob(f"*/{name}")]]
 
 
-def remove_cgroups(identity: Path) -> None:
-    for top in cgroups(identity):
+def remove_cgroups(scratch: Path) -> None:
+    for top in cgroups(scratch):
         for directory, _, _ in os.walk(top, topdown=False):
             with suppress(OSError):
                 os.rmdir(directory)
 
 
-def run_inside(steps: list[Step]) -> Failure | None:
+def serve(run_steps: Callable[[str], Failure | None]) -> None:
+    """The part of `run_isolated` that runs inside the namespaces."""
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
+    try:
+        failure = run_steps(Path("steps").read_text())
+    finally:
+        Path("ended").touch()
+    Path("result").write_text(json.dumps(failure and asdict(failure)))
+
+
+def run_inside(steps: str) -> Failure | None:
     node = Node()
     driver = Driver(node)
 
     script = ""
-    for prediction in predict_all(steps):
+    for prediction in predict_all(parse(steps)):
         node.commands, node.output = [], ""
         violation, start = None, time.monotonic()
         try:
@@ -120,8 +136,4 @@ def run_inside(steps: list[Step]) -> Failure | None:
 
 
 if __name__ == "__main__":
-    try:
-        failure = run_inside(parse(Path("steps").read_text()))
-    finally:
-        Path("ended").touch()
-    Path("result").write_text(json.dumps(failure and asdict(failure)))
+    serve(run_inside)
