@@ -18,6 +18,7 @@ pub mod effect;
 mod error;
 mod kinds;
 pub mod node_leave;
+mod node_mode;
 mod node_restart;
 pub mod pacer;
 pub mod project_data;

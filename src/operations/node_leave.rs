@@ -5,6 +5,7 @@ use crate::attempt::{Attempt, Progress, unknown_step, waiting};
 use crate::database::relocation;
 use crate::effect::NodeEffect;
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
+use crate::node_mode;
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::program;
 use nodectl_model::app::trash::DeletedVolume;
@@ -14,7 +15,7 @@ use nodectl_model::cluster::servers::{voters_wanted, voters_wanted_in};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{Digest, NodeId, NodeName, RaftId};
 use nodectl_model::ingress::serving::LINGER_MS_MAX;
-use nodectl_model::operation::{NodeLeave, Plan, Step};
+use nodectl_model::operation::{NodeLeave, NodeMode, Plan, Step};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, Outlook, groups_on};
@@ -92,7 +93,7 @@ pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result
         Step::MoveVote => return await_vote(attempt, &node),
         Step::RemoveNode if attempt.elapsed() < REMOVAL_DELAY => return waiting(""),
         Step::RemoveNode => Action::RemoveNode { node: node.id, leaving: true },
-        Step::EndDrain => set_mode(&node, plan.was_cordoned, plan.was_draining, None),
+        Step::EndDrain => return end_drain(attempt, &plan, &node),
         _ => return unknown_step(step),
     };
     attempt.propose(action)?;
@@ -144,11 +145,24 @@ fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
     others.filter(|server| state.operation_on_node(&server.name).is_none()).collect()
 }
 
-fn set_mode(node: &Node, cordoned: bool, draining: bool, drain_deadline: Option<Timestamp>) -> Action {
+fn end_drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Error> {
+    // A drain may stay, but not the deadline with which `--force` stops the instances that cannot move.
+    if plan.strands_volumes && node.drain_deadline.is_some() {
+        attempt.propose(begin_drain(node, None))?;
+    }
+
+    let mut modes = Vec::new();
+    modes.extend((!plan.was_cordoned).then_some(NodeMode::Cordoned));
+    modes.extend((!plan.was_draining).then_some(NodeMode::Draining));
+    node_mode::end(attempt, node, &modes)?;
+    Ok(Progress::Done)
+}
+
+fn begin_drain(node: &Node, drain_deadline: Option<Timestamp>) -> Action {
     Action::SetNodeMode {
         node: node.id,
-        cordoned: Some(cordoned),
-        draining: Some(draining),
+        cordoned: Some(true),
+        draining: Some(true),
         drain_deadline,
         drain_parallel: node.drain_parallel,
     }
@@ -156,7 +170,7 @@ fn set_mode(node: &Node, cordoned: bool, draining: bool, drain_deadline: Option<
 
 fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Error> {
     if !node.cordoned || !node.draining {
-        attempt.propose(set_mode(node, true, true, None))?;
+        attempt.propose(begin_drain(node, None))?;
         for sentence in attempt.query::<Vec<String>>(NodeEffect::DescribeStaying(node.id))? {
             attempt.operation.note(sentence);
         }
@@ -184,7 +198,7 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     // The remaining volumes cannot move. A deadline stops their instances, once all others have moved.
     let has_volumes = state.volumes_on(node.id).next().is_some();
     if has_volumes && node.drain_deadline.is_none() && left <= unmovable_instances(state, node.id) {
-        attempt.propose(set_mode(node, true, true, Some(attempt.now())))?;
+        attempt.propose(begin_drain(node, Some(attempt.now())))?;
     }
     let instances = if left == 1 { "instance is" } else { "instances are" };
     waiting(format!("{left} {instances} still on {}", node.name))

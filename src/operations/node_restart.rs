@@ -6,11 +6,12 @@
 use crate::attempt::{Attempt, Progress, unknown_step, waiting};
 use crate::effect::{BinaryStatus, BootStatus, DatabaseEffect, DatabaseStatus, NodeEffect};
 use crate::kinds::{Declaration, STEP_TIMEOUT, Undo};
+use crate::node_mode;
 use crate::{Effect, Error};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::database::Database;
-use nodectl_model::operation::{NodeRestart, Plan, Step};
+use nodectl_model::operation::{NodeMode, NodeRestart, Plan, Step};
 use nodectl_model::task::{self, job};
 use nodectl_scheduler::explain;
 use std::sync::Arc;
@@ -59,7 +60,7 @@ pub(crate) fn next(attempt: &mut Attempt, mut plan: NodeRestart, step: Step) -> 
         },
         Step::Uncordon => {
             if std::mem::take(&mut plan.owns_cordon) {
-                set_cordon(attempt, &node, false)?;
+                node_mode::end(attempt, &node, &[NodeMode::Cordoned])?;
             }
             attempt.operation.plan = Plan::NodeRestart(plan);
             Ok(Progress::Done)
@@ -83,7 +84,7 @@ fn await_jobs(attempt: &mut Attempt, mut plan: NodeRestart, node: &Node) -> Resu
     if !node.cordoned && (plan.sha256.is_none() || !work.is_empty()) {
         plan.owns_cordon = true;
         attempt.save_plan(Plan::NodeRestart(plan.clone()))?;
-        set_cordon(attempt, node, true)?;
+        cordon(attempt, node)?;
         attempt.refresh()?;
     }
 
@@ -128,10 +129,10 @@ fn running_on(attempt: &Attempt, node: &Node) -> Vec<String> {
     work
 }
 
-fn set_cordon(attempt: &mut Attempt, node: &Node, is_cordoned: bool) -> Result<(), Error> {
+fn cordon(attempt: &mut Attempt, node: &Node) -> Result<(), Error> {
     let action = Action::SetNodeMode {
         node: node.id,
-        cordoned: Some(is_cordoned),
+        cordoned: Some(true),
         draining: None,
         drain_deadline: None,
         drain_parallel: None,

@@ -8,11 +8,13 @@
 //! The check runs before every proposal. From level 6, `apply` repeats it for commands that name their [`Actor`], so
 //! a change to these rules needs a new feature level.
 
-use super::{ACTIVE, Aspect, DATA, DatabaseReplacement, Operation, Plan, ProjectData, Status, Step, Subject};
+use super::{
+    ACTIVE, Aspect, DATA, DatabaseReplacement, NodeMode, Operation, Plan, ProjectData, Status, Step, Subject,
+};
 use crate::ClusterState;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Command, Rejection};
-use crate::ids::{AppKey, AppName};
+use crate::ids::{AppKey, AppName, NodeName};
 use crate::planted::{OperationBug, is_operation_bug_planted};
 
 /// The proposer of a command.
@@ -92,6 +94,10 @@ impl ClusterState {
                 {
                     overrides.push(SettingChange::set(operation.override_key(&app.app, *aspect), ""));
                     overrides.push(SettingChange::remove(super::suspension::key(&operation.id, app)));
+                } else if let Subject::Mode(node, mode) = subject
+                    && operation.is_at_node(node)
+                {
+                    overrides.push(SettingChange::set(operation.mode_override_key(node, *mode), ""));
                 }
             }
         }
@@ -125,6 +131,16 @@ impl Operation {
         Rejection::Conflict(format!("nothing was changed, because {self}: {advice}"))
     }
 
+    /// The setting that exists if a later command has asked for this mode, which the operation must then not end.
+    pub fn mode_override_key(&self, node: &NodeName, mode: NodeMode) -> String {
+        let kind = if mode == NodeMode::Cordoned { "cordoned" } else { "draining" };
+        format!("{}/override/{node}/{kind}", self.key(DATA))
+    }
+
+    fn is_at_node(&self, node: &NodeName) -> bool {
+        self.tenant.is_none() && self.plan.subject() == node.as_str()
+    }
+
     /// A blocked operation holds nothing, because a person must be able to make repairs.
     fn holds(&self, subject: &Subject) -> bool {
         let Some(step) = self.step().filter(|_| self.is_advancing()) else { return false };
@@ -140,7 +156,8 @@ impl Operation {
                     && restore.is_some_and(|plan| plan.secrets.contains(id.name.as_str()))
             }
             Subject::Backup(id) => restore.is_some_and(|plan| plan.needs_backup(id)),
-            Subject::Cordon(node) => self.tenant.is_none() && self.plan.subject() == node.as_str(),
+            Subject::Cordon(node) => self.is_at_node(node),
+            Subject::Mode(..) => false,
         }
     }
 

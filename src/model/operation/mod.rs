@@ -30,7 +30,7 @@ pub use plan::{
 };
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;
-pub use subjects::{Aspect, Subject};
+pub use subjects::{Aspect, NodeMode, Subject};
 pub use suspension::Place;
 pub use volume_move::{MovingVolume, VolumeMove};
 pub use volume_swap::{SwapTarget, VolumeSwap};

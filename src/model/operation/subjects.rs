@@ -23,6 +23,14 @@ pub enum Subject {
     Backup(String),
     /// The cordon or drain of a node, which the command ends.
     Cordon(NodeName),
+    /// The cordon or drain of a node, which the command asks for.
+    Mode(NodeName, NodeMode),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeMode {
+    Cordoned,
+    Draining,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,9 +80,16 @@ impl Action {
             Action::RemoveVolume { app, .. } => of_app(app, Aspect::Volumes),
             Action::SetSecret { id, .. } | Action::RemoveSecret { id } => vec![Subject::Secret(id.clone())],
             Action::SetNodeMode { node, cordoned, draining, .. } => {
-                let reopens = *cordoned == Some(false) || *draining == Some(false);
-                let node = state.nodes.get(node).filter(|_| reopens);
-                Vec::from_iter(node.map(|node| Subject::Cordon(node.name.clone())))
+                let Some(node) = state.nodes.get(node) else { return Vec::new() };
+                let subject = |is_set: Option<bool>, mode| {
+                    let name = node.name.clone();
+                    is_set
+                        .map(|is_set| if is_set { Subject::Mode(name, mode) } else { Subject::Cordon(name) })
+                };
+                subject(*cordoned, NodeMode::Cordoned)
+                    .into_iter()
+                    .chain(subject(*draining, NodeMode::Draining))
+                    .collect()
             }
             Action::Maintain(maintenance) => of_maintenance(maintenance),
             Action::ChangeDatabase { app, change, steps } => of_database_change(state, app, change, steps),
