@@ -170,7 +170,11 @@ impl Operation {
             Plan::DatabaseReplacement(plan) if self.status == Status::Running => {
                 plan.holds(step, app, aspect)
             }
-            Plan::DatabaseReplacement(plan) => aspect == Aspect::Contents && *app == plan.target,
+            Plan::DatabaseReplacement(plan) => match aspect {
+                Aspect::Contents => *app == plan.target,
+                Aspect::Stop => step == Step::RestartDatabase && *app == plan.source,
+                _ => false,
+            },
             Plan::VolumeMove(_) => {
                 aspect == Aspect::Contents && matches!(step, Step::StopInstances | Step::SwitchVolumes)
             }
