@@ -271,6 +271,16 @@ fn reopen(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
 
 fn remove_copy(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress, Error> {
     let Ok(target) = database_of(attempt, &plan.target, &plan.target_id) else { return Ok(Progress::Done) };
+    let source = attempt.operation.app_key(&plan.source);
+    let is_source_lost =
+        attempt.state.volumes_of(&source).all(|it| attempt.state.outage_of(it.node).is_some());
+    if plan.copy == CopyProgress::Verified && is_source_lost {
+        return waiting(format!(
+            "the nodes of {} are down, so {} may be its last copy",
+            plan.source, plan.target
+        ));
+    }
+
     attempt.perform(Effect::Database(target, DatabaseEffect::Remove))?;
     attempt.operation.note(format!("removed {}; the apps stay on {}", plan.target, plan.source));
 
