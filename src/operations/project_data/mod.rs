@@ -108,6 +108,13 @@ fn stop(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
     let mut apps = attempt.operation.apps();
     apps.retain(|app| plan.is_restore || plan.stopped.contains(&app.app) || !state.has_completed(app));
 
+    // A stop would cancel the rollout, and leave no release to start again. A restore brings its own.
+    let is_new =
+        |key: &&AppKey| state.app(key).is_some_and(|app| app.deployment.is_some() && app.serving.is_none());
+    if let Some(app) = apps.iter().find(is_new).filter(|_| !plan.is_restore) {
+        return waiting(format!("the first rollout of {app} is running"));
+    }
+
     let mut progress = Progress::Done;
     for app in apps {
         if state.instances_of(&app).any(|it| is_up(state, it.node) && !it.observed.has_exited()) {
