@@ -7,6 +7,7 @@ use crate::store::Store;
 use futures_util::future::join_all;
 use nodectl_base::outbound::names;
 use nodectl_base::outbound::server::{self, Trust};
+use nodectl_base::outbound::tls::is_untrusted;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
@@ -31,6 +32,8 @@ const ERROR_BYTES_MAX: usize = 200;
 enum Failure {
     #[error("{0}")]
     Io(#[from] std::io::Error),
+    #[error("its certificate is not trusted: give its CA with --tls-ca")]
+    Untrusted,
     #[error("no response within {} s", TIMEOUT.as_secs())]
     Timeout,
     #[error("the health check got no HTTP response")]
@@ -153,7 +156,10 @@ async fn probe(service: &OutsideService, to: &Server) -> Result<(), Failure> {
         return get(stream, &host, &declaration.health_path).await;
     };
 
-    let stream = Trust::new(&declaration.tls_ca, false).handshake(name, stream).await?;
+    let stream = Trust::new(&declaration.tls_ca, false).handshake(name, stream).await;
+    let stream = stream.map_err(|error| {
+        if is_untrusted(&error.to_string()) { Failure::Untrusted } else { Failure::Io(error) }
+    })?;
     get(stream, &host, &declaration.health_path).await
 }
 
