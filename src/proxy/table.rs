@@ -35,6 +35,8 @@ pub struct Table {
     /// Apps by the number in their internal address.
     inside: HashMap<u16, Inside>,
     numbers: HashMap<AppKey, u16>,
+    /// For each outside service whose app has a share: that app's process.
+    shared_with: HashMap<ProcessKey, ProcessKey>,
 }
 
 /// The policy, routes and TCP services at an app's internal address.
@@ -111,6 +113,7 @@ impl Table {
             services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
         }
 
+        let mut shared_with = HashMap::new();
         for (key, service) in &table.services {
             let Some(declared) = service.outside.as_ref().filter(|it| it.app_percent > 0) else { continue };
             let main = declared.app.as_ref().and_then(|app| {
@@ -121,6 +124,10 @@ impl Table {
                 // The app's release has no port, so its share has no backends.
                 None => Rc::new(Service::new(key, Vec::new(), ServiceState::default(), service, &random)),
             };
+            // The routes of both lead to the app, so a path on one could bypass a restriction of the other.
+            shared_with.insert(key.clone(), app.key.clone());
+            app.has_restricted_route.set(true);
+            services[places[key]].has_restricted_route.set(true);
             services[places[key]].split.get_or_init(|| Split::new(key, app, declared.app_percent));
         }
 
@@ -160,6 +167,7 @@ impl Table {
             index: Index::new(&table.rules),
             services,
             inside,
+            shared_with,
             numbers: table.internal.iter().map(|(app, listed)| (app.clone(), listed.number)).collect(),
         }
     }
@@ -211,13 +219,23 @@ impl Table {
 
         let route = first(request).filter(|_| !is_internal(request.host));
         let route = route.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })?;
+        let shares_target =
+            |other: &routes::Rule| self.final_target(&other.to) == self.final_target(&route.service.key);
         if route.service.has_restricted_route.get()
-            && route.matcher.is_ambiguous(request, |other| first(other).map(|route| &route.matcher))
+            && route.matcher.is_ambiguous_among(
+                request,
+                |other| first(other).map(|route| &route.matcher),
+                shares_target,
+            )
         {
             return Err(Problem::Malformed("its path is ambiguous"));
         }
 
         Ok(route)
+    }
+
+    fn final_target<'a>(&'a self, key: &'a ProcessKey) -> &'a ProcessKey {
+        self.shared_with.get(key).unwrap_or(key)
     }
 }
 

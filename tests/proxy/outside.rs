@@ -140,6 +140,21 @@ async fn both_sides_learn_the_user_only_from_the_authenticator() {
 }
 
 #[tokio::test]
+async fn share_is_no_way_around_a_restricted_route_of_the_app() {
+    let proxy = Proxy::start().await;
+    let new = App::start("new").await;
+    let mut apps = table(1, &[("new", &[(1, new.address)])]);
+    apps.rules = rules("{host='a', path='/admin', allow=['10.0.0.0/8']}");
+    apps.rules[0].to = key("new");
+    proxy.serve(with_service(apps, "{host='a'}", service(&[], 100))).await;
+
+    for (path, status) in [("/x", "200"), ("/admin", "403"), ("/admin/../x", "400")] {
+        assert_eq!(&get(proxy.address, "a", path).await[9..12], status, "{path}");
+    }
+    proxy.end().await;
+}
+
+#[tokio::test]
 async fn tls_carries_bodies_and_upgrades_only_to_a_trusted_server_with_the_right_name() {
     let identity = rcgen::generate_simple_self_signed(["old.test".to_owned()]).unwrap();
     let private_key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());

@@ -119,9 +119,20 @@ impl Matcher {
         request: &RequestFacts<'_>,
         first: impl Fn(&RequestFacts<'_>) -> Option<&'a Matcher>,
     ) -> bool {
+        self.is_ambiguous_among(request, first, |other| other.to == self.rule.to)
+    }
+
+    /// As [`Self::is_ambiguous`]. `shares_target` tells whether another rule leads to the same process as this one.
+    #[doc(hidden)]
+    pub fn is_ambiguous_among<'a>(
+        &self,
+        request: &RequestFacts<'_>,
+        first: impl Fn(&RequestFacts<'_>) -> Option<&'a Matcher>,
+        shares_target: impl Fn(&Rule) -> bool,
+    ) -> bool {
         let bypassed = |reading: &[u8]| {
             let other = &first(&RequestFacts { path: reading, ..*request })?.rule;
-            (other.to == self.rule.to && other.options.is_bypassed_by(&self.rule.options)).then_some(other)
+            (shares_target(other) && other.options.is_bypassed_by(&self.rule.options)).then_some(other)
         };
         let is_unusual = request.path != request.raw_path.as_bytes();
         if is_unusual
