@@ -1,5 +1,6 @@
 //! When all faults are over and people are quiet: whether everything is as wanted, and stays so.
 
+use crate::operations::Violation;
 use crate::world::{Fact, World, WorldEvent};
 use nodectl::model::app::DeploymentStatus;
 use nodectl::model::ids::ProcessKey;
@@ -75,9 +76,14 @@ impl World {
     /// The first thing that is not as wanted; `None` when all is well.
     pub fn unmet(&self) -> Option<String> {
         self.unmet_log()
+            .or_else(|| Some(self.unfinished_operations()?.message))
             .or_else(|| self.unmet_plan())
             .or_else(|| self.unmet_instances())
             .or_else(|| self.unmet_tables())
+    }
+
+    pub fn unfinished_operations(&self) -> Option<Violation> {
+        self.operations.as_ref()?.unfinished(&self.log.truth)
     }
 
     fn unmet_log(&self) -> Option<String> {

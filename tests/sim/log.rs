@@ -3,9 +3,11 @@
 //! applied though its proposer gave up, applied late, carried over a change of leaders; and
 //! a leader that does not know yet that it is none.
 
+use crate::operations::Proposer;
 use crate::world::{Event, Fact, ProcessEvent, World, WorldEvent};
 use nodectl::model::ClusterState;
 use nodectl::model::command::{Action, Command, Outcome};
+use nodectl::model::operation::Actor;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -116,11 +118,19 @@ impl World {
 
     /// Commits a command now.
     pub fn append(&mut self, by: &str, action: Action) -> Outcome {
-        let command = Command::new(self.stamp(), by, action);
+        self.append_as(by, self.has_operations().then(Actor::default), action)
+    }
+
+    pub fn append_as(&mut self, by: &str, actor: Option<Actor>, action: Action) -> Outcome {
+        let command = Command { actor, ..Command::new(self.stamp(), by, action) };
         let before = Box::new(self.log.truth.clone());
         let index = self.log.entries.len() as u64 + 1;
         let (outcome, _) = self.log.truth.apply(index, &command);
         self.note(|| tell(index, &command, &outcome));
+        if let Some(operations) = self.operations.as_mut().filter(|_| outcome.result.is_none()) {
+            let proposer = if by == "operator" { Proposer::User } else { Proposer::Cluster };
+            operations.observe(&before, &self.log.truth, &proposer, &command.action);
+        }
         if outcome.refused > 0 {
             self.cover("a change was refused");
         }

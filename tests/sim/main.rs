@@ -8,6 +8,8 @@
 //! true. Then everything heals, and must become as wanted (`healed.rs`). In some seeds a minority
 //! then goes down for good, and apps must still be changed (`outage.rs`).
 //!
+//! At feature level 6, the leader also drives the real operations and standbys (`operations/`).
+//!
 //! A run is a function of its seed. To look at one:
 //! `NODECTL_SIM_SEED=42 cargo test --test sim -- --nocapture` prints every event;
 //! `NODECTL_SIM_SEEDS=5000 cargo test --test sim` runs that many. A seed that has failed goes
@@ -23,6 +25,7 @@ mod invariants;
 mod leases;
 mod log;
 mod node;
+mod operations;
 mod operator;
 mod outage;
 #[cfg(debug_assertions)]
@@ -42,12 +45,15 @@ use run::{Failure, Report, run};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// The seed count in CI: about 80 CPU-seconds, unoptimised.
-const CI_SEEDS: u64 = 200;
+/// The seed count at which every event of [`coverage::MUST_HAPPEN`] must have occurred.
+const COVERING_SEEDS: u64 = 200;
+/// CI runs one in this many of a test's covering seeds. The second tier runs them all.
+const CI_DIVISOR: u64 = 6;
 /// The seed count of each test in a plain `cargo test`.
 const QUICK_SEEDS: u64 = 2;
 
-fn seed_count(in_ci: u64) -> u64 {
+fn seed_count(covering: u64) -> u64 {
+    let in_ci = covering.div_ceil(CI_DIVISOR).max(QUICK_SEEDS);
     let default = if std::env::var_os("NODECTL_TESTS").is_some() { in_ci } else { QUICK_SEEDS };
     number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(default)
 }
@@ -74,20 +80,24 @@ fn tell(seed: u64, failure: &Failure) -> String {
     )
 }
 
-/// Runs `seeds` on every core, and returns the results in order of seed.
+/// Runs `seeds` on every core, and returns the results in the same order.
 fn run_in_parallel(seeds: &[u64]) -> Vec<(u64, Result<Report, Failure>)> {
+    map_in_parallel(seeds, |&seed| (seed, run(seed, false)))
+}
+
+fn map_in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let work = || {
-        let taken = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed)));
-        taken.map(|&seed| (seed, run(seed, false))).collect::<Vec<_>>()
+        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        taken.map_while(|index| Some((index, map(items.get(index)?)))).collect::<Vec<_>>()
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut results: Vec<_> = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
     });
-    results.sort_by_key(|(seed, _)| *seed);
-    results
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 #[test]
@@ -99,7 +109,7 @@ fn every_seed_keeps_the_invariants_and_converges() {
         return;
     }
 
-    let count = seed_count(CI_SEEDS);
+    let count = seed_count(COVERING_SEEDS);
     let first = number_from_environment("NODECTL_SIM_FIRST").unwrap_or(1);
     let begun = Instant::now();
     let mut coverage = Coverage::default();
@@ -125,8 +135,8 @@ fn every_seed_keeps_the_invariants_and_converges() {
         println!("{times:>8} {what}");
     }
 
-    // Fewer seeds may miss something; those of CI must not.
-    if first == 1 && count >= CI_SEEDS {
+    // Fewer seeds may miss something.
+    if first == 1 && count >= COVERING_SEEDS {
         let missing: Vec<_> =
             coverage::MUST_HAPPEN.iter().filter(|what| !coverage.counts.contains_key(*what)).collect();
         assert!(missing.is_empty(), "never happened: {missing:#?}");

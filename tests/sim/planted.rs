@@ -2,8 +2,9 @@
 //! it, within some seeds. Without the bug the same seeds are clean: `main.rs` runs them all.
 
 use crate::run::run;
+use crate::scenarios::operations;
 use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};
-use nodectl::model::planted::{Bug, VolumeBug, plant, plant_volume_bug};
+use nodectl::model::planted::{Bug, OperationBug, VolumeBug, plant, plant_operation_bug, plant_volume_bug};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.
 const WITHIN: u64 = 199;
@@ -40,6 +41,7 @@ impl Drop for Planted {
     fn drop(&mut self) {
         plant(None);
         plant_volume_bug(None);
+        plant_operation_bug(None);
     }
 }
 
@@ -52,6 +54,24 @@ fn planted_volume_bugs_are_noticed() {
         plant_volume_bug(Some(bug));
         let failure = (FIRST_SEED..FIRST_SEED + DEFAULT_SEEDS).find_map(|seed| run(seed, false).err());
         assert_eq!(failure.map(|failure| failure.invariant), Some(invariant), "{bug:?}");
+    }
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn planted_operation_bugs_are_noticed() {
+    for (bug, invariant) in [
+        (OperationBug::ReplacesHotfix, "lasts"),
+        (OperationBug::AcceptsImport, "lasts"),
+        (OperationBug::SuspendsLikeStop, "resumes"),
+    ] {
+        let _planted = Planted;
+        plant_operation_bug(Some(bug));
+        let mut failures =
+            operations::SEEDS.take(49).filter_map(|seed| Some((seed, run(seed, false).err()?)));
+        let noticed = failures.find(|(_, failure)| failure.invariant == invariant);
+        let (seed, failure) = noticed.unwrap_or_else(|| panic!("{bug:?} was not noticed by {invariant}"));
+        println!("{bug:?}: {}", crate::tell(seed, &failure));
     }
 }
 

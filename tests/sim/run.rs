@@ -37,6 +37,9 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
             break;
         }
         if world.now > deadline {
+            if let Some(violation) = world.unfinished_operations() {
+                return Err(fails(&world, violation.invariant, violation.message));
+            }
             let reason = world.unmet().unwrap_or_default();
             return Err(fails(&world, "converges", reason));
         }
@@ -49,6 +52,7 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
         world.cover("requests were answered once all was well");
     }
 
+    world.count_operations();
     if world.has_outage() {
         outage::run(&mut world, &mut invariants)?;
     }
@@ -62,6 +66,9 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
 /// Lets one event happen, and checks the invariants.
 pub fn step(world: &mut World, invariants: &mut [Box<dyn Invariant>]) -> Result<(), Failure> {
     world.step();
+    if let Some(violation) = world.operations.as_mut().and_then(|it| it.checks.violation.take()) {
+        return Err(fails(world, violation.invariant, violation.message));
+    }
     for fact in std::mem::take(&mut world.facts) {
         for invariant in invariants.iter_mut() {
             invariant.check(world, &fact).map_err(|message| fails(world, invariant.name(), message))?;

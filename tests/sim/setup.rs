@@ -46,6 +46,12 @@ pub fn world(seed: u64) -> World {
     world.operator.pace_ms = if is_large { 800 } else { world.rng.range(1500, 5000) };
     world.traffic.every_ms = 120;
 
+    if world.has_operations() {
+        // Operations bring apps of their own, and need time more than requests.
+        world.operator.apps.truncate(1);
+        world.traffic.every_ms = 1000;
+    }
+
     let lasts = world.rng.range(40_000, 110_000);
     world.operator.ends_at = lasts;
     world.faults.end_at = lasts;
@@ -63,6 +69,9 @@ pub fn world(seed: u64) -> World {
     }
     if let Some(level) = world.outage_feature_level() {
         world.append("node-1", Action::RaiseFeatureLevel { level });
+    }
+    if world.has_operations() {
+        world.set_up_operations();
     }
     for node in 0..nodes {
         world.later(node as u64, WorldEvent::StartProcess { node });

@@ -182,6 +182,8 @@ pub enum WorldEvent {
     JumpClock { node: usize },
     Client,
     Look,
+    DriveOperations { leader: Option<(u64, u64)> },
+    DisturbOperations,
 }
 
 /// A result of an event, which the invariants check.
@@ -255,6 +257,8 @@ pub struct World {
     /// Which node each instance was placed on.
     pub homes: BTreeMap<InstanceId, usize>,
     pub operator: Operator,
+    /// `None` below feature level 6, and while it acts on the world.
+    pub operations: Option<crate::operations::Operations>,
     pub faults: Faults,
     pub traffic: crate::traffic::Traffic,
     pub facts: Vec<Fact>,
@@ -279,6 +283,7 @@ impl World {
             nodes: Vec::new(),
             homes: BTreeMap::new(),
             operator: Operator::default(),
+            operations: None,
             faults: Faults::default(),
             traffic: Default::default(),
             facts: Vec::new(),
@@ -393,6 +398,8 @@ impl World {
             WorldEvent::JumpClock { .. } => {}
             WorldEvent::Client => self.clients(),
             WorldEvent::Look => self.look(),
+            WorldEvent::DriveOperations { leader } => self.drive_operations(leader),
+            WorldEvent::DisturbOperations => self.disturb_operations(),
         }
     }
 

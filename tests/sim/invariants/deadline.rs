@@ -22,7 +22,9 @@ impl Invariant for Deadline {
         let Fact::Tick = fact else { return Ok(()) };
         let steady =
             world.log.leader.is_some() && world.now - world.log.led_since > STEADY_MS && world.faults.is_over;
-        let calm = !world.faults.are_on || (steady && world.now > world.faults.end_at + STEADY_MS);
+        // Operations reboot servers.
+        let has_faults = world.faults.are_on || world.has_operations();
+        let calm = !has_faults || (steady && world.now > world.faults.end_at + STEADY_MS);
         if !calm {
             return Ok(());
         }

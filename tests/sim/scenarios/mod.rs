@@ -3,6 +3,7 @@
 mod absence;
 mod bad_nodes;
 pub(super) mod lost_servers;
+pub(super) mod operations;
 mod priorities;
 mod scale;
 pub(super) mod volumes;

@@ -1,6 +1,7 @@
-//! A node that is cordoned, drained or down gains nothing.
+//! A node that is cordoned, drained or down gains nothing. From feature level 6, an instance may return to its
+//! volumes there, or to the place that an operation has kept for it.
 
-use crate::invariants::{Invariant, placed};
+use crate::invariants::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
 
 #[derive(Default)]
@@ -11,15 +12,23 @@ impl Invariant for ClosedNodes {
         "closed_nodes"
     }
 
-    fn check(&mut self, world: &World, fact: &Fact) -> Result<(), String> {
+    fn check(&mut self, _: &World, fact: &Fact) -> Result<(), String> {
         let Fact::Committed { before, after, .. } = fact else { return Ok(()) };
         for instance in placed(before, after) {
             let node = before.nodes.get(&instance.node);
-            if !node.is_some_and(|node| node.accepts_instances()) {
+            let volumes = spec_of(after, instance).map(|spec| spec.volume_keys(&instance.app, instance.slot));
+            let has_data = volumes.is_some_and(|keys| {
+                !keys.is_empty() && keys.iter().all(|key| before.volumes.contains_key(key))
+            });
+            let has_place =
+                || before.kept_places(&instance.app).iter().any(|place| place.node == instance.node);
+            let returns = before.feature_level >= 6
+                && before.outage_of(instance.node).is_none()
+                && (has_data || has_place());
+            if !returns && !node.is_some_and(|node| node.accepts_instances()) {
                 return Err(format!("{} was placed on {node:?}", instance.name()));
             }
         }
-        let _ = world;
         Ok(())
     }
 }
