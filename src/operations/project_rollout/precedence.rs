@@ -19,10 +19,14 @@ pub(super) fn has_changed(state: &ClusterState, deploy: &Deploy, key: &AppKey) -
 }
 
 fn brings_code(state: &ClusterState, deployment: &Deployment) -> bool {
+    matches!(deployment.status, DeploymentStatus::Running | DeploymentStatus::Done)
+        && changes_source(state, deployment)
+}
+
+pub(super) fn changes_source(state: &ClusterState, deployment: &Deployment) -> bool {
     let before = deployment.previous.and_then(|number| state.release(&deployment.app, number));
     let after = state.release(&deployment.app, deployment.release);
-    matches!(deployment.status, DeploymentStatus::Running | DeploymentStatus::Done)
-        && before.zip(after).is_none_or(|(before, after)| !has_same_source(state, before, after))
+    before.zip(after).is_none_or(|(before, after)| !has_same_source(state, before, after))
 }
 
 /// Of two deploys that overlap, the one that began later wins.

@@ -23,6 +23,13 @@ pub(super) fn next(attempt: &mut Attempt, mut plan: ProjectRollout) -> Result<Pr
         if attempt.state.cancellation_of(&attempt.operation).is_some() {
             return waiting("");
         }
+        let service = &plan.services[index];
+        if candidates(attempt, service)
+            .iter()
+            .any(|it| !it.status.is_over() && may_be_edit(attempt, service, it))
+        {
+            return waiting(format!("rolling out {}", service.app));
+        }
         start(attempt, &mut plan, index)?;
         attempt.save_plan(Plan::ProjectRollout(plan))?;
         return Ok(Progress::Continue);
@@ -88,10 +95,13 @@ fn start(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> Resu
 
     let key = attempt.operation.app_key(&plan.services[index].app);
     let next = attempt.state.deployments_of(&key).last().map_or(0, |deployment| deployment.id.0 + 1);
-    let mut first = *plan.services[index].first_deployment.get_or_insert(next);
+    plan.services[index].first_deployment.get_or_insert(next);
     attempt.save_plan(Plan::ProjectRollout(plan.clone()))?;
 
-    if find_deployment(attempt, &key, first).is_none() {
+    let service = &plan.services[index];
+    let own = candidates(attempt, service).into_iter().find(|it| !may_be_edit(attempt, service, it));
+    let mut first = own.as_ref().map_or(next, |deployment| deployment.id.0);
+    if own.is_none() {
         match attempt.query::<u64>(Effect::Deploy { index }) {
             Ok(deployment) => first = deployment,
             Err(error) => {
@@ -146,6 +156,20 @@ fn skip_if_overridden(attempt: &mut Attempt, plan: &mut ProjectRollout, index: u
         attempt.operation.note(format!("warning: skipped {}, because {CAUSE}", service.app));
     }
     true
+}
+
+/// The deployments that an earlier leader may have started for the service.
+fn candidates(attempt: &Attempt, service: &Service) -> Vec<Arc<Deployment>> {
+    let Some(first) = service.first_deployment else { return Vec::new() };
+    let key = attempt.operation.app_key(&service.app);
+    attempt.state.deployments_of(&key).filter(|it| it.id.0 >= first).cloned().collect()
+}
+
+/// Whether a `config set` may have started it. The service is then deployed after it, unless it must run only once.
+fn may_be_edit(attempt: &Attempt, service: &Service, deployment: &Deployment) -> bool {
+    !service.is_one_shot
+        && deployment.started_at >= attempt.operation.started_at
+        && !precedence::changes_source(&attempt.state, deployment)
 }
 
 fn find_deployment(attempt: &Attempt, key: &AppKey, first: u64) -> Option<Arc<Deployment>> {

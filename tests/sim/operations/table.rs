@@ -97,6 +97,16 @@ fn every_effect_survives_a_lost_request_or_reply() {
 }
 
 #[test]
+fn new_leader_does_not_take_a_config_change_for_the_deploy_of_a_service() {
+    for moment in MOMENTS.iter().filter(|run| run.step() == "project-rollout running deploy-services") {
+        let mut run = moment.clone();
+        run.operations.forget_drivers();
+        assert!(run.send(Command::SetConfig, SERVICES[1]));
+        run.finish().unwrap();
+    }
+}
+
+#[test]
 #[cfg(debug_assertions)]
 fn table_notices_planted_bugs() {
     use nodectl::model::planted::{OperationBug, plant_operation_bug};
