@@ -210,11 +210,10 @@ struct Callee<'a> {
 }
 
 impl Callee<'_> {
+    /// An instance is reachable before the table names it, because it announces its address as soon as it starts.
     /// Jobs and one-off commands are reachable only in a project, whose services may call back.
     fn is_listed(&self) -> bool {
-        let is_named = self.app.slots.values().filter_map(|slot| slot.instance).any(|(id, _)| self.runs(id));
-        let is_backend = self.app.tcp.values().flat_map(|it| self.candidates(it)).any(|id| self.runs(id));
-        is_named || is_backend || self.app.project.is_some()
+        self.container.identity.is_instance() || self.app.project.is_some()
     }
 
     /// The destinations that lead to this container.

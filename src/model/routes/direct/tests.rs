@@ -211,3 +211,14 @@ fn no_step_of_a_local_replacement_leads_into_the_proxy() {
         );
     }
 }
+
+#[test]
+fn a_replacement_is_reachable_at_its_address_before_it_has_the_name_of_its_slot() {
+    let replacement = Ipv4Addr::new(10, 209, 0, 4);
+    let mut node = Node::new();
+    node.app.project = None;
+    node.containers.insert(replacement, container("db", 8));
+    let job = container("db", crate::routes::policy::TASK_BIT | 9);
+    node.containers.insert(Ipv4Addr::new(10, 209, 0, 5), job);
+    assert_eq!(node.steering().callees, BTreeSet::from([DB, replacement]));
+}
