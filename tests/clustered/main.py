@@ -23,10 +23,12 @@ import image
 PATIENCE_SECONDS = 240
 NODES = ["node-1", "node-2", "node-3"]
 SLOTS = range(1, 7)
-# No server is told its own address. Each has the command, and the rest of its manifest.
+# Without this, a Redis 7.0 that has moved to another node tells clients its former address.
+ANNOUNCE = "--cluster-announce-ip $(hostname -i)"
+# Each has the command, and the rest of its manifest.
 SERVERS = {
     "redis": (
-        "redis-server --cluster-enabled yes --appendonly yes --dir /data --protected-mode no",
+        f"redis-server --cluster-enabled yes --appendonly yes --dir /data --protected-mode no {ANNOUNCE}",
         "count = 6\nport = 6379\nvolumes = ['data:/data']\n[[tcp]]",
     ),
     "nats": (
@@ -62,7 +64,7 @@ def eventually(check: Callable[..., object], *arguments: str) -> None:
 
 def deploy(app: str, command: str, keys: str, version: int = 1) -> None:
     Path("app.toml").write_text(
-        f"app = '{app}'\nimage = '{image.TAG}'\n[process.main]\ncommand = {json.dumps(command.split())}\n"
+        f"app = '{app}'\nimage = '{image.TAG}'\n[process.main]\ncommand = ['sh', '-c', 'exec {command}']\n"
         f"cpu = '50m'\nmemory = '128MB'\nenv = {{ VERSION = '{version}' }}\n{keys}"
     )
     nodectl("deploy", "--yes", "-f", "app.toml")
