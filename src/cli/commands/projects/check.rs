@@ -106,6 +106,9 @@ pub async fn run(
         input.removal == Removal::AllOrphans
             || (input.removal == Removal::DeletedServices && was_in_files(app))
     });
+    if input.removal == Removal::DeletedServices {
+        crate::confirm::warn(&keep_configured(&mut removed, &deployed, &recorded));
+    }
 
     let planned = step::plan_all(&mut steps, &secrets.new, &removed, &input.base.assumed, apps, client).await;
     let planned = planned.map_err(|error| with_advice_on_orphans(error, &project.orphans));
@@ -158,6 +161,27 @@ fn limit_to_patches(
         }
     }
     Ok(patches)
+}
+
+/// Takes the apps with config, secrets or edits of their own out of `removed`, and returns a warning for each.
+/// No commit has those, so reverting the push would not bring them back.
+fn keep_configured(
+    removed: &mut Vec<String>,
+    deployed: &Deployed,
+    recorded: &v1::ProjectRecord,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (service, app) in &deployed.apps {
+        let prefix = format!("{service}: ");
+        let has_overrides = recorded.overrides.iter().any(|line| line.to_lowercase().starts_with(&prefix));
+        if has_overrides && removed.contains(app) {
+            removed.retain(|other| other != app);
+            warnings.push(format!(
+                "{app} is not removed, because it has config or edits that are not in the repository; `nodectl app rm {app}` deletes it with them"
+            ));
+        }
+    }
+    warnings
 }
 
 fn with_advice_on_orphans(error: anyhow::Error, orphans: &[String]) -> anyhow::Error {
@@ -261,6 +285,21 @@ fn check_owners(project: &Project, apps: &[v1::AppStatus]) -> Result<(), Failure
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn push_keeps_a_deleted_service_that_has_its_own_config() {
+        let apps = ["db", "db-admin", "web"].map(|service| (service.to_owned(), format!("shop-{service}")));
+        let cluster = Deployed { apps: apps.into(), ..Deployed::default() };
+        let overrides = vec!["db-admin: variable KEY".to_owned(), "web: variable TITLE".to_owned()];
+        let recorded = v1::ProjectRecord { overrides, ..Default::default() };
+        let mut removed = vec!["shop-db".to_owned(), "shop-db-admin".to_owned()];
+
+        let warnings = keep_configured(&mut removed, &cluster, &recorded);
+
+        assert_eq!(removed, ["shop-db"]);
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].starts_with("shop-db-admin is not removed"), "{warnings:?}");
+    }
 
     #[test]
     fn volumes_of_removed_apps_count_only_for_their_own_project() {
