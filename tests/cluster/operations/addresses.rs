@@ -40,9 +40,10 @@ impl Member {
     /// Waits until `address` leads to `callee`, and returns both ends of the connection.
     pub fn call(&self, address: IpAddr, callee: &Member) -> [TcpStream; 2] {
         let attempt = || -> std::io::Result<[TcpStream; 2]> {
-            let near = self.inside.connect(SocketAddr::new(address, PORT))?;
-            let far = callee.listener.accept()?.0;
-            far.set_read_timeout(Some(Duration::from_secs(30)))?;
+            let mut near = self.inside.connect(SocketAddr::new(address, PORT))?;
+            let tag = near.local_addr()?.port().to_be_bytes();
+            near.write_all(&tag)?;
+            let far = callee.accept_tagged(tag)?;
             let ends = [near, far];
             exchange(&ends).map(|()| ends)
         };
@@ -52,6 +53,18 @@ impl Member {
     /// The source that `callee` sees.
     pub fn seen_by(&self, address: IpAddr, callee: &Member) -> IpAddr {
         self.call(address, callee)[1].peer_addr().unwrap().ip()
+    }
+
+    /// Accepts the connection that begins with `tag`. That of an attempt which timed out may be queued before it.
+    fn accept_tagged(&self, tag: [u8; 2]) -> std::io::Result<TcpStream> {
+        loop {
+            let mut stream = self.listener.accept()?.0;
+            stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+            let mut received = [0; 2];
+            if stream.read_exact(&mut received).is_ok() && received == tag {
+                return Ok(stream);
+            }
+        }
     }
 
     fn assert_refused(&self, to: SocketAddr) {
