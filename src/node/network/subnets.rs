@@ -53,7 +53,7 @@ impl Subnets {
         let report = HostNetworks {
             local: network.local_subnet(),
             is_configured: context.cluster.as_ref()?.settings().container_subnet.is_some(),
-            previous: network.added_subnet(),
+            previous: network.added_subnet().into_iter().collect(),
             ..HostNetworks::default()
         };
         Some(Self {
@@ -74,9 +74,15 @@ impl Subnets {
         let own = self.status.borrow().own;
         let mut report = self.report.lock().await;
         let (networks, checked_at) = &mut *report;
+
+        // A newly assigned subnet is left out, because reporting it would cost a write.
+        let current = self.network.added_subnet();
+        networks.previous.retain(|subnet| Some(*subnet) == current);
+        networks.previous.extend(self.network.replaced_subnets());
+
         if self.is_pending() || checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
             networks.routed = self.network.routed_networks().await?;
-            if !own.is_decided() && networks.previous.is_none() {
+            if !own.is_decided() && networks.previous.is_empty() {
                 match self.network.contacted_networks().await {
                     Ok(contacted) => networks.contacted.extend(contacted),
                     // The kernel may lack CONFIG_NF_CT_NETLINK.

@@ -190,7 +190,7 @@ fn networks_to_wire(networks: &HostNetworks) -> v1::HostNetworks {
     v1::HostNetworks {
         local: networks.local.to_string(),
         is_configured: networks.is_configured,
-        previous: networks.previous.map(|subnet| subnet.to_string()),
+        previous: networks.previous.iter().map(ToString::to_string).collect(),
         routed: networks.routed.iter().map(ToString::to_string).collect(),
         contacted: networks.contacted.iter().map(ToString::to_string).collect(),
     }
@@ -203,7 +203,7 @@ fn networks_from_wire(wire: v1::HostNetworks) -> Result<HostNetworks, Error> {
     Ok(HostNetworks {
         local: parse(wire.local)?,
         is_configured: wire.is_configured,
-        previous: wire.previous.map(parse).transpose()?,
+        previous: wire.previous.into_iter().map(parse).collect::<Result<_, _>>()?,
         routed: wire.routed.into_iter().map(parse).collect::<Result<_, _>>()?,
         contacted: wire.contacted.into_iter().map(parse).collect::<Result<_, _>>()?,
     })

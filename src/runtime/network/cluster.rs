@@ -28,6 +28,13 @@ impl Network {
         (layout.current() != layout.local).then(|| layout.current().into())
     }
 
+    /// The added subnets that remain only for their running containers.
+    pub fn replaced_subnets(&self) -> BTreeSet<Ipv4Net> {
+        let layout = self.shared.host.layout();
+        let current = layout.current();
+        layout.added_subnets().filter(|subnet| *subnet != current).map(Ipv4Net::from).collect()
+    }
+
     /// The host's private networks, other than those of this bridge.
     pub async fn routed_networks(&self) -> Result<BTreeSet<Ipv4Net>, Error> {
         self.with(|shared| Ok(summarize(shared.host_networks(|link| link == shared.host.bridge)?))).await

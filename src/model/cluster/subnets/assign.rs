@@ -81,17 +81,23 @@ impl ClusterState {
     }
 
     fn take_subnet(&mut self, free: &mut Vec<Ipv4Net>, own: &HostNetworks) -> Allocation {
-        if let Some(at) = free.iter().position(|subnet| Some(*subnet) == own.previous) {
+        if let Some(at) = free.iter().position(|subnet| own.previous.contains(subnet)) {
             return Allocation::Assigned(free.remove(at));
         }
-        if free.is_empty() {
+        let Some(at) = free.iter().position(|subnet| !self.is_previous_subnet(*subnet)) else {
             return Allocation::Unavailable;
-        }
+        };
 
-        let subnet = free.remove(0);
+        let subnet = free.remove(at);
         // Fails only at the limit of settings, and subnets are then merely reused sooner.
         _ = self.change_settings(&[SettingChange::set(CURSOR, subnet.to_string())]);
         Allocation::Assigned(subnet)
+    }
+
+    /// Whether a node may still have containers in a subnet that is no longer assigned.
+    fn is_previous_subnet(&self, subnet: Ipv4Net) -> bool {
+        let mut reports = self.nodes.values().filter_map(|node| node.health.endpoints.networks.as_ref());
+        reports.any(|networks| networks.previous.contains(&subnet))
     }
 
     /// Starts after the subnet that was assigned last, so that a removed node's addresses are reused as late as possible.

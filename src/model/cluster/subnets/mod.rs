@@ -54,8 +54,9 @@ pub struct HostNetworks {
     pub local: Ipv4Net,
     /// The operator chose `local`, with `--container-subnet`.
     pub is_configured: bool,
-    /// Its assigned subnet when the node process started, which a restored cluster may not know.
-    pub previous: Option<Ipv4Net>,
+    /// The subnets from earlier assignments that are still on its bridge: replaced ones that have containers, and
+    /// the one that the node process started with, which a restored cluster may not know.
+    pub previous: BTreeSet<Ipv4Net>,
     /// The private networks in which the host has an address, or to which it has a route.
     pub routed: BTreeSet<Ipv4Net>,
     /// The private networks behind the default route that the host or its containers are known to use.
@@ -109,7 +110,7 @@ impl HostNetworks {
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        self.routed.len().max(self.contacted.len()) <= NETWORKS_MAX
+        self.routed.len().max(self.contacted.len()).max(self.previous.len()) <= NETWORKS_MAX
             && (16..=28).contains(&self.local.prefix_len())
     }
 }

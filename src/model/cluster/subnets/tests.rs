@@ -85,9 +85,21 @@ fn a_removed_nodes_subnet_returns_only_to_that_node() {
     cluster.0.nodes.remove(&NodeId(1));
     cluster.report(2, host(""));
     for number in [3, 4] {
-        cluster.report(number, HostNetworks { previous: Some(net([10, 209, 128], 22)), ..host("") });
+        cluster.report(number, HostNetworks { previous: [net([10, 209, 128], 22)].into(), ..host("") });
     }
     assert_eq!(cluster.subnets(), ["10.209.132.0/22", "10.209.128.0/22", "10.209.136.0/22"]);
+}
+
+#[test]
+fn a_replaced_subnet_with_containers_goes_to_no_other_node() {
+    let mut cluster = Cluster::at_level(6);
+    cluster.report(2, host(""));
+    cluster.report(1, host(""));
+    cluster.set_pools("100.80.0.0/16", true).unwrap();
+    cluster.report(2, HostNetworks { previous: [net([10, 209, 128], 22)].into(), ..host("") });
+
+    cluster.set_pools("10.209.128.0/17", true).unwrap();
+    assert_eq!(cluster.subnets(), ["10.209.132.0/22", "10.209.128.0/22"]);
 }
 
 #[test]

@@ -200,7 +200,7 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                     networks: draining.then(|| nodectl_model::cluster::subnets::HostNetworks {
                         local: "10.209.0.0/20".parse().unwrap(),
                         is_configured: cordoned,
-                        previous: "10.209.128.0/22".parse().ok(),
+                        previous: ["10.209.128.0/22".parse().unwrap()].into(),
                         routed: ["10.0.0.0/24".parse().unwrap()].into(),
                         contacted: ["10.1.0.0/16".parse().unwrap()].into(),
                     }),
