@@ -115,6 +115,11 @@ impl Plan {
             volumes: &manage::list_volumes(client).await?,
             plans: services.chain(self.steps.iter().map(|step| &step.plan)).collect(),
             known_apps,
+            command_prefix: leftovers::command_prefix(
+                client.given_context(),
+                &observed.tenant,
+                client.given_tenant().is_some(),
+            ),
         });
         Ok(())
     }

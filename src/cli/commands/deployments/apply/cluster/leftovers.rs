@@ -27,12 +27,27 @@ pub struct Inputs<'a> {
     pub plans: Vec<&'a v1::PlanReply>,
     /// The manifests' apps in all their environments.
     pub known_apps: BTreeSet<String>,
+    /// The start of each command, from [`command_prefix`].
+    pub command_prefix: String,
+}
+
+/// `nodectl` with the options that select the same login and tenant. Without them, a copied `app rm` would remove
+/// an app of the same name elsewhere.
+pub fn command_prefix(context: Option<&str>, tenant: &str, is_tenant_given: bool) -> String {
+    let mut words = vec!["nodectl"];
+    if let Some(context) = context {
+        words.extend(["--context", context]);
+    }
+    if is_tenant_given || tenant != "default" {
+        words.extend(["--tenant", tenant]);
+    }
+    words.join(" ")
 }
 
 pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
     let Inputs { wanted, observed, .. } = *inputs;
     let actual = &observed.actual;
-    let mut list = List { tenant: &observed.tenant, found: Vec::new() };
+    let mut list = List { command_prefix: &inputs.command_prefix, found: Vec::new() };
 
     for (name, status) in &observed.apps {
         match inputs.plans.iter().find(|plan| plan.app == *name) {
@@ -69,7 +84,7 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
 }
 
 struct List<'a> {
-    tenant: &'a str,
+    command_prefix: &'a str,
     found: Vec<Leftover>,
 }
 
@@ -144,10 +159,7 @@ impl List<'_> {
     }
 
     fn push(&mut self, description: String, command: String, drift: bool) {
-        let command = match self.tenant {
-            "default" => format!("nodectl {command}"),
-            tenant => format!("nodectl --tenant {tenant} {command}"),
-        };
+        let command = format!("{} {command}", self.command_prefix);
         self.found.push(Leftover { description, command, drift });
     }
 }
@@ -155,4 +167,16 @@ impl List<'_> {
 /// An image's name without the parts that are implied.
 pub fn short_name(image: &str) -> &str {
     image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggested_commands_select_the_same_context_and_tenant() {
+        assert_eq!(command_prefix(None, "default", false), "nodectl");
+        assert_eq!(command_prefix(None, "default", true), "nodectl --tenant default");
+        assert_eq!(command_prefix(Some("test"), "billing", false), "nodectl --context test --tenant billing");
+    }
 }
