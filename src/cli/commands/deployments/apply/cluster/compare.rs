@@ -151,6 +151,11 @@ impl Comparison<'_> {
     }
 
     fn receiver(&mut self, name: &str, wanted: &Receiver) {
+        if let Some(refusal) = self.observed.denied.get("receiver") {
+            self.errors.add(&["receiver", name], refusal);
+            return;
+        }
+
         let old = self.observed.actual.receiver.get(name).map(|old| Receiver {
             url_env: wanted.url_env.clone(),
             password_env: wanted.password_env.clone(),
