@@ -74,7 +74,7 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     }
     out.line("left out:")?;
     left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
-    out.note("the files have the values of plain variables: read them before you commit them");
+    out.note("the files have the values of plain variables and headers, and basic_auth hashes: read them before you commit them");
     Ok(())
 }
 
@@ -129,7 +129,7 @@ fn left_out(observed: &Observed, secrets: &[v1::SecretView]) -> Vec<String> {
     let lists: [(&str, BTreeSet<&str>); 11] = [
         ("the values of secrets", secrets.collect()),
         (
-            "the URLs and passwords of receivers",
+            "the URLs and passwords of receivers (add password_env to keep a password)",
             observed.actual.receiver.keys().map(String::as_str).collect(),
         ),
         ("the credentials of the backup store", stores.filter(|store| store.starts_with("s3://")).collect()),
