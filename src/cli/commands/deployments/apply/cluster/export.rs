@@ -74,7 +74,7 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     }
     out.line("left out:")?;
     left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
-    out.note("the files have the values of plain variables and headers, and basic_auth hashes: read them before you commit them");
+    out.note("the files have plain variables, headers and password hashes: read them before you commit them");
     Ok(())
 }
 
@@ -92,9 +92,16 @@ fn check_empty(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Leaves no file after a failure: a part of an export looks complete, and blocks the next attempt.
 fn write(dir: &Path, files: &BTreeMap<String, String>) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
-    files.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))
+    let written = files.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text));
+    if written.is_err() {
+        for name in files.keys() {
+            _ = fs::remove_file(dir.join(name));
+        }
+    }
+    written
 }
 
 /// The cluster file, without tables that say nothing.
