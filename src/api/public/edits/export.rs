@@ -19,7 +19,8 @@ impl Api {
         let release = without_replaced_values(&state, &*base_release(&state, key)?);
         let image = self.host.image(&release.image).await?;
         let is_static_site = image.facts().is_static_site;
-        let reference = self.image_reference(&state, &release);
+        let pinned = pinned_reference(&release).filter(|_| names_image);
+        let reference = pinned.unwrap_or_else(|| self.image_reference(&state, &release));
         let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
         let notes = self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
         if names_image {
@@ -63,6 +64,18 @@ impl Api {
             format!("warning: the app's next deploy, also of this manifest, changes {}", keys.join(", "))
         })
     }
+}
+
+/// The name and digest of an image that was built or pinned. Any later build moves the tag, even that of a plan.
+fn pinned_reference(release: &Release) -> Option<String> {
+    let source = release.spec.metadata.source.as_ref()?;
+    if source.image.ends_with(release.image.as_str()) {
+        return Some(source.image.clone());
+    }
+
+    // A digest names the image of only one platform.
+    let has_one_platform = release.spec.images.values().all(|image| *image == release.image);
+    (source.image.is_empty() && has_one_platform).then(|| super::image::pinned_name(release))
 }
 
 /// The `[build]` of a release that was built from source, which may be empty. A manifest that named its image would

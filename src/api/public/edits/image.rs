@@ -70,7 +70,7 @@ impl Api {
     }
 }
 
-fn pinned_name(release: &Release) -> String {
+pub(super) fn pinned_name(release: &Release) -> String {
     let name = release.image_name.split('@').next().unwrap_or_default();
     format!("{name}@{}", release.image)
 }
