@@ -249,6 +249,12 @@ impl Endpoint {
         SecretValue::new(serde_json::to_vec(&fields).expect("strings serialize to JSON"))
     }
 
+    /// Whether the result of [`Self::to_secret`] includes a password or token.
+    #[doc(hidden)]
+    pub fn has_password(secret: &SecretValue) -> bool {
+        Self::from_secret(secret).is_some_and(|endpoint| !endpoint.password.is_empty())
+    }
+
     pub(super) fn from_secret(secret: &SecretValue) -> Option<Self> {
         let [url, user, password]: [String; 3] = serde_json::from_slice(secret.expose()).ok()?;
         Some(Self { url: Url::parse(&url).ok()?, user, password: Zeroizing::new(password) })

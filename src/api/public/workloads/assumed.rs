@@ -5,6 +5,7 @@ use super::{config, database_variables, plan, target};
 use crate::public::databases::{self, NewDatabase};
 use crate::public::tenants::parse_name;
 use crate::{Api, Fault, auth, tenant};
+use nodectl_controller::alert::receiver::Endpoint;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::{SettingChange, SettingOp, SettingWrite};
 use nodectl_model::command::Action;
@@ -111,6 +112,15 @@ impl Api {
 
         // A secret that cannot be opened is replaced.
         let stored = self.vault()?.open_setting(state, &write.key);
+        if stored.as_ref().is_ok_and(Endpoint::has_password)
+            && !write.secret().is_some_and(Endpoint::has_password)
+        {
+            return Err(Fault::Invalid(
+                "this would remove the receiver's password: name its variable in password_env, or first run \
+                 `nodectl alert receiver rm`"
+                    .into(),
+            ));
+        }
         let keeps_secret =
             stored.is_ok_and(|old| write.secret().is_some_and(|new| new.expose() == old.expose()));
 
