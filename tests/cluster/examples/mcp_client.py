@@ -53,6 +53,7 @@ async def meet_refusals(client):
         ("logs", {"target": "shop", "follow": True}, "unknown argument follow"),
         ("plan", {"directory": ".."}, "outside"),
         ("plan", {"directory": "link"}, "outside"),
+        ("plan", {"file": "mounts.toml"}, "outside the working directory"),
         ("plan", {"directory": "source"}, "needs a build"),
         ("restart", {"target": "shop"}, "--allow-changes"),
     ]:
@@ -71,6 +72,8 @@ async def change(client):
 async def main():
     Path("source").mkdir()
     Path("source/Dockerfile").write_text("FROM hello:1\nRUN env\n")
+    Path("beyond").symlink_to(__file__)
+    Path("mounts.toml").write_text('app = "shop"\nimage = "hello:1"\nprocess.web.files = ["./beyond:/file"]\n')
     Path("link").symlink_to("..")
 
     async with connect() as client:

@@ -206,7 +206,11 @@ impl Archive {
 fn locate(source: &str, sources: Sources<'_>) -> io::Result<PathBuf> {
     let real = sources.dir.join(source).canonicalize();
     if !sources.is_confined {
-        return real;
+        let real = real?;
+        if !real.starts_with(sources.dir.join(".").canonicalize()?) {
+            crate::commands::mcp::check_may_upload(&real)?;
+        }
+        return Ok(real);
     }
 
     // One message for both, so that a commit cannot learn which files the server has.

@@ -4,12 +4,14 @@ use crate::failure::Failure;
 use anyhow::Context as _;
 use std::collections::VecDeque;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Set for the children of a server without `--allow-changes`.
 const NO_BUILDS: &str = "NODECTL_MCP_NO_BUILDS";
+/// Set for every child.
+const IS_CHILD: &str = "NODECTL_MCP";
 /// The end of each stream that is kept. A JSON document must fit whole before it can be shortened.
 const STREAM_BYTES_MAX: usize = 16 << 20;
 
@@ -32,6 +34,7 @@ impl Runner {
         let mut child = tokio::process::Command::new(&self.program)
             .args(&self.global_options)
             .args(words)
+            .env(IS_CHILD, "1")
             .envs((!self.allows_changes).then_some((NO_BUILDS, "1")))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -54,6 +57,14 @@ pub fn check_may_build() -> Result<(), Failure> {
     }
     Err(Failure::new("this plan needs a build, which runs commands")
         .hint("call `build_plan`, or ask the user to start `nodectl mcp` with --allow-changes"))
+}
+
+/// Refuses a tool's upload from outside the server's working directory. `path` has no links.
+pub fn check_may_upload(path: &Path) -> io::Result<()> {
+    if std::env::var_os(IS_CHILD).is_none() || path.starts_with(std::env::current_dir()?) {
+        return Ok(());
+    }
+    Err(io::Error::other("it is outside the working directory of `nodectl mcp`"))
 }
 
 async fn read_end(mut stream: impl AsyncRead + Unpin) -> io::Result<String> {

@@ -8,7 +8,7 @@ mod command_line;
 mod reply;
 mod tools;
 
-pub use child::check_may_build;
+pub use child::{check_may_build, check_may_upload};
 
 use crate::client::Client;
 use anyhow::Context as _;
