@@ -122,6 +122,25 @@ fn a_directory_is_checked_as_a_whole_and_finished_after_a_failure() {
 }
 
 #[test]
+fn an_export_keeps_a_built_image_and_a_password() {
+    with_lab(|lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        write(lab, FILE, "[receiver.chat]\nkind = 'webhook'\nurl_env = 'CHAT_URL'\npassword_env = 'TOKEN'");
+        write(lab, "nodectl.toml", "app = 'page'\nbuild.static = '.'");
+        write(lab, "index.html", "published");
+        let first = results(&admin, &format!("{URL} TOKEN=hunter2"), "site");
+        assert_eq!(first, "receiver.chat=applied page=deployed exit 0");
+        admin.ok("cluster export copy");
+
+        write(lab, "index.html", "draft");
+        assert_eq!(results(&admin, "", "site --check"), "page=pending exit 3");
+        assert_eq!(results(&admin, "", "copy --check"), "exit 0");
+        assert_contains(&apply(&admin, &format!("RECEIVER_{URL}"), "copy"), "remove the receiver's password");
+    });
+}
+
+#[test]
 fn a_directory_is_applied_with_the_rights_of_its_caller() {
     with_lab(|lab| {
         let admin = lab.init("");
