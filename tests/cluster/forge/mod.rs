@@ -247,6 +247,19 @@ fn a_renamed_repository_is_followed(forge: &Forge) {
 }
 
 fn a_new_leader_finishes_an_accepted_delivery(stage: &Stage, forge: &Forge) {
+    // Gitea's node must survive, but may have won an election since the start.
+    let leader = stage.leader();
+    if stage.socket(&leader) == forge.socket {
+        stage.chaos(&format!("pause {leader}"));
+        wait_for(
+            "another leader",
+            SOON,
+            || if stage.leader() == leader { Err(leader.clone()) } else { Ok(()) },
+        );
+        stage.chaos(&format!("resume {leader}"));
+        forge.wait_for_output("nodectl repo ls", "ada/shop");
+    }
+
     let slow_build = "git checkout -q main; echo 'RUN [\"busybox\", \"sleep\", \"5\"]' >> Dockerfile";
     forge.sh(&format!("{slow_build}; commit two; git push -q origin main")).unwrap();
     forge.wait_for_output("nodectl repo ls", "deploying");
