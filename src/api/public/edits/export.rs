@@ -16,14 +16,23 @@ use nodectl_proto::v1;
 impl Api {
     pub(super) async fn export_app(&self, key: &AppKey, names_image: bool) -> Result<v1::ExportReply, Fault> {
         let state = self.view(false).await?.state;
-        let release = without_replaced_values(&state, &*base_release(&state, key)?);
+        let stored = base_release(&state, key)?;
+        let release = without_replaced_values(&state, &stored);
         let image = self.host.image(&release.image).await?;
         let is_static_site = image.facts().is_static_site;
         let pinned = pinned_reference(&release).filter(|_| names_image);
         let reference = pinned.unwrap_or_else(|| self.image_reference(&state, &release));
         let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
-        let notes = self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
+        let mut notes: Vec<String> =
+            self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
         if names_image {
+            if release.spec != stored.spec {
+                notes.push(
+                    "warning: the manifest lacks the values of [env] that secrets override, so applying it makes a \
+                     release without them"
+                        .to_owned(),
+                );
+            }
             return Ok(v1::ExportReply { release: release.number.0, manifest: draft.to_string(), notes });
         }
 
