@@ -6,9 +6,8 @@ use crate::harness::{signal, wait_for};
 use crate::image;
 use crate::load::{self, Writers};
 use crate::stage::{SOON, Stage, with_nodes};
-use nodectl::model::command::{Action, ImageRecord};
-use nodectl::model::ids::{AppKey, AppName, TenantName};
-use nodectl::model::time::Timestamp;
+use nodectl::model::command::Action;
+use nodectl::model::ids::{AppKey, AppName};
 use nodectl::raft;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,12 +15,9 @@ use std::time::{Duration, Instant};
 const APPS: u32 = 1000;
 /// A few of these variables each: the state of a thousand takes a moment on its way.
 const VARIABLE_BYTES: usize = 4000;
-/// Two snapshots are kept, and the log back to the older: so much makes both of them new.
-const FILLERS: usize = 80;
-const FILLER_BYTES: usize = 900_000;
 
-/// Makes the one app of a stopped server a thousand, and its log so long that nobody is sent all of
-/// it: what a cluster does in months, by its own store.
+/// Makes the one app of a stopped server a thousand, and purges the start of its log, so that a new node
+/// needs a snapshot. The log reaches back to the older of two snapshots.
 fn grow(stage: &Stage) {
     let dir = stage.data.join("nodes/node-1/raft");
     load::runtime().block_on(async {
@@ -29,6 +25,7 @@ fn grow(stage: &Stage) {
         let store = raft::open(config).await.expect("nobody has it open");
         let state = wait_for_leadership(&store).await;
         let (key, release) = state.releases.iter().next().expect("the app was deployed");
+        take_snapshot(&store).await;
         for number in 1..APPS {
             let app = AppName::new(&format!("app-{number}")).expect("a name");
             let action = Action::Deploy {
@@ -44,23 +41,24 @@ fn grow(stage: &Stage) {
             store.propose("test", action).await.expect("it is taken");
         }
 
-        for _ in 0..FILLERS {
-            let image = ImageRecord {
-                digest: release.image.clone(),
-                size_bytes: 1,
-                platform: "x".repeat(FILLER_BYTES),
-                loaded_at: Timestamp::default(),
-                provenance: None,
-                variants: Default::default(),
-            };
-            let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());
-            store.propose("test", Action::SetImage { tenant, name, image }).await.expect("it is taken");
-        }
-
-        let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());
-        store.propose("test", Action::RemoveImage { tenant, name }).await.expect("it is taken");
+        take_snapshot(&store).await;
+        wait_for_metrics(&store, "the log to be purged", |metrics| metrics.purged_index.is_some()).await;
         store.shutdown().await;
     });
+}
+
+async fn take_snapshot(store: &raft::Handle) {
+    let index = store.view().state.index;
+    store.start_snapshot().await;
+    wait_for_metrics(store, "the snapshot", |metrics| metrics.snapshot_index >= Some(index)).await;
+}
+
+async fn wait_for_metrics(store: &raft::Handle, what: &str, holds: impl Fn(&raft::Metrics) -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(SOON);
+    while !holds(&store.metrics()) {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}: {:?}", store.metrics());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 async fn wait_for_leadership(store: &raft::Handle) -> nodectl::model::ClusterState {
