@@ -10,7 +10,7 @@ mod tests;
 
 use super::instances::{self, SERVICE_SLOT};
 use super::internal::Internal;
-use super::policy::Caller;
+use super::policy::{Caller, CallerPolicy};
 use super::project::SERVICE_INDEX;
 use super::{BackendLocation, RoutingTable, Service};
 use crate::ids::{AppKey, InstanceId, ProcessKey, ProcessName};
@@ -110,57 +110,122 @@ impl Container {
 /// Returns the paths for a node's table and containers. A stopping container, which the table no longer lists, keeps
 /// those of its `previous` callers that the policy does not deny.
 pub fn plan(table: &RoutingTable, containers: &Containers, previous: &Paths) -> Paths {
-    let mut paths = Paths { ipv6_nodes: is_enabled(table).then(|| ipv6_nodes(table)), ..Paths::default() };
-    paths.callers.extend(containers.keys().map(|address| (*address, Steering::default())));
-    let mut calls: usize = previous.callers.values().map(|steering| steering.callees.len()).sum();
-    let mut open_callers = callers_by_callee(previous);
+    Offers::new(table, containers, previous).paths(previous)
+}
 
-    for (address, container) in containers {
-        let Some(key) = container.app() else { continue };
-        let app = table.internal.get(&key);
-        let callee = app.and_then(|app| {
-            let rules = app.direct.as_ref()?;
-            Some(Callee { table, key: &key, app, rules, address: *address, container })
-        });
-        paths.public_udp.extend(callee.as_ref().map(Callee::public_udp).unwrap_or_default());
-        let offer = callee.as_ref().map(Callee::offer).unwrap_or_default();
-        let is_listed = callee.as_ref().is_some_and(Callee::is_listed);
-        let calls_max = if container.is_service(table) { CALLS_MAX } else { INSTANCE_CALLS_MAX };
+/// The parts of a table and its containers that decide the paths. Most changes of the table leave them equal. They take
+/// linear time to find, whereas the paths have an entry for each pair of containers.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Offers {
+    containers: Containers,
+    running: Vec<RunningOffer>,
+    restarting: Vec<RestartingOffer>,
+    public_udp: BTreeMap<u16, SocketAddrV4>,
+    ipv6_nodes: Option<BTreeSet<Ipv6Addr>>,
+}
 
-        let open = open_callers.remove(address).unwrap_or_default();
-        if open.is_empty() && calls >= calls_max {
-            continue;
+/// The destinations that lead to one container.
+#[derive(Debug, PartialEq, Eq)]
+struct RunningOffer {
+    app: AppKey,
+    /// `None` if the table no longer has the app.
+    callers: Option<CallerPolicy>,
+    address: Ipv4Addr,
+    steering: Steering,
+    /// It gets new callers while the node has fewer paths than this.
+    calls_max: usize,
+}
+
+/// The destinations of one app that wait for a container.
+#[derive(Debug, PartialEq, Eq)]
+struct RestartingOffer {
+    app: AppKey,
+    callers: CallerPolicy,
+    absent: Option<(Ipv4Addr, Absence)>,
+    held: Vec<SocketAddrV4>,
+}
+
+impl Offers {
+    pub fn new(table: &RoutingTable, containers: &Containers, previous: &Paths) -> Self {
+        let mut public_udp = BTreeMap::new();
+        let mut running = Vec::new();
+        for (address, container) in containers {
+            let Some(key) = container.app() else { continue };
+            let app = table.internal.get(&key);
+            let callee = app.and_then(|app| {
+                let rules = app.direct.as_ref()?;
+                Some(Callee { table, key: &key, app, rules, address: *address, container })
+            });
+            public_udp.extend(callee.as_ref().map(Callee::public_udp).unwrap_or_default());
+            running.push(RunningOffer {
+                callers: app.map(|app| app.callers.clone()),
+                address: *address,
+                steering: callee.as_ref().map(Callee::offer).unwrap_or_default(),
+                calls_max: callee.as_ref().map_or(0, Callee::calls_max),
+                app: key,
+            });
         }
 
-        for ((from, steering), caller) in paths.callers.iter_mut().zip(containers.values()) {
-            let is_open = open.binary_search(from).is_ok();
-            let is_wanted = is_open || (is_listed && from != address && calls < calls_max);
-            if is_wanted && app.is_none_or(|app| app.callers.check(&caller.identity, &key).is_ok()) {
-                calls += usize::from(!is_open);
-                steering.add(*address, &offer);
+        let mut restarting = Vec::new();
+        for (key, app) in &table.internal {
+            let restarts = restarts::Restarts { table, key, app, containers, previous };
+            let absent = restarts.absent();
+            let held = restarts.held();
+            if absent.is_some() || !held.is_empty() {
+                restarting.push(RestartingOffer {
+                    app: key.clone(),
+                    callers: app.callers.clone(),
+                    absent,
+                    held,
+                });
             }
         }
+
+        let ipv6_nodes = is_enabled(table).then(|| ipv6_nodes(table));
+        Self { containers: containers.clone(), running, restarting, public_udp, ipv6_nodes }
     }
 
-    for (key, app) in &table.internal {
-        let restarts = restarts::Restarts { table, key, app, containers, previous };
-        let absent = restarts.absent();
-        let held = restarts.held();
-        if absent.is_none() && held.is_empty() {
-            continue;
-        }
+    /// Gives each offer to the containers that may take it.
+    pub fn paths(&self, previous: &Paths) -> Paths {
+        let mut callers: Vec<_> =
+            self.containers.iter().map(|(address, caller)| (address, caller, Steering::default())).collect();
+        let mut calls: usize = previous.callers.values().map(|steering| steering.callees.len()).sum();
+        let mut open_callers = callers_by_callee(previous);
 
-        for (steering, caller) in paths.callers.values_mut().zip(containers.values()) {
-            if app.callers.check(&caller.identity, key).is_ok() {
-                // A stopping container may still call itself by name.
-                let is_own = caller.is_draining && caller.app().as_ref() == Some(key);
-                steering.absent.extend(absent.filter(|_| !is_own));
-                steering.held.extend(&held);
+        for offer in &self.running {
+            let open = open_callers.remove(&offer.address).unwrap_or_default();
+            if open.is_empty() && calls >= offer.calls_max {
+                continue;
+            }
+
+            for (from, caller, steering) in &mut callers {
+                let is_open = open.binary_search(from).is_ok();
+                let is_wanted = is_open || (**from != offer.address && calls < offer.calls_max);
+                let admits = |policy: &CallerPolicy| policy.check(&caller.identity, &offer.app).is_ok();
+                if is_wanted && offer.callers.as_ref().is_none_or(admits) {
+                    calls += usize::from(!is_open);
+                    steering.add(offer.address, &offer.steering);
+                }
             }
         }
-    }
 
-    paths
+        for offer in &self.restarting {
+            for (_, caller, steering) in &mut callers {
+                if offer.callers.check(&caller.identity, &offer.app).is_ok() {
+                    // A stopping container may still call itself by name.
+                    let is_own = caller.is_draining && caller.app().as_ref() == Some(&offer.app);
+                    steering.absent.extend(offer.absent.filter(|_| !is_own));
+                    steering.held.extend(&offer.held);
+                }
+            }
+        }
+
+        Paths {
+            callers: callers.into_iter().map(|(address, _, steering)| (*address, steering)).collect(),
+            public_udp: self.public_udp.clone(),
+            ipv6_nodes: self.ipv6_nodes.clone(),
+        }
+    }
 }
 
 /// Whether the table shows feature level 5. A table without apps does not.
@@ -212,8 +277,11 @@ struct Callee<'a> {
 impl Callee<'_> {
     /// An instance is reachable before the table names it, because it announces its address as soon as it starts.
     /// Jobs and one-off commands are reachable only in a project, whose services may call back.
-    fn is_listed(&self) -> bool {
-        self.container.identity.is_instance() || self.app.project.is_some()
+    fn calls_max(&self) -> usize {
+        if !self.container.identity.is_instance() && self.app.project.is_none() {
+            return 0;
+        }
+        if self.container.is_service(self.table) { CALLS_MAX } else { INSTANCE_CALLS_MAX }
     }
 
     /// The destinations that lead to this container.

@@ -4,7 +4,7 @@ use nodectl_base::background::{self, Policy, Tasks};
 use nodectl_base::errors::chain;
 use nodectl_base::telemetry::Health;
 use nodectl_model::routes::RoutingTable;
-use nodectl_model::routes::direct::{self, Container, Containers, Paths};
+use nodectl_model::routes::direct::{Container, Containers, Offers, Paths};
 use nodectl_model::routes::policy::Caller;
 use nodectl_runtime::network::{Namespace, Namespaces, Network};
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ struct Attached {
 struct Written {
     paths: Arc<Paths>,
     /// The inputs of `paths`; `None` unless the kernel has them.
-    inputs: Option<(Arc<RoutingTable>, Containers)>,
+    offers: Option<Offers>,
 }
 
 /// Delays new containers until a starting node has a routing table. Before that they would have no internal names, no
@@ -158,22 +158,23 @@ impl DirectPaths {
         let table = self.tables.borrow().clone();
         let Some(table) = table else { return Ok(()) };
         let (containers, namespaces) = self.identified();
-        if written.inputs.as_ref().is_some_and(|old| Arc::ptr_eq(&old.0, &table) && old.1 == containers) {
+        let offers = Offers::new(&table, &containers, &written.paths);
+        if written.offers.as_ref() == Some(&offers) {
             return Ok(());
         }
 
         // The plan takes quadratic time in the number of containers.
         let previous = Arc::clone(&written.paths);
-        let plan = move || Ok((direct::plan(&table, &containers, &previous), (table, containers)));
-        let (paths, inputs) = background::blocking(plan, anyhow::Error::msg::<String>).await?;
+        let plan = move || Ok((offers.paths(&previous), offers));
+        let (paths, offers) = background::blocking(plan, anyhow::Error::msg::<String>).await?;
 
-        if written.inputs.take().is_none() || *written.paths != paths {
+        if written.offers.take().is_none() || *written.paths != paths {
             written.paths = Arc::new(paths);
             let result = self.network.set_paths(Arc::clone(&written.paths), namespaces).await;
             result.map_err(|error| anyhow::Error::msg(chain(&error)))?;
             tracing::debug!(containers = written.paths.callers.len(), "updated the direct paths");
         }
-        written.inputs = Some(inputs);
+        written.offers = Some(offers);
         Ok(())
     }
 

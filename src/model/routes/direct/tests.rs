@@ -60,16 +60,36 @@ impl Node {
     }
 
     fn plan(&self, previous: &Paths) -> Paths {
+        plan(&self.table(), &self.containers, previous)
+    }
+
+    fn offers(&self) -> Offers {
+        Offers::new(&self.table(), &self.containers, &Paths::default())
+    }
+
+    fn table(&self) -> RoutingTable {
         let app = container("db", 7).app().unwrap();
         let mut table = RoutingTable { node: Some(NodeId(1)), ..RoutingTable::default() };
         table.internal.insert(app.clone(), self.app.clone());
         table.services.insert(ProcessKey { app, process: process() }, self.service.clone());
-        plan(&table, &self.containers, previous)
+        table
     }
 
     fn steering(&self) -> Steering {
         self.plan(&Paths::default()).callers[&WEB].clone()
     }
+}
+
+#[test]
+fn offers_change_only_with_a_local_destination() {
+    let mut node = Node::new();
+    let alone = node.offers();
+    node.service.backends.push(backend(8, BackendLocation::On(NodeId(2))));
+    let balanced = node.offers();
+    node.service.backends.push(backend(9, BackendLocation::On(NodeId(3))));
+
+    assert_ne!(balanced, alone);
+    assert_eq!(node.offers(), balanced);
 }
 
 #[test]
