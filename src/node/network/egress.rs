@@ -108,7 +108,7 @@ impl Egress {
 
     async fn update(&self) -> Result<(), network::Error> {
         let mut written = self.written.lock().await;
-        let limits = self.containers().current_limits(|app| self.limit_of(app));
+        let limits = self.current_limits();
         if written.as_ref() == Some(&limits) {
             return Ok(());
         }
@@ -118,14 +118,17 @@ impl Egress {
         Ok(())
     }
 
-    /// `None` if this node does not know the app.
-    fn limit_of(&self, key: &AppKey) -> Option<Limit> {
+    fn current_limits(&self) -> EgressLimits {
+        let mut containers = self.containers();
         match &self.source {
             StateSource::Server(raft) => {
                 let state = raft.view().state;
-                Some(state.egress_ranges(state.app(key)?))
+                containers.current_limits(|key| Some(state.egress_ranges(state.app(key)?)))
             }
-            StateSource::Worker(link) => Some(link.held().borrow().table.internal.get(key)?.egress.clone()),
+            StateSource::Worker(link) => {
+                let held = link.held();
+                containers.current_limits(|key| Some(held.borrow().table.internal.get(key)?.egress.clone()))
+            }
         }
     }
 
