@@ -1,7 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
 mod companions;
-mod delays;
 mod listeners;
 mod member;
 mod mounts;
@@ -13,6 +12,7 @@ mod scratch;
 mod shutdown;
 mod tasks;
 mod uptests;
+mod usage;
 
 #[doc(hidden)]
 mod environment;

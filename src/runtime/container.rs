@@ -424,6 +424,12 @@ impl Container {
         }
     }
 
+    /// The CPU time alone, which is much cheaper to read than [`Self::stats`].
+    #[doc(hidden)]
+    pub fn cpu_us(&self) -> Option<u64> {
+        self.shared.order.cgroup.cpu_us()
+    }
+
     /// The time for which its CPU limit has held it back; `None` if the kernel does not tell.
     #[doc(hidden)]
     pub fn throttled_us(&self) -> Option<u64> {

@@ -1,6 +1,7 @@
 //! The loops behind autoscaling. Every node reports its usage to all servers and passes on its
 //! proxy's wake-up calls; every server keeps a history, which the leader's autoscaler reads.
 
+mod counters;
 mod sampler;
 mod store;
 mod wake;

@@ -1,5 +1,6 @@
 //! Builds this node's usage report from its cgroups and its proxy's counters.
 
+use super::counters::Readings;
 use crate::metrics::machine;
 use nodectl_agent::containers;
 use nodectl_model::ids::{InstanceId, ProcessKey};
@@ -21,12 +22,21 @@ pub(super) struct Sampler {
     data_dir: PathBuf,
     /// `None` before the first sample: an adopted proxy's earlier requests are not recent.
     previous: Option<Accounts>,
+    readings: Readings,
 }
 
 impl Sampler {
     pub fn new(containers: containers::Host, supervisor: Arc<Supervisor>, data_dir: PathBuf) -> Self {
         let started = Instant::now();
-        Self { containers, supervisor, started, sampled: started, data_dir, previous: None }
+        Self {
+            containers,
+            supervisor,
+            started,
+            sampled: started,
+            data_dir,
+            previous: None,
+            readings: Readings::default(),
+        }
     }
 
     pub async fn sample(&mut self) -> anyhow::Result<v1::UsageReport> {
@@ -37,14 +47,19 @@ impl Sampler {
         let data_dir = self.data_dir.clone();
         let since = std::mem::replace(&mut self.sampled, Instant::now());
         let started = self.started;
+        let readings = std::mem::take(&mut self.readings);
         // The clock is read with the CPU counters, because a wait between them would distort the rates.
-        let read =
-            move || (sample_instances(&containers, since), machine::sample(&data_dir), started.elapsed());
-        let (mut instances, machine, elapsed) = tokio::task::spawn_blocking(read).await?;
+        let read = move || {
+            (readings.update(&containers.running_containers()), machine::sample(&data_dir), started.elapsed())
+        };
+        let (readings, machine, elapsed) = tokio::task::spawn_blocking(read).await?;
+        let mut instances = readings.samples();
+        self.readings = readings;
         let clock_ms = elapsed.as_millis() as u64;
 
         for sample in &mut instances {
             let key = (InstanceId(sample.instance), sample.attempt);
+            sample.was_paused = self.containers.was_paused_since(key.0, since);
             if let Some(served) = stats.as_ref().and_then(|stats| stats.instances.get(&key)) {
                 sample.requests = Some(served.requests);
                 sample.in_flight = u32::try_from(served.in_flight).unwrap_or(u32::MAX);
@@ -59,21 +74,6 @@ impl Sampler {
 
         Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic, machine })
     }
-}
-
-/// Without the proxy's counters. `since` is the time of the previous sample.
-fn sample_instances(containers: &containers::Host, since: Instant) -> Vec<v1::InstanceSample> {
-    let samples = containers.usage().into_iter().map(|(id, attempt, used)| v1::InstanceSample {
-        instance: id.0,
-        attempt,
-        cpu_us: used.cpu_us,
-        memory_bytes: used.memory_bytes,
-        throttled_us: containers.throttled_us(id, attempt).unwrap_or(0),
-        oom_kills: used.oom_kills,
-        was_paused: containers.was_paused_since(id, since),
-        ..Default::default()
-    });
-    samples.collect()
 }
 
 fn increase(previous: &Accounts, current: &Accounts) -> Vec<v1::TrafficSample> {
