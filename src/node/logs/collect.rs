@@ -1,6 +1,7 @@
 //! The loop that moves the shims' output into the archive and applies retention.
 
 use super::now_ms;
+use super::spool_watch::SpoolWatch;
 use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, Disk, Error};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// Behind a flood, the loop works and pauses this long in turn, so that it takes at most half a CPU.
 const BUSY_PERIOD: Duration = Duration::from_millis(250);
-/// Apps without instances only have files to expire.
+/// Silent apps and those without instances only have files to expire.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(archive: Arc<Archive>, data_dir: PathBuf) -> anyhow::Result<()> {
@@ -20,14 +21,16 @@ pub(super) async fn run(archive: Arc<Archive>, data_dir: PathBuf) -> anyhow::Res
 
     // One thread throughout: each would keep its own heap of buffers.
     let work = tokio::task::spawn_blocking(move || {
-        let (mut health, mut last_scan) = (Health::new("archiving logs"), None::<Instant>);
+        let mut health = Health::new("archiving logs");
+        let mut last_scan = None::<Instant>;
+        let mut watch = SpoolWatch::new(data_dir.join("logs"));
         loop {
             let is_full = last_scan.is_none_or(|at| at.elapsed() >= FULL_SCAN_INTERVAL);
             if is_full {
                 last_scan = Some(Instant::now());
             }
 
-            let (has_more, result) = step(&archive, &data_dir, is_full);
+            let (has_more, result) = step(&archive, &mut watch, &data_dir, is_full);
             health.record(result);
             let pause = if has_more { BUSY_PERIOD } else { IDLE_PAUSE };
             if stopped.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout) {
@@ -39,8 +42,14 @@ pub(super) async fn run(archive: Arc<Archive>, data_dir: PathBuf) -> anyhow::Res
 }
 
 /// Returns whether lines are still waiting, and the last error. One app's error does not stop the others.
-fn step(archive: &Archive, data_dir: &Path, is_full: bool) -> (bool, Result<(), Error>) {
-    let (mut apps, mut result) = (archive.active_apps(now_ms()), Ok(()));
+fn step(
+    archive: &Archive,
+    watch: &mut SpoolWatch,
+    data_dir: &Path,
+    is_full: bool,
+) -> (bool, Result<(), Error>) {
+    let mut apps = watch.recently_changed(archive.active_apps(now_ms()), Instant::now());
+    let mut result = Ok(());
     if is_full {
         result = archive.load(now_ms()).and(archive.spooled_apps()).map(|spooled| apps.extend(spooled));
     }
@@ -50,11 +59,13 @@ fn step(archive: &Archive, data_dir: &Path, is_full: bool) -> (bool, Result<(), 
         apps.retain(|app| {
             archive.collect(app, now_ms()).unwrap_or_else(|error| {
                 result = Err(error);
+                watch.mark_changed(app);
                 false
             })
         });
     }
 
+    apps.iter().for_each(|app| watch.mark_changed(app));
     let allowed_bytes = crate::storage::budget::log_bytes_max(data_dir, archive);
     (!apps.is_empty(), archive.enforce(Disk { allowed_bytes }, now_ms()).and(result))
 }

@@ -11,6 +11,7 @@ mod http;
 mod refill;
 mod requests;
 mod ship;
+mod spool_watch;
 mod syslog;
 
 use crate::run::Context;
