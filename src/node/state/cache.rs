@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! whole:    hash, projection                    every version reads this
-//! journal:  MAGIC, then for each change: length, hash, patch
+//! journal:  MAGIC, then for each change: length, inverted length, hash, patch
 //! ```
 //! The file is not synced: if a power cut loses it, a server resends the state.
 
@@ -98,7 +98,8 @@ impl Journal {
 
 fn encode_entry(old: &[u8], new: &[u8]) -> Vec<u8> {
     let entry = with_hash(&patch::between(old, new).encode_to_vec());
-    [&(entry.len() as u32).to_le_bytes()[..], &entry[..]].concat()
+    let length = entry.len() as u32;
+    [&length.to_le_bytes()[..], &(!length).to_le_bytes()[..], &entry[..]].concat()
 }
 
 /// Ignores an incomplete last entry, which a crash may leave. Other damage is an error, because the projection
@@ -106,8 +107,14 @@ fn encode_entry(old: &[u8], new: &[u8]) -> Vec<u8> {
 fn replay(mut entries: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut projection = Vec::new();
     while let Some((length, rest)) = entries.split_first_chunk::<4>()
-        && let Some((entry, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+        && let Some((inverted, rest)) = rest.split_first_chunk::<4>()
     {
+        // A damaged length could point past the end of the file, like that of an incomplete entry.
+        let length = u32::from_le_bytes(*length);
+        let is_intact = length == !u32::from_le_bytes(*inverted);
+        anyhow::ensure!(is_intact, "it is damaged");
+        let Some((entry, rest)) = rest.split_at_checked(length as usize) else { break };
+
         projection = patch::apply(&projection, &v1::Patch::decode(verify(entry)?)?)?;
         entries = rest;
     }
@@ -168,5 +175,18 @@ mod tests {
         assert_eq!(read(&bytes[..1000]).unwrap_err().to_string(), "it is truncated");
         bytes[1000] ^= 1;
         assert_eq!(read(&bytes).unwrap_err().to_string(), "it is damaged");
+    }
+
+    #[test]
+    fn damage_to_any_byte_of_a_later_entry_differs_from_a_cut_there() {
+        let first = encode_entry(&[], &projection(1));
+        let entries = [first.clone(), encode_entry(&projection(1), &projection(2))].concat();
+
+        for position in first.len()..entries.len() {
+            let mut damaged = entries.clone();
+            damaged[position] ^= 0x80;
+            assert_eq!(replay(&damaged).unwrap_err().to_string(), "it is damaged", "{position}");
+            assert_eq!(replay(&entries[..position]).unwrap(), projection(1), "{position}");
+        }
     }
 }
