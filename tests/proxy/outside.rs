@@ -140,6 +140,23 @@ async fn both_sides_learn_the_user_only_from_the_authenticator() {
 }
 
 #[tokio::test]
+async fn authenticator_that_moves_to_an_app_answers_while_its_old_server_is_down() {
+    let proxy = Proxy::start().await;
+    let app = App::start("wiki").await;
+    let (closed, _socket) = closed_port();
+    let mut apps = table(1, &[("wiki", &[(1, app.address)]), ("new", &[(2, authenticator().await)])]);
+    apps.rules = rules("{host='a', forward_auth='http://shop.internal'}");
+    apps.rules[0].to = key("wiki");
+    let internal = Internal { number: 3, main: Some(key("shop").process), ..Internal::default() };
+    apps.internal.insert(key("shop").app, internal);
+    proxy.serve(with_service(apps, "{host='login'}", service(&[closed], 50))).await;
+
+    let response = post(&proxy, "a", "/headers", "_outf6a4ce96=99; session=ann").await;
+    assert!(response.contains("remote-user: ann"), "{response}");
+    proxy.end().await;
+}
+
+#[tokio::test]
 async fn share_is_no_way_around_a_restricted_route_of_the_app() {
     let proxy = Proxy::start().await;
     let new = App::start("new").await;

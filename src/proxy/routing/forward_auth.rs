@@ -145,8 +145,8 @@ pub async fn check(
         ..UpstreamRequest::default()
     };
 
-    let service = Choice::new(&authenticator.service, &request.headers, || worker.random()).service;
-    let sent = send(worker, service, &request, visit.origin);
+    let choice = Choice::new(&authenticator.service, &request.headers, || worker.random());
+    let sent = send(worker, choice.service, choice.fallback, &request, visit.origin);
     let verdict = Box::new(tokio::time::timeout(TIMEOUT, sent).await.map_err(|_| NO_RESPONSE)??);
     match verdict.status.as_u16() {
         ..200 => Err(NO_RESPONSE),
@@ -208,6 +208,7 @@ fn find_route(worker: &Worker, from: &Route, endpoint: &Endpoint) -> Option<Rc<R
 async fn send(
     worker: &Rc<Worker>,
     service: &Rc<Service>,
+    fallback: Option<&Rc<Service>>,
     request: &UpstreamRequest,
     origin: Origin,
 ) -> Result<Verdict, Problem> {
@@ -220,6 +221,10 @@ async fn send(
 
     let result = match exchange(worker, Backends::Of(service), &service.counters, request, Some(began)).await
     {
+        Err(failed) if Choice::may_fall_back(fallback, request, &failed) => {
+            let other = fallback.unwrap_or(service);
+            exchange(worker, Backends::Of(other), &other.counters, request, Some(began)).await
+        }
         Err(failed) if pending::helps(worker, service, request, &failed) => {
             pending::wait(worker, &watched, service, request, began, failed).await
         }
