@@ -220,7 +220,8 @@ fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
 /// Explains a starting instance that listens on another port. The rollout still waits for it, because many apps
 /// open a port for metrics or debugging long before their main one.
 fn wrong_port(instance: &Instance) -> Option<String> {
-    let seen = instance.observed.as_ref().filter(|seen| !seen.ready && seen.phase() == Phase::Running)?;
+    // An instance is `Running` only after its first passed health check.
+    let seen = instance.observed.as_ref().filter(|seen| seen.phase() == Phase::Starting)?;
     let fix = nodectl_model::reason::port_advice(&seen.message, &instance.process)?;
     Some(format!(
         "{}: {}; unless it is still starting, {fix}",
@@ -348,6 +349,19 @@ mod tests {
         last.deployment.as_mut().expect("there").judgement =
             Some(Judgement { passed: true, reason: "0 of 90 requests failed".into(), ..Default::default() });
         assert_eq!(printed.new_lines(&last), ["v3 has passed (0 of 90 requests failed)"]);
+    }
+
+    #[test]
+    fn fix_for_a_wrong_port_is_printed_while_the_instance_starts() {
+        let mut web = instance(1, "web", Phase::Starting, false, None);
+        web.observed.as_mut().unwrap().message =
+            "nothing listens on port 8080, but the app listens on port 3000".into();
+        let starting = progress(Stage::Rollout, vec![web]);
+
+        let mut printed = PrintedProgress::default();
+        let text = printed.new_lines(&starting).join("\n");
+        assert!(text.contains("unless it is still starting, set port = 3000 in [process.web]"), "{text}");
+        assert!(printed.new_lines(&starting).is_empty());
     }
 
     #[test]
