@@ -272,7 +272,8 @@ pub(crate) fn choose_action(plan: &PlanReply, app: &App, message: &DeployRequest
         Some(deployment) if is_target => Ok(Action::Follow { deployment }),
         Some(_) if !message.force => {
             Err(Failure::new(format!("another release of {} is being deployed", plan.app)).hint(format!(
-                "wait for it with `nodectl status {} --watch`, or supersede it with --force",
+                "wait for it with `nodectl status {} --watch`; `deploy` and `apply` can supersede it \
+                 with --force",
                 plan.app
             )))
         }
