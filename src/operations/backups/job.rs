@@ -196,7 +196,8 @@ pub fn enqueue(
     known.retain(|operation| operation.finished_at_ms.is_none());
 
     let guard = SettingChange::set(QUEUE_KEY, "").if_version(state.setting_version(QUEUE_KEY));
-    let (mut operations, mut changes) = (Vec::new(), vec![guard]);
+    let mut operations = Vec::new();
+    let mut changes = vec![guard];
     for task in tasks {
         state.check_subjects(&task.changed_subjects(), actor)?;
         if let Some(same) = known.iter().find(|known| known.started_at_ms.is_none() && known.task == task) {

@@ -205,7 +205,8 @@ async fn prepare_all(
 ) -> anyhow::Result<Vec<Step>> {
     let mut pending: Vec<_> =
         apps.iter().enumerate().map(|(index, app)| (index, app, app.base_images())).collect();
-    let (mut steps, mut built) = (BTreeMap::new(), BTreeMap::new());
+    let mut steps = BTreeMap::new();
+    let mut built = BTreeMap::new();
     while !pending.is_empty() {
         let is_pending =
             |image: &String| pending.iter().any(|(_, app, _)| app.builds.as_ref() == Some(image));
