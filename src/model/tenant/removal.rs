@@ -61,6 +61,12 @@ impl ClusterState {
                 app.key
             )));
         }
+        if let Some(service) = self.declared_services_of(name).first() {
+            return Err(Rejection::Conflict(format!(
+                "tenant {name} still has outside services, such as {}: see `nodectl --tenant {name} ingress outside ls`",
+                service.name
+            )));
+        }
 
         let tasks = self.task_records_of(name);
         if let Some((_, task)) = tasks.iter().find(|(_, task)| task.observed_state(self) == State::Running) {

@@ -15,6 +15,7 @@ use nodectl_model::project::common::{Changed, CommonTable};
 use nodectl_model::project::routing_table;
 use nodectl_model::resources::Resources;
 use nodectl_model::routes::outside::Outside;
+use nodectl_model::tenant::change::TenantChange;
 use std::sync::Arc;
 
 const ROUTE: &str = "route = [{ host = 'shop.test', tls = 'auto', request_headers = { app = 'shop' } }]";
@@ -201,4 +202,13 @@ fn invalid_declarations_name_their_cause() {
     assert_refused(check(Declaration { tls_name: "a.test".into(), ..legacy("", 0) }), "needs TLS");
     assert_refused(check(legacy("", 5)), "needs an app");
     assert_refused(check(legacy("shop", 101)), "from 0 to 100");
+}
+
+#[test]
+fn tenant_with_a_service_cannot_be_removed() {
+    let world = &mut world();
+    declare(world, "red/old", Declaration { routes: String::new(), ..legacy("", 0) }).unwrap();
+
+    let removal = Action::ChangeTenant(TenantChange::Remove { tenant: key("red/old").tenant });
+    assert_refused(change(world, removal), "tenant red still has outside services, such as old");
 }
