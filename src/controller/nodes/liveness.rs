@@ -58,10 +58,10 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
         for node in state.nodes.values() {
             let Some(status) = liveness.next_status(node, &beats, &followers) else { continue };
             let silent = liveness.detector.silence(node.id, now).unwrap_or_default();
-            tracing::info!(node = %node.name, ?status, ?silent, "changing node status");
             let action = Action::SetNodeStatus { node: node.id, status };
-            if let Err(error) = store.propose_as_leader("controller", action).await {
-                tracing::debug!(%error, node = %node.name, "could not change node status");
+            match store.propose_as_leader("controller", action).await {
+                Ok(_) => tracing::info!(node = %node.name, ?status, ?silent, "changing node status"),
+                Err(error) => tracing::debug!(%error, node = %node.name, "could not change node status"),
             }
         }
 
