@@ -88,6 +88,22 @@ fn sites_are_confined_and_everything_else_is_refused() {
 }
 
 #[test]
+fn closing_the_terminal_stops_the_site() {
+    if !can_run_trial_nodes() {
+        return;
+    }
+    // SAFETY: it installs no handler. Under `nohup`, the node would inherit the ignored signal.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_DFL) };
+    let mut node = start_dev(&[SITE]);
+    let site = wait_for_sites(&node, 1)[0];
+
+    assert!(node.end(libc::SIGHUP).success());
+    wait_for("the site to end", SOON, || {
+        status_field(site, "State").filter(|state| state != "Z").map_or(Ok(()), Err)
+    });
+}
+
+#[test]
 fn init_needs_the_flag_and_stays_on_loopback() {
     if !can_run_trial_nodes() {
         return;

@@ -1,6 +1,7 @@
 //! Handles shutdown signals.
 
 use nodectl_base::background;
+use std::io::{self, Write};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -24,6 +25,9 @@ impl StopSignal {
 
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
+        // A trial has no containers that should outlive its terminal.
+        let ends_with_terminal = nodectl_base::trial::is_enabled() && !ignores_hangup()?;
+        let mut hangup = ends_with_terminal.then(|| signal(SignalKind::hangup())).transpose()?;
         let (came, first) = watch::channel(None);
         background::spawn(async move {
             let mut next = async || {
@@ -32,10 +36,16 @@ impl StopSignal {
                     _ = terminate.recv() => Stop::Terminate,
                 }
             };
-            came.send_replace(Some(next().await));
+            // Both the shell and the kernel send SIGHUP, so it never counts as the second signal.
+            let stop = tokio::select! {
+                stop = next() => stop,
+                Some(()) = async { hangup.as_mut()?.recv().await } => Stop::Interrupt,
+            };
+            came.send_replace(Some(stop));
             if tokio::time::timeout(QUIET, next()).await.is_err() {
                 if !nodectl_base::telemetry::journal::is_connected() {
-                    eprintln!("stopping; press Ctrl-C again to exit immediately");
+                    // The terminal may be closed.
+                    _ = writeln!(io::stderr(), "stopping; press Ctrl-C again to exit immediately");
                 }
                 next().await;
             }
@@ -61,4 +71,11 @@ impl StopSignal {
     pub(super) fn came(&self) -> Option<Stop> {
         *self.0.borrow()
     }
+}
+
+/// Whether the process was started with SIGHUP ignored, as by `nohup`. It is the mask's lowest bit.
+fn ignores_hangup() -> anyhow::Result<bool> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or("0");
+    Ok(u64::from_str_radix(mask.trim(), 16)? & 1 != 0)
 }
