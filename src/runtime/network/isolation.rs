@@ -9,7 +9,7 @@
 //! write them after a rollback. For the same rollback, this table blocks only traffic that any version blocks.
 
 use super::netlink::Socket;
-use super::nft::{self, Table};
+use super::nft::{self, Set, Table};
 use super::records::Records;
 use crate::host::sys;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
@@ -39,13 +39,23 @@ impl Isolation {
         Ok(Isolation { socket, is_owner, written: None })
     }
 
-    /// Replaces the table, unless it is unchanged.
+    /// Replaces the table, or only the elements that differ. Each node that joins the cluster changes some, and
+    /// rewritten rules would make this node check its whole firewall.
     pub fn write(&mut self, table: Table) -> io::Result<()> {
-        if self.written.as_ref() != Some(&table) {
+        let changed = self.written.as_ref().and_then(|written| changed_sets(written, &table));
+        let is_updated = changed.is_some_and(|sets| sets.is_empty() || self.refill(&table, &sets).is_ok());
+        if !is_updated {
             nft::put_owned(&mut self.socket, &table, self.is_owner)?;
-            (self.is_owner, self.written) = (true, Some(table));
         }
+
+        self.is_owner = true;
+        self.written = Some(table);
         Ok(())
+    }
+
+    fn refill(&mut self, table: &Table, sets: &[Set]) -> io::Result<()> {
+        self.socket.discard_pending();
+        nft::refill_sets(&mut self.socket, table.family, &table.name, sets)
     }
 
     /// Deletes the table, although shims may still hold the socket.
@@ -58,6 +68,13 @@ impl Isolation {
     pub fn share(&self) -> io::Result<OwnedFd> {
         self.socket.as_fd().try_clone_to_owned()
     }
+}
+
+/// The sets of `new` that have other elements; `None` if the tables differ in more than that.
+fn changed_sets(old: &Table, new: &Table) -> Option<Vec<Set>> {
+    let has_same_sets = old.sets.iter().map(|set| set.name).eq(new.sets.iter().map(|set| set.name));
+    let changed = new.sets.iter().filter(|set| !old.sets.contains(set) && set.elements.is_some());
+    (has_same_sets && old.chains == new.chains).then(|| changed.cloned().collect())
 }
 
 fn take_from_shim(inode: u64) -> Option<OwnedFd> {
@@ -73,4 +90,24 @@ fn take_from_shim(inode: u64) -> Option<OwnedFd> {
         let socket = sys::take_descriptor(&sys::pidfd_open(pid).ok()?, DESCRIPTOR_IN_SHIM).ok()?;
         (rustix::fs::fstat(&socket).ok()?.st_ino == inode).then_some(socket)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::nft::{Chain, Family};
+
+    #[test]
+    fn rules_are_rewritten_only_if_more_than_elements_differ() {
+        let set = |name, key| Set { name, key_types: &[], key_len: 1, elements: Some(vec![vec![key]]) };
+        let table = |sets| Table { family: Family::Inet, name: "test".into(), sets, chains: Vec::new() };
+        let old = table(vec![set("members", 1), set("served", 1)]);
+        let joined = table(vec![set("members", 2), set("served", 1)]);
+        let chains = vec![Chain { name: "input", base: None, rules: Vec::new() }];
+
+        assert_eq!(changed_sets(&old, &old), Some(vec![]));
+        assert_eq!(changed_sets(&old, &joined), Some(vec![set("members", 2)]));
+        assert_eq!(changed_sets(&old, &table(vec![set("members", 1)])), None);
+        assert_eq!(changed_sets(&old, &Table { chains, ..joined }), None);
+    }
 }
