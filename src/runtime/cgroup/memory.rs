@@ -1,6 +1,6 @@
 //! Memory limits of cgroups, and the memory that the host has in total and free.
 
-use super::{CgroupPath, Layout, value_of};
+use super::{CgroupPath, Layout, read_counters, value_of};
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -79,7 +79,7 @@ impl CgroupPath {
 
 pub(super) fn own_cgroup() -> Option<CgroupPath> {
     let layout = super::layout().ok()?;
-    let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let memberships = read_counters("/proc/self/cgroup".into()).ok()?;
     Some(CgroupPath { layout, path: memory_cgroup(&memberships, layout).unwrap_or("/").to_owned() })
 }
 
@@ -93,7 +93,7 @@ fn memory_cgroup(memberships: &str, layout: Layout) -> Option<&str> {
 }
 
 pub(super) fn meminfo_bytes(key: &str) -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
+    let text = read_counters("/proc/meminfo".into()).ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next())?;
     Some(kib.parse::<u64>().ok()? * 1024)
 }
