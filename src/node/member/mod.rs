@@ -31,6 +31,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// Just above the interval of usage reports, which go to every server and so take the place of pings.
+const WORKER_PING_INTERVAL_MIN: Duration = Duration::from_millis(1200);
+
 /// Intervals and timeouts for the cluster's network.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
@@ -129,8 +132,12 @@ impl Cluster {
         }
 
         let pace = Timeouts::of(settings.timing());
+        let mut timing = pace.mesh;
+        if credentials.identity().role == Role::Worker {
+            timing.ping_every = timing.ping_every.max(WORKER_PING_INTERVAL_MIN);
+        }
         let credentials = Rotating::new(credentials);
-        let dialer = Dialer::new(credentials.clone(), pace.mesh);
+        let dialer = Dialer::new(credentials.clone(), timing);
         for (server, addresses) in settings.hints() {
             dialer.know(server, addresses);
         }
