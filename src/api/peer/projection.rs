@@ -54,8 +54,11 @@ impl Projections {
     }
 }
 
-/// Delay that batches bursts of changes; a worker's state may lag by this much.
-const GATHER: Duration = Duration::from_millis(20);
+/// The pause after a change, which batches a burst; a worker's state may lag by this much. Every node processes every
+/// batch, so the pause grows with the cluster.
+fn gather_time(nodes: usize) -> Duration {
+    Duration::from_millis((3 * nodes as u64).clamp(20, 300))
+}
 
 /// Streams the projection for `node` until it leaves the cluster or the store is closed.
 pub fn stream(
@@ -76,8 +79,8 @@ type Following = (LastSent, Box<dyn Watch>, Projections);
 async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
     let (mut last_sent, mut watch, projections) = following?;
     loop {
-        if last_sent.last.is_some() {
-            tokio::time::sleep(GATHER).await;
+        if let Some((common, _)) = &last_sent.last {
+            tokio::time::sleep(gather_time(common.shared.state().nodes.len())).await;
         }
 
         let state = watch.changed().await?.state;
