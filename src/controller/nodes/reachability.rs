@@ -17,7 +17,9 @@ use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::probe;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use tonic::transport::Channel;
 
 /// Interval between rounds, in heartbeats: 2 s on a LAN.
 const ROUND_HEARTBEATS: u32 = 4;
@@ -60,6 +62,7 @@ pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
             store: &store,
             live: &live,
             timeout: probe::timeout_for(state.timing),
+            workers: Mutex::default(),
         };
         let checks: Vec<_> = due.iter().map(|node| round.check(node, &histories[&node.id])).collect();
         for (node, findings) in due.iter().zip(join_all(checks).await) {
@@ -102,6 +105,8 @@ struct ProbeRound<'a> {
     store: &'a nodectl_raft::Handle,
     live: &'a [&'a Node],
     timeout: Duration,
+    /// The connections to this round's probers. A few workers make most probes.
+    workers: Mutex<BTreeMap<NodeId, Channel>>,
 }
 
 impl ProbeRound<'_> {
@@ -171,10 +176,7 @@ impl ProbeRound<'_> {
             return Some((from, probe::is_open(&target.hops, self.timeout).await));
         }
 
-        // A shared channel stays open and is pinged, which is too costly for thousands of workers.
-        let dialer = &self.peers.dialer;
-        let channel = if from.raft_id.is_some() { dialer.channel(from.id) } else { dialer.fresh(from.id) };
-        let mut client = v1::machine_client::MachineClient::new(channel);
+        let mut client = v1::machine_client::MachineClient::new(self.channel(from));
         let request = v1::ProbePortRequest {
             addresses: target.hops.clone(),
             timeout_ms: self.timeout.as_millis() as u32,
@@ -182,6 +184,15 @@ impl ProbeRound<'_> {
         };
         let reply = tokio::time::timeout(self.timeout * 2, client.probe_port(request)).await;
         Some((from, reply.ok()?.ok()?.into_inner().is_open))
+    }
+
+    /// The dialer's own channels stay open and are pinged, which is too costly for thousands of workers.
+    fn channel(&self, node: &Node) -> Channel {
+        if node.raft_id.is_some() {
+            return self.peers.dialer.channel(node.id);
+        }
+        let mut workers = self.workers.lock().expect("no panic while it is locked");
+        workers.entry(node.id).or_insert_with(|| self.peers.dialer.fresh(node.id)).clone()
     }
 
     fn is_skewed(&self, node: &Node) -> bool {
