@@ -111,8 +111,9 @@ impl Link {
 }
 
 async fn pump(reader: &mut OwnedReadHalf, frames: mpsc::Sender<io::Result<Option<wire::Body>>>) {
+    let mut reader = tokio::io::BufReader::new(reader);
     loop {
-        let frame = wire::read(reader).await;
+        let frame = wire::read(&mut reader).await;
         let last = frame.is_err();
         if frames.send(frame).await.is_err() || last {
             return;

@@ -255,8 +255,8 @@ impl Control {
                 self.close_gate(gate, out.clone());
                 None
             }
-            wire::Body::AskStats(number) => {
-                let mut stats = self.stats(number.value).await;
+            wire::Body::AskStats(query) => {
+                let mut stats = self.stats(query).await;
                 stats.long_responses = crate::long_responses::report();
                 Some(wire::Body::Stats(stats))
             }
@@ -423,12 +423,13 @@ impl Control {
         });
     }
 
-    async fn stats(&self, request: u64) -> wire::Stats {
+    async fn stats(&self, query: wire::StatsQuery) -> wire::Stats {
+        let wire::StatsQuery { request, omits_services } = query;
         let mut sum = Stats::default();
         let mut ledgers = Vec::new();
         for worker in &self.workers {
             let (reply, stats) = oneshot::channel();
-            worker.send(ToWorker::Stats { reply });
+            worker.send(ToWorker::Stats { omits_services, reply });
             if let Ok((stats, reports)) = stats.await {
                 sum.add(stats);
                 ledgers.extend(reports);

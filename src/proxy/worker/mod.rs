@@ -53,6 +53,7 @@ pub enum ToWorker {
         reply: oneshot::Sender<u64>,
     },
     Stats {
+        omits_services: bool,
         reply: oneshot::Sender<(Stats, Vec<LedgerReport>)>,
     },
     AccessLog {
@@ -215,7 +216,9 @@ async fn obey(
                     worker.all_of((instance, attempt)).iter().map(|b| b.requests_in_flight()).sum();
                 let _ = reply.send(in_flight);
             }
-            ToWorker::Stats { reply } => drop(reply.send((worker.stats(), worker.ledgers()))),
+            ToWorker::Stats { omits_services, reply } => {
+                drop(reply.send((worker.stats(omits_services), worker.ledgers())))
+            }
             ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
             ToWorker::TakeBacklogs { reply } => drop(reply.send(backlog::take())),
             ToWorker::Edge(edge) => drop(worker.edge.replace(edge)),
@@ -517,11 +520,15 @@ impl Worker {
         services.iter().flat_map(|(key, service)| report::of_service(key, &service.counters)).collect()
     }
 
-    fn stats(&self) -> Stats {
+    fn stats(&self, omits_services: bool) -> Stats {
         let services = self.services.borrow();
         let backends = self.backends.borrow();
         Stats {
-            services: services.iter().map(|(key, of)| (key.clone(), of.counters.snapshot())).collect(),
+            services: services
+                .iter()
+                .take_while(|_| !omits_services)
+                .map(|(key, of)| (key.clone(), of.counters.snapshot()))
+                .collect(),
             instances: backends
                 .iter()
                 // Remote instances are counted on their own nodes.

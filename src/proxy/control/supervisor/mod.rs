@@ -61,6 +61,7 @@ enum SupervisorRequest {
         reply: oneshot::Sender<GateClosed>,
     },
     Stats {
+        omits_services: bool,
         reply: oneshot::Sender<wire::Stats>,
     },
     AccessLog {
@@ -237,16 +238,16 @@ impl Supervisor {
     /// # Errors
     /// No proxy responded.
     pub async fn stats(&self) -> Result<Stats, Error> {
-        self.wire_stats().await.map(Stats::from_wire)
+        self.wire_stats(false).await.map(Stats::from_wire)
     }
 
-    /// Returns [`Self::stats`], and the accounts of requests at the same moment.
+    /// Returns [`Self::stats`] without its services, and the accounts of requests at the same moment.
     ///
     /// # Errors
     /// As [`Self::stats`].
     #[doc(hidden)]
     pub async fn stats_and_accounts(&self) -> Result<(Stats, Accounts), Error> {
-        let mut message = self.wire_stats().await?;
+        let mut message = self.wire_stats(true).await?;
         let ledgers = std::mem::take(&mut message.ledgers);
         let stats = Stats::from_wire(message);
         let accounts = report::sum(ledgers, &stats);
@@ -264,15 +265,21 @@ impl Supervisor {
         attempt: u32,
         period: Duration,
     ) -> Result<bool, Error> {
-        let responses = self.wire_stats().await?.long_responses;
+        let responses = self.wire_stats(true).await?.long_responses;
         Ok(responses.iter().any(|it| {
             it.instance == instance.0 && it.attempt == attempt && Duration::from_millis(it.idle_ms) < period
         }))
     }
 
-    async fn wire_stats(&self) -> Result<wire::Stats, Error> {
+    async fn wire_stats(&self, omits_services: bool) -> Result<wire::Stats, Error> {
         let (reply, response) = oneshot::channel();
-        send_request(&self.requests, SupervisorRequest::Stats { reply }, response, ANSWER_TIMEOUT).await
+        send_request(
+            &self.requests,
+            SupervisorRequest::Stats { omits_services, reply },
+            response,
+            ANSWER_TIMEOUT,
+        )
+        .await
     }
 
     /// Returns the access log entries that the proxy holds for an app.

@@ -268,11 +268,11 @@ impl Task {
                 self.gates.push_back(wire::CloseGate { drain_ms: 0, request: 0, ..gate.clone() });
                 wire::Body::CloseGate(gate)
             }
-            SupervisorRequest::Stats { reply } => {
+            SupervisorRequest::Stats { omits_services, reply } => {
                 // Drop the entries of callers that stopped waiting.
                 self.waiting_stats.retain(|_, reply| !reply.is_closed());
                 self.waiting_stats.insert(request, reply);
-                wire::Body::AskStats(wire::Number { value: request })
+                wire::Body::AskStats(wire::StatsQuery { request, omits_services })
             }
             SupervisorRequest::AccessLog { query, reply } => {
                 self.waiting_logs.retain(|_, reply| !reply.is_closed());

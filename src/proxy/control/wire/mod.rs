@@ -142,6 +142,15 @@ pub struct Number {
     pub value: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct StatsQuery {
+    #[prost(uint64, tag = "1")]
+    pub request: u64,
+    /// Leaves out the counters of every process in the cluster. A proxy older than 0.6 ignores this.
+    #[prost(bool, tag = "2")]
+    pub omits_services: bool,
+}
+
 /// The first frame on every connection; the listeners' descriptors travel with it.
 #[derive(Clone, PartialEq, Message)]
 pub struct Hello {
@@ -373,7 +382,7 @@ pub enum Body {
     #[prost(message, tag = "5")]
     Shutdown(Number),
     #[prost(message, tag = "6")]
-    AskStats(Number),
+    AskStats(StatsQuery),
     #[prost(message, tag = "7")]
     Boot(Boot),
     #[prost(message, tag = "8")]
