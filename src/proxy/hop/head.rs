@@ -84,7 +84,7 @@ const WORDS: [(Word, &str); 6] = [
 /// # Errors
 /// The request cannot be represented in HTTP/2.
 pub fn request(upstream_request: &UpstreamRequest, backend: Key) -> Result<Request<()>, http::Error> {
-    let mut headers = upstream_request.headers.clone();
+    let mut headers = upstream_request.all_headers();
     headers.remove(CONNECTION);
     if let Some(protocol) = headers.remove(UPGRADE) {
         headers.insert(HOP_UPGRADE, protocol);

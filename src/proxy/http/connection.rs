@@ -56,7 +56,12 @@ pub async fn serve<S: Transport>(
     };
 
     let worker = Rc::clone(&registration.worker);
-    let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
+    let client = Rc::new(Client {
+        peer: Rc::new(peer),
+        watched: Arc::clone(&watched),
+        inside,
+        _registration: registration,
+    });
     // A drain also waits for a connection that lingers.
     let _registered = Rc::clone(&client);
     let mut guard = Guard::new(stream, prefix, !is_http2, Arc::clone(&watched));

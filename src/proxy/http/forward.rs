@@ -47,7 +47,7 @@ pub(super) const CUT_SHORT: Problem =
 /// The client behind a request.
 #[derive(Debug)]
 pub struct Client {
-    pub peer: Peer,
+    pub peer: Rc<Peer>,
     pub watched: Arc<Watched>,
     /// Set for a container, which may request only the app whose address it connected to.
     pub inside: Option<Entered>,
@@ -333,7 +333,13 @@ impl Call<'_> {
         // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
         let protocol = headers::wanted_upgrade(&parts).filter(|_| !has_body);
         let upgrade = protocol.is_some();
-        headers::prepare_request(&mut parts, host, &self.client.peer, self.origin, protocol, id);
+        let peer = &self.client.peer;
+        let may_edit_forwarded = peer.is_trusted || upgrade || self.route.edits_named_headers();
+        if may_edit_forwarded {
+            headers::prepare_request(&mut parts, host, peer, self.origin, protocol, id);
+        } else {
+            headers::prepare_without_forwarded(&mut parts, host, peer, protocol, id);
+        }
         if self.client.inside.is_none() {
             forward_auth::remove_claims(self.route, &mut parts.headers);
         }
@@ -360,6 +366,7 @@ impl Call<'_> {
             method,
             uri,
             headers,
+            forwarded_for: (!may_edit_forwarded).then(|| Rc::clone(peer)),
             upload,
             upgrade,
             preferred_release,

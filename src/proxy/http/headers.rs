@@ -64,6 +64,20 @@ pub fn prepare_request(
     upgrade: Option<HeaderValue>,
     id: HeaderValue,
 ) {
+    let authority = host.authority.clone().unwrap_or_else(|| HeaderValue::from_static(""));
+    parts.headers.reserve(ADDED_HEADERS);
+    prepare_without_forwarded(parts, host, peer, upgrade, id);
+    peer.set_headers(&mut parts.headers, origin, authority);
+}
+
+/// As [`prepare_request`], for a caller that adds the forwarded headers later. The request then has one `Host`.
+pub fn prepare_without_forwarded(
+    parts: &mut Parts,
+    host: Host,
+    peer: &Peer,
+    upgrade: Option<HeaderValue>,
+    id: HeaderValue,
+) {
     let wants_trailers = parts.headers.get(TE).is_some_and(|te| {
         te.to_str().is_ok_and(|te| te.split(',').any(|part| part.trim().eq_ignore_ascii_case("trailers")))
     });
@@ -83,10 +97,7 @@ pub fn prepare_request(
         headers.insert(CONNECTION, spelling::connection_upgrade());
     }
 
-    let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
-    headers.reserve(ADDED_HEADERS);
-    peer.set_headers(headers, origin, authority.clone());
-    headers.insert(HOST, authority);
+    headers.insert(HOST, host.authority.unwrap_or_else(|| HeaderValue::from_static("")));
     headers.insert(X_REQUEST_ID, id);
     if parts.uri.authority().is_some() {
         parts.uri = origin_form(&parts.method, &parts.uri);

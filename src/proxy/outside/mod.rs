@@ -89,7 +89,7 @@ impl Server {
         let mut request = UpstreamRequest {
             method: original.method.clone(),
             uri: original.uri.clone(),
-            headers: original.headers.clone(),
+            headers: original.all_headers(),
             upload: original.upload.clone(),
             upgrade: original.upgrade,
             settings: Settings { connect_timeout, ..original.settings },

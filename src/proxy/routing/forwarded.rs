@@ -2,6 +2,7 @@
 
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use std::cell::OnceCell;
 use std::net::{IpAddr, SocketAddr};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -17,6 +18,8 @@ pub struct Peer {
     pub is_trusted: bool,
     ip: HeaderValue,
     forwarded: HeaderValue,
+    /// The HTTP/1 form of the fields that are the same for all requests of an untrusted client.
+    encoded: OnceCell<Box<str>>,
 }
 
 /// The client of a request, which may be behind trusted proxies.
@@ -47,7 +50,13 @@ impl Peer {
 
     pub fn with(ip: IpAddr, is_tls: bool, is_trusted: bool) -> Self {
         let direct = Origin { ip: ip.to_canonical(), is_https: is_tls };
-        Self { direct, is_trusted, ip: ascii(direct.ip.to_string()), forwarded: direct.forwarded_element() }
+        Self {
+            direct,
+            is_trusted,
+            ip: ascii(direct.ip.to_string()),
+            forwarded: direct.forwarded_element(),
+            encoded: OnceCell::new(),
+        }
     }
 
     /// Returns the nearest address in the forwarding chain that is not a trusted proxy. Entries further left
@@ -73,16 +82,11 @@ impl Peer {
 
     /// Sets the forwarded headers, or extends those of a trusted proxy.
     pub fn set_headers(&self, headers: &mut HeaderMap, origin: Origin, authority: HeaderValue) {
-        let scheme = HeaderValue::from_static(origin.scheme());
         if !self.is_trusted {
-            headers.insert(X_FORWARDED_FOR, self.ip.clone());
-            headers.insert(X_REAL_IP, self.ip.clone());
-            headers.insert(X_FORWARDED_PROTO, scheme);
-            headers.insert(X_FORWARDED_HOST, authority);
-            headers.insert(FORWARDED, self.forwarded.clone());
-            return;
+            return self.set_direct_headers(headers, authority);
         }
 
+        let scheme = HeaderValue::from_static(origin.scheme());
         let client = ascii(origin.ip.to_string());
         // Most proxies send only one of the two conventions. An app that reads the other must see the same client.
         if origin.ip != self.direct.ip {
@@ -99,6 +103,36 @@ impl Peer {
         }
         headers.entry(X_FORWARDED_PROTO).or_insert(scheme);
         headers.entry(X_FORWARDED_HOST).or_insert(authority);
+    }
+
+    /// Sets the forwarded headers of an untrusted client.
+    pub fn set_direct_headers(&self, headers: &mut HeaderMap, authority: HeaderValue) {
+        for (name, value) in self.connection_fields() {
+            headers.insert(name, value);
+        }
+        headers.insert(X_FORWARDED_HOST, authority);
+    }
+
+    /// Appends the same headers to an HTTP/1 head.
+    pub fn encode_direct_headers(&self, authority: &HeaderValue, output: &mut Vec<u8>) {
+        let encoded = self.encoded.get_or_init(|| {
+            let lines = self
+                .connection_fields()
+                .map(|(name, value)| format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes())));
+            format!("{}x-forwarded-host: ", lines.concat()).into()
+        });
+        output.extend_from_slice(encoded.as_bytes());
+        output.extend_from_slice(authority.as_bytes());
+        output.extend_from_slice(b"\r\n");
+    }
+
+    fn connection_fields(&self) -> [(HeaderName, HeaderValue); 4] {
+        [
+            (X_FORWARDED_FOR, self.ip.clone()),
+            (X_REAL_IP, self.ip.clone()),
+            (X_FORWARDED_PROTO, HeaderValue::from_static(self.direct.scheme())),
+            (FORWARDED, self.forwarded.clone()),
+        ]
     }
 }
 

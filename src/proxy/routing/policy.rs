@@ -94,7 +94,16 @@ impl Route {
         }
     }
 
-    /// Sets the headers that the route adds to a request. Runs after the forwarded headers are in place.
+    /// Whether the manifest names request headers to set or remove, which may be forwarded headers.
+    pub fn edits_named_headers(&self) -> bool {
+        let options = self.options();
+        !options.request_headers.is_empty()
+            || options.forward_auth.is_some()
+            || self.trusted_headers.is_some()
+    }
+
+    /// Sets the headers that the route adds to a request. With [`Self::edits_named_headers`], it runs after the
+    /// forwarded headers are in place.
     pub fn edit_request(&self, parts: &mut Parts, random: impl Fn() -> u64) {
         let (options, prefix) = (self.options(), &self.matcher.rule.path);
         if options.strip_prefix

@@ -15,11 +15,13 @@ use crate::by_release::Attempt;
 use crate::hop;
 use crate::http::body::{Outgoing, Source, Upload};
 use crate::http::pages::Problem;
+use crate::routing::forwarded::Peer;
 use crate::stats::{ServiceCounters, count};
 use crate::table::Service;
 use crate::worker::Worker;
 use crate::{tick, upstream};
 use futures_util::future::{self, Either};
+use http::header::HOST;
 use http::{HeaderMap, Method, Response, Uri};
 use nodectl_base::errors;
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
@@ -34,6 +36,9 @@ pub struct UpstreamRequest {
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,
+    /// The client whose forwarded headers `headers` lacks. HTTP/1 copies them from the connection's buffer, which is
+    /// cheaper than five entries in the map; other senders use [`Self::all_headers`].
+    pub forwarded_for: Option<Rc<Peer>>,
     pub upload: Option<Rc<Upload>>,
     /// The client asks for a protocol upgrade.
     pub upgrade: bool,
@@ -70,6 +75,15 @@ impl Backends<'_> {
 }
 
 impl UpstreamRequest {
+    /// Returns a copy of the headers, with the forwarded ones.
+    pub fn all_headers(&self) -> HeaderMap {
+        let mut headers = self.headers.clone();
+        if let Some((peer, host)) = self.forwarded_for.as_ref().zip(self.headers.get(HOST)) {
+            peer.set_direct_headers(&mut headers, host.clone());
+        }
+        headers
+    }
+
     pub fn timeout(&self, worker: &Worker) -> Duration {
         self.settings.timeout.unwrap_or(worker.limits().response_timeout)
     }

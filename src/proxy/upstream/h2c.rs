@@ -178,7 +178,7 @@ pub async fn attempt(
 }
 
 fn request(upstream_request: &UpstreamRequest, scheme: &str) -> Result<Request<Outgoing>, http::Error> {
-    let mut headers = upstream_request.headers.clone();
+    let mut headers = upstream_request.all_headers();
     headers.remove(CONNECTION);
 
     let host = headers.remove(HOST).filter(|host| !host.is_empty());

@@ -53,6 +53,9 @@ pub fn encode_head(request: &UpstreamRequest, output: &mut Vec<u8>) {
             encode_field(name, value, request.upgrade, output);
         }
     }
+    if let Some((peer, host)) = request.forwarded_for.as_ref().zip(request.headers.get(header::HOST)) {
+        peer.encode_direct_headers(host, output);
+    }
 
     if request.settings.forbids_reuse && !request.upgrade {
         output.extend_from_slice(b"connection: close\r\n");
