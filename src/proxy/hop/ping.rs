@@ -3,7 +3,7 @@
 //! peer as suspected; the next response clears that. The decision is local to this proxy. `peer.rs` shows how
 //! workers use it.
 //!
-//! Any other peer with backends is pinged once, which measures its round trip, and again while it is suspected.
+//! Any other peer with backends gets one TCP connection, which measures its round trip, and pings while it is suspected.
 
 use super::HANDSHAKE_TIMEOUT;
 use super::identity::Tls;
@@ -29,6 +29,9 @@ const AGAIN: Duration = Duration::from_millis(200);
 
 /// An unused neighbour is pinged once in this many intervals, because no request waits for the verdict.
 const NEIGHBOUR_INTERVALS: u32 = 8;
+
+/// The most intervals between attempts to reach an unused peer. It may be overloaded, and all proxies may be trying.
+const UNUSED_RETRY_INTERVALS_MAX: u32 = 32;
 
 /// A node, and whether it is suspected.
 pub type Verdict = (NodeId, bool);
@@ -154,6 +157,12 @@ enum End {
 
 impl PeerMonitor {
     async fn run(mut self, mut tls: watch::Receiver<Option<Arc<Tls>>>) {
+        let is_unwatched = !self.interest.demand.borrow().needs_pings();
+        if is_unwatched && (self.check_port().await.is_err() || self.wait_until_needed().await.is_err()) {
+            self.find(true);
+        }
+
+        let mut failures = 0;
         loop {
             let Ok(current) = tls.wait_for(Option::is_some).await.map(|tls| tls.clone()) else { return };
             let Some(current) = current else { continue };
@@ -161,6 +170,7 @@ impl PeerMonitor {
 
             match self.meet(&current).await {
                 Ok(session) => {
+                    failures = 0;
                     self.find(false);
                     match self.keep(session, &mut tls).await {
                         End::Lost => self.interest.report(self.node),
@@ -175,8 +185,19 @@ impl PeerMonitor {
             }
 
             self.find(true);
-            tokio::time::sleep(self.interval.max(AGAIN)).await;
+            self.wait_to_retry(failures).await;
+            failures = failures.saturating_add(1);
         }
+    }
+
+    /// Waits for one interval, and then backs off unless the peer is in use.
+    async fn wait_to_retry(&self, failures: u32) {
+        let interval = self.interval.max(AGAIN);
+        tokio::time::sleep(interval).await;
+
+        let backoff = interval * extra_intervals(failures, clock::random_u64() as u32);
+        let mut demands = self.interest.demand.subscribe();
+        _ = tokio::time::timeout(backoff, async { demands.wait_for(Demand::is_in_use).await.is_ok() }).await;
     }
 
     /// Reports the verdict if it changed.
@@ -276,14 +297,23 @@ impl PeerMonitor {
     async fn check_port(&self) -> io::Result<()> {
         let mut error = io::Error::from(io::ErrorKind::TimedOut);
         for address in &self.addresses {
+            let began = Instant::now();
             match tokio::time::timeout(self.ping_timeout, TcpStream::connect(address)).await {
-                Ok(Ok(_)) => return Ok(()),
+                Ok(Ok(_)) => {
+                    self.round_trip.record(began.elapsed());
+                    return Ok(());
+                }
                 Ok(Err(refusal)) => error = refusal,
                 Err(_) => {}
             }
         }
         Err(error)
     }
+}
+
+/// Exponential backoff with full jitter.
+fn extra_intervals(failures: u32, random: u32) -> u32 {
+    random % 2u32.saturating_pow(failures).min(UNUSED_RETRY_INTERVALS_MAX)
 }
 
 /// A connection used only for pings and reports.
@@ -319,5 +349,15 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.task.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_backoff_doubles_up_to_its_limit() {
+        assert_eq!([0, 1, 2, 5, 99].map(|failures| extra_intervals(failures, u32::MAX)), [0, 1, 3, 31, 31]);
     }
 }
