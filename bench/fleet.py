@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs up to 100 real nodes on one host, and compares their costs with the targets of docs/design/0007-thousands.md.
 
-Each scenario builds a cluster with default timing and prints one line of JSON. CPU is that of the node processes and
+Each scenario builds a cluster with default timing and prints its result as JSON. CPU is that of the node processes and
 their proxies. Bytes include Ethernet headers. If `host_busy` is near 1, trust bytes and counts, but not times.
 The exit status is 1 if a scenario could not finish, but not if it missed its target.
 Needs root. Debian: busybox-static iproute2.
@@ -51,42 +51,45 @@ class Size:
 
 
 def zone_loss(size: Size) -> Json:
-    """The whole fleet idles within one core, and survives the silent loss of the leader's zone."""
+    """Prints the fleet's idle costs. The fleet then survives the silent loss of the leader's zone."""
     with open_fleet(size.nodes, size.servers) as fleet:
-        fleet.fill(size.instances)
-        cores = sum(rates["cpu_ms"] for rates in idle_rates(fleet, size).values()) / 1000
+        fleet.fill(size.instances, per_app=max(5, size.nodes // 4))
+        report("idle-fleet", idle_costs(fleet, size))
 
+        earlier = fleet.times_marked_down()
         zone = fleet.leader().zone
         survivors = [each for each in fleet.machines if each.zone != zone]
         with clients(fleet, survivors) as outcomes:
             power_off([each for each in fleet.machines if each.zone == zone])
             recovery_s = fleet.wait_for_instances()
 
-        marked_down = fleet.times_marked_down()
+        marked_down = fleet.times_marked_down() - earlier
         false_deaths = sum(marked_down[each.name] for each in survivors)
     return {
-        "idle_cores": cores,
         "recovery_s": recovery_s,
         "requests": len(outcomes),
         "failed_requests": outcomes.count(False),
         "false_deaths": false_deaths,
-        "meets_target": cores <= 1 and bool(outcomes) and all(outcomes) and false_deaths == 0,
+        "meets_target": bool(outcomes) and all(outcomes) and false_deaths == 0,
     }
 
 
-def idle_bytes(size: Size) -> Json:
-    """The median idle worker sends and receives at most 5 kB/s each."""
-    with open_fleet(size.nodes, size.servers) as fleet:
-        fleet.fill(size.instances)
-        rates = idle_rates(fleet, size)
-        sent = statistics.median(rates[worker]["sent_kb"] for worker in fleet.workers)
-        received = statistics.median(rates[worker]["received_kb"] for worker in fleet.workers)
-        return {
-            "nodes_with_instances": len(set(fleet.ready_instances().values())),
-            "sent_kb_per_s": sent,
-            "received_kb_per_s": received,
-            "meets_target": max(sent, received) <= 5,
-        }
+def idle_costs(fleet: Fleet, size: Size) -> Json:
+    """The whole fleet idles within one core, and the median worker sends and receives at most 5 kB/s each."""
+    rates = idle_rates(fleet, size)
+    cores = sum(each["cpu_ms"] for each in rates.values()) / 1000
+    sent = statistics.median(rates[worker]["sent_kb"] for worker in fleet.workers)
+    received = statistics.median(rates[worker]["received_kb"] for worker in fleet.workers)
+    return {
+        "nodes_with_instances": len(set(fleet.ready_instances().values())),
+        "idle_cores": cores,
+        "leader_cores": rates[fleet.leader()]["cpu_ms"] / 1000,
+        "worker_cores": statistics.median(rates[worker]["cpu_ms"] for worker in fleet.workers) / 1000,
+        "sent_kb_per_s": sent,
+        "received_kb_per_s": received,
+        "false_deaths": fleet.times_marked_down().total(),
+        "meets_target": cores <= 1 and max(sent, received) <= 5,
+    }
 
 
 def crowded_deploy(size: Size) -> Json:
@@ -128,7 +131,7 @@ def full_node(size: Size) -> Json:
 
 SCENARIOS: dict[str, Callable[[Size], Json]] = {
     scenario.__name__.replace("_", "-"): scenario
-    for scenario in (zone_loss, idle_bytes, crowded_deploy, server_off, full_node)
+    for scenario in (zone_loss, crowded_deploy, server_off, full_node)
 }
 
 
@@ -196,9 +199,13 @@ def measure(name: str, size: Size) -> bool:
         result = {"failure": str(failure)}
 
     result["host_busy"] = 1 - (host_idle_s() - idle_before) / (time.monotonic() - started)
+    report(name, result)
+    return "failure" not in result
+
+
+def report(name: str, result: Json) -> None:
     rounded = {key: round(value, 3) if isinstance(value, float) else value for key, value in result.items()}
     print(json.dumps({"scenario": name, **rounded}), flush=True)
-    return "failure" not in result
 
 
 def main() -> None:
@@ -208,7 +215,7 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="SCENARIO", help="default: all")
-    parser.add_argument("--nodes", type=int, default=100, help="for zone-loss and idle-bytes")
+    parser.add_argument("--nodes", type=int, default=100, help="for zone-loss")
     parser.add_argument("--servers", type=int, default=5, choices=(3, 5))
     parser.add_argument("--instances", type=int, default=500)
     parser.add_argument("--neighbours", type=int, default=300, help="the idle instances of crowded-deploy")

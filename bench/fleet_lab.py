@@ -32,6 +32,7 @@ FREE_MEMORY_MIN_MB = 1024
 JOINS_AT_ONCE = 8
 DEPLOYS_AT_ONCE = 4
 WAIT_MAX_S = 300
+SERVER_NICENESS = -15
 
 
 class Failure(Exception):
@@ -183,6 +184,13 @@ class Machine:
                     return node, pid
         raise Failure(f"{self.name} has no proxy")
 
+    def raise_priority(self) -> None:
+        """On a saturated host, a server would get only one node's share of the CPU, although it serves all of them."""
+        os.setpriority(os.PRIO_PGRP, self.launcher.pid, SERVER_NICENESS)
+        # With autogroups, the kernel first divides the CPU between sessions.
+        with suppress(FileNotFoundError):
+            Path(f"/proc/{self.launcher.pid}/autogroup").write_text(str(SERVER_NICENESS))
+
     def counters(self) -> Metrics:
         node, proxy = self.daemons()
         link = Path(f"/proc/{node}/net/dev").read_text().split("eth0:")[1].split()
@@ -289,9 +297,9 @@ class Fleet:
             raise Failure(f"the deploy of {app} ended as {end['deployment']['status']}")
         return time.monotonic() - started
 
-    def fill(self, instances: int) -> None:
-        """Adds idle apps of five instances."""
-        counts = {f"app{first}": min(5, instances - first) for first in range(0, instances, 5)}
+    def fill(self, instances: int, per_app: int = 5) -> None:
+        """Adds idle apps."""
+        counts = {f"app{first}": min(per_app, instances - first) for first in range(0, instances, per_app)}
         with ThreadPoolExecutor(DEPLOYS_AT_ONCE) as pool:
             list(pool.map(self.deploy, counts, counts.values()))
 
@@ -314,6 +322,8 @@ def join(fleet: Fleet) -> None:
 
     for server in fleet.servers[1:]:
         enrol(server)
+    for server in fleet.servers:
+        server.raise_priority()
     with ThreadPoolExecutor(JOINS_AT_ONCE) as pool:
         list(pool.map(enrol, fleet.workers))
     first.cli("image", "load", busybox_archive(str(fleet.root / "shop.tar")))
