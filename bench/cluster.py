@@ -21,11 +21,11 @@ def end(process, how=signal.SIGTERM, seconds=60):
 class Stage:
     """`nodectl dev --nodes`: each node on a machine of namespaces, a zone each up to three."""
 
-    def __init__(self, nodes, data, http="127.0.0.1:8080"):
+    def __init__(self, nodes, data, http="127.0.0.1:8080", flags=()):
         self.nodes, self.data = nodes, data
         env = {k: v for k, v in os.environ.items() if k != "NODECTL_ADDR"}
         self.process = subprocess.Popen(
-            [NODECTL, "dev", "--nodes", str(nodes), "--data-dir", data, "--http", http],
+            [NODECTL, "dev", "--nodes", str(nodes), "--data-dir", data, "--http", http, *flags],
             stdout=subprocess.PIPE, text=True, env=env)
         for line in self.process.stdout:
             if line.startswith("ready"):
@@ -94,11 +94,11 @@ class Stage:
 
 
 @contextlib.contextmanager
-def stage(nodes=3):
+def stage(nodes=3, flags=()):
     folder = tempfile.mkdtemp(prefix="bench-", dir=DISK)
     it = None
     try:
-        it = Stage(nodes, f"{folder}/data")
+        it = Stage(nodes, f"{folder}/data", flags=flags)
         it.wait_for_voters()
         yield it
     finally:

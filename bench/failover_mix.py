@@ -4,7 +4,7 @@
 Each of the other two nodes gets one call of each kind every 50 ms. The result of a round is the slowest
 call of each kind, because a pause between acknowledgements hides a call that later ones overtake.
 
-  cargo build --release && bench/failover_mix.py [--binary FILE] [--kills 10]"""
+  cargo build --release && bench/failover_mix.py [--binary FILE] [--kills 10] [--timing wan]"""
 
 import argparse
 import pathlib
@@ -53,10 +53,13 @@ def lose_leader(nodes: Stage) -> dict[str, list[tuple[float, bool]]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--kills", type=int, default=10)
+    parser.add_argument("--timing", choices=("lan", "wan"), default="lan")
     options = parser.parse_args()
+    if options.timing == "wan":
+        Calls.PATIENCE_S = 12.0
     own_network()
 
-    with stage(3) as nodes:
+    with stage(3, ("--timing", options.timing)) as nodes:
         manifest = pathlib.Path(nodes.data) / "nodectl.toml"
         manifest.write_text('app = "load"\nimage = "shop:1"\n[process.web]\ncount = 0\nport = 8080\n')
         nodes.at("node-1", "image", "load", busybox_archive(f"{nodes.data}/shop.tar"))
