@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs up to 100 real nodes on one host, and compares their costs with the targets of docs/design/0007-thousands.md.
+"""Runs up to 100 real nodes on one host, and compares their costs with the targets in docs/benchmarks.md.
 
 Each scenario builds a cluster with default timing and prints its result as JSON. CPU is that of the node processes and
 their proxies. Bytes include Ethernet headers. If `host_busy` is near 1, trust bytes and counts, but not times.
@@ -18,6 +18,7 @@ import statistics
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -67,15 +68,16 @@ def zone_loss(size: Size) -> Json:
         false_deaths = sum(marked_down[each.name] for each in survivors)
     return {
         "recovery_s": recovery_s,
-        "requests": len(outcomes),
-        "failed_requests": outcomes.count(False),
+        "responses": Counter(status for status, _ in outcomes),
+        "slowest_request_s": max(seconds for _, seconds in outcomes),
         "false_deaths": false_deaths,
-        "meets_target": bool(outcomes) and all(outcomes) and false_deaths == 0,
+        "meets_target": all(status == "200" for status, _ in outcomes) and false_deaths == 0,
     }
 
 
 def idle_costs(fleet: Fleet, size: Size) -> Json:
-    """The whole fleet idles within one core, and the median worker sends and receives at most 5 kB/s each."""
+    """100 nodes idle within one core, and the median worker sends and receives at most 5 kB/s each."""
+    earlier = fleet.times_marked_down().total()
     rates = idle_rates(fleet, size)
     cores = sum(each["cpu_ms"] for each in rates.values()) / 1000
     sent = statistics.median(rates[worker]["sent_kb"] for worker in fleet.workers)
@@ -87,8 +89,9 @@ def idle_costs(fleet: Fleet, size: Size) -> Json:
         "worker_cores": statistics.median(rates[worker]["cpu_ms"] for worker in fleet.workers) / 1000,
         "sent_kb_per_s": sent,
         "received_kb_per_s": received,
-        "false_deaths": fleet.times_marked_down().total(),
-        "meets_target": cores <= 1 and max(sent, received) <= 5,
+        "marked_down_during_setup": earlier,
+        "false_deaths": fleet.times_marked_down().total() - earlier,
+        "meets_target": cores <= size.nodes / 100 and max(sent, received) <= 5,
     }
 
 
@@ -164,14 +167,16 @@ def deploy_cpu_ms(fleet: Fleet, size: Size) -> float:
 
 
 @contextmanager
-def clients(fleet: Fleet, entries: list[Machine]) -> Iterator[list[bool]]:
-    """Requests random apps from random `entries`, about 20 times a second. Yields whether each was served."""
-    outcomes: list[bool] = []
+def clients(fleet: Fleet, entries: list[Machine]) -> Iterator[list[tuple[str, float]]]:
+    """Requests random apps from random `entries`, about 20 times a second. Yields their statuses and seconds."""
+    outcomes: list[tuple[str, float]] = []
     finished = threading.Event()
 
     def send_requests() -> None:
         while not finished.wait(0.2):
-            outcomes.append(random.choice(entries).serves(random.choice(list(fleet.counts))))
+            started = time.monotonic()
+            status = random.choice(entries).request(random.choice(list(fleet.counts)))
+            outcomes.append((status, time.monotonic() - started))
 
     with ThreadPoolExecutor(CLIENTS) as pool:
         tasks = [pool.submit(send_requests) for _ in range(CLIENTS)]

@@ -200,13 +200,14 @@ class Machine:
             "sent_kb": int(link[8]) / 1000,
         }
 
-    def serves(self, app: str) -> bool:
-        connection = http.client.HTTPConnection(self.address, timeout=5)
+    def request(self, app: str) -> str:
+        """Returns the status of the response, or the kind of error."""
+        connection = http.client.HTTPConnection(self.address, timeout=30)
         try:
             connection.request("GET", "/", headers={"Host": f"{app}.localhost"})
-            return connection.getresponse().status == 200
-        except (OSError, http.client.HTTPException):
-            return False
+            return str(connection.getresponse().status)
+        except (OSError, http.client.HTTPException) as error:
+            return type(error).__name__
         finally:
             connection.close()
 
