@@ -1,7 +1,6 @@
 //! Handles shutdown signals.
 
 use nodectl_base::background;
-use std::io::{self, Write};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -39,13 +38,16 @@ impl StopSignal {
             // Both the shell and the kernel send SIGHUP, so it never counts as the second signal.
             let stop = tokio::select! {
                 stop = next() => stop,
-                Some(()) = async { hangup.as_mut()?.recv().await } => Stop::Interrupt,
+                Some(()) = async { hangup.as_mut()?.recv().await } => {
+                    // There is nowhere to report a failure.
+                    _ = discard_output();
+                    Stop::Interrupt
+                }
             };
             came.send_replace(Some(stop));
             if tokio::time::timeout(QUIET, next()).await.is_err() {
                 if !nodectl_base::telemetry::journal::is_connected() {
-                    // The terminal may be closed.
-                    _ = writeln!(io::stderr(), "stopping; press Ctrl-C again to exit immediately");
+                    eprintln!("stopping; press Ctrl-C again to exit immediately");
                 }
                 next().await;
             }
@@ -71,6 +73,13 @@ impl StopSignal {
     pub(super) fn came(&self) -> Option<Stop> {
         *self.0.borrow()
     }
+}
+
+/// Replaces a closed terminal, to which the next log line would fail with a panic.
+fn discard_output() -> std::io::Result<()> {
+    let null = std::fs::File::options().write(true).open("/dev/null")?;
+    nix::unistd::dup2_stdout(&null)?;
+    Ok(nix::unistd::dup2_stderr(&null)?)
 }
 
 /// Whether the process was started with SIGHUP ignored, as by `nohup`. It is the mask's lowest bit.
