@@ -40,7 +40,9 @@ const NESTED_TARGETS: [(&str, &str); 15] = [
 pub fn start() {
     let filter = filter_from_env().unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
     let colours = std::io::stderr().is_terminal();
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours);
+    // A failed write would be reported on standard error too, which panics if that is a closed terminal.
+    let subscriber =
+        tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours).log_internal_errors(false);
 
     let _ = if journal::is_connected() {
         // The journal records the time itself.

@@ -75,7 +75,7 @@ impl StopSignal {
     }
 }
 
-/// Replaces a closed terminal, to which the next log line would fail with a panic.
+/// Replaces a closed terminal, on which the next printed line would panic.
 fn discard_output() -> std::io::Result<()> {
     let null = std::fs::File::options().write(true).open("/dev/null")?;
     nix::unistd::dup2_stdout(&null)?;
