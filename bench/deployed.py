@@ -25,6 +25,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -208,6 +209,12 @@ def cost(proxy: Proxy, load: Callable[[Proxy, int], float], seconds: int) -> flo
     return (proxy.cpu_us() - before) / work
 
 
+def measure(proxies: list[Proxy], load: Callable[[Proxy, int], float], args: argparse.Namespace) -> list[list[float]]:
+    """Returns each proxy's cost in each round."""
+    with ThreadPoolExecutor(len(proxies) if args.together else 1) as pool:
+        return [list(pool.map(lambda proxy: cost(proxy, load, args.seconds), proxies)) for _ in range(args.rounds)]
+
+
 @contextlib.contextmanager
 def daemon(*command: str) -> Iterator[int]:
     with subprocess.Popen(command) as process:
@@ -267,11 +274,11 @@ def add_routes(client: Client, first: int, count: int) -> None:
         client("deploy", "-f", "routes.toml")
 
 
-def compare_table_sizes(client: Client, proxies: list[Proxy], rounds: int, seconds: int) -> None:
+def compare_table_sizes(client: Client, proxies: list[Proxy], args: argparse.Namespace) -> None:
     """Only nodectl's table grows. nginx's unchanged cost shows whether the machine drifted."""
     for first, count in ((0, 10), (10, 9990)):
         add_routes(client, first, count)
-        costs = [[cost(proxy, http1, seconds) for proxy in proxies] for _ in range(rounds)]
+        costs = measure(proxies, http1, args)
         report(f"HTTP/1.1 with {first + count:,} routes in nodectl, µs per request", costs)
 
 
@@ -279,6 +286,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=1, help="length of one measurement")
+    parser.add_argument("--together", action="store_true", help="load all proxies at once, so that drift affects all alike")
     parser.add_argument("--connections", type=int, default=1000, help="idle TLS connections")
     parser.add_argument("--only", nargs="+", choices=["idle", *LOADS, "routes"], default=["idle", *LOADS, "routes"])
     args = parser.parse_args()
@@ -293,10 +301,9 @@ def main() -> None:
         if "idle" in args.only:
             report("Idle TLS connection (HTTP/1.1), kB", [[idle_kb(proxy, args.connections) for proxy in proxies]])
         for title, load in (LOADS[name] for name in args.only if name in LOADS):
-            rounds = [[cost(proxy, load, args.seconds) for proxy in proxies] for _ in range(args.rounds)]
-            report(title, rounds)
+            report(title, measure(proxies, load, args))
         if "routes" in args.only:
-            compare_table_sizes(client, proxies, args.rounds, args.seconds)
+            compare_table_sizes(client, proxies, args)
         for proxy in proxies:
             check_responses(proxy)
 
