@@ -67,7 +67,8 @@ pub(super) async fn open(options: &Options) -> anyhow::Result<Opened> {
         nodectl_runtime::host::preflight::check_privileges()?;
     } else {
         anyhow::bail!(
-            "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo"
+            "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo, \
+             or try static sites without root with `nodectl dev --trial`"
         );
     }
 
