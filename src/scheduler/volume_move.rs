@@ -1,7 +1,7 @@
 //! Checks that a volume's instance could run on the node that the volume is about to move to.
 
 use super::context::Context;
-use super::placement::cordon;
+use super::placement::cordon::{self, Occupant};
 use super::placement::destination::{self, Purpose};
 use super::placement::filter::{self, Offer};
 use super::placement::refusal;
@@ -98,7 +98,8 @@ fn obstacle_for<'a>(
     let mut requirements =
         PlacementRequirements::of(&ctx, &owner.app.key, owner.name, owner.process, peers, &[]);
     requirements.platforms = owner.platforms;
-    requirements.returns_to = cordon::node_with_data(&ctx, &owner.app.key, owner.process, key.slot, false);
+    requirements.returns_to =
+        cordon::node_with_data(&ctx, &owner.app.key, owner.process, key.slot, Occupant::UpToDate);
     if owner.app.stopped {
         // Its other processes have no location yet.
         requirements.relations.retain(|relation| relation.affinity.app != owner.app.key.app);

@@ -10,6 +10,7 @@ pub use scheduling::scheduling;
 
 use super::context::Context;
 use super::extent;
+use super::placement::cordon::Occupant;
 use super::placement::forecast::pool_with_reservations;
 use super::placement::pool::Pool;
 use super::placement::refusal::Refusal;
@@ -239,7 +240,7 @@ pub fn candidates(
     let pool = Pool::of(state);
     let mut requirements = process.requirements(&ctx, &process.current, &pool.placed)?;
     requirements.bound = slot.map(|slot| process.data_of(&ctx, slot)).unwrap_or_default();
-    requirements.returns_to = slot.and_then(|slot| process.returns_to(&ctx, slot, false));
+    requirements.returns_to = slot.and_then(|slot| process.returns_to(&ctx, slot, Occupant::UpToDate));
 
     let mut open = pool.open(&requirements);
     open.sort();

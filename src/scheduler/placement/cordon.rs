@@ -7,16 +7,26 @@ use nodectl_model::app::placement::Extent;
 use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName};
 
+/// The instance that a slot has now.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Occupant {
+    None,
+    /// A deploy or a restart replaces it.
+    Outdated,
+    /// At most its node must change.
+    UpToDate,
+}
+
 /// The node that has all volumes of the slot, if the slot may start there regardless of a cordon.
 ///
-/// A draining node takes only a slot that `is_vacant`: its running instances all count as outdated, and would be
-/// replaced again and again.
+/// A draining node does not replace an instance that is up to date, because its successor would have to leave too. It
+/// does replace an outdated one: the move of the volumes may be waiting for the operation that deploys it.
 pub(crate) fn node_with_data(
     ctx: &Context<'_>,
     app: &AppKey,
     spec: &ProcessSpec,
     slot: u32,
-    is_vacant: bool,
+    occupant: Occupant,
 ) -> Option<NodeId> {
     // In a cluster of mixed versions, the next leader might not start the successor of a stopped instance.
     if ctx.state.feature_level < LEVEL_6 {
@@ -24,7 +34,7 @@ pub(crate) fn node_with_data(
     }
 
     // A per-node or per-zone process does not count a cordoned node once its instance there has stopped.
-    if spec.placement.extent != Extent::Count && !is_vacant {
+    if spec.placement.extent != Extent::Count && occupant != Occupant::None {
         return None;
     }
 
@@ -32,7 +42,8 @@ pub(crate) fn node_with_data(
     let mut nodes = keys.iter().map(|key| ctx.state.volumes.get(key).map(|record| record.node));
     let node = ctx.state.nodes.get(&nodes.next()??)?;
     let has_all = nodes.all(|other| other == Some(node.id));
-    (has_all && (is_vacant || !node.draining) && !ctx.is_overdue(node)).then_some(node.id)
+    let must_leave = node.draining && occupant == Occupant::UpToDate;
+    (has_all && !must_leave && !ctx.is_overdue(node)).then_some(node.id)
 }
 
 /// A node for each suspended instance of the process that has yet to return.

@@ -2,6 +2,7 @@
 
 use super::Planner;
 use super::shared::Unrecorded;
+use crate::placement::cordon::Occupant;
 use crate::placement::forecast::pool_with_reservations;
 use crate::placement::placer::Placer;
 use crate::placement::requirements::PlacementRequirements;
@@ -59,7 +60,7 @@ impl<'a> Planner<'_, 'a> {
             // process, and is reported only if that instance's node cannot confirm the stop.
             placer.requirements.bound = process.data_of(ctx, slot);
             placer.requirements.bound.extend(self.shared.nodes_of(&unrecorded));
-            placer.requirements.returns_to = process.returns_to(ctx, slot, true);
+            placer.requirements.returns_to = process.returns_to(ctx, slot, Occupant::None);
             let users = if placer.requirements.bound.is_empty() {
                 Vec::new()
             } else {

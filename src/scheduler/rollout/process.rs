@@ -4,7 +4,7 @@ use super::goal::{Goal, Standing, Why, standing};
 use super::{Stop, shortfall};
 use crate::context::Context;
 use crate::extent;
-use crate::placement::cordon;
+use crate::placement::cordon::{self, Occupant};
 use crate::placement::requirements::{Placed, PlacementRequirements};
 use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use nodectl_model::app::variants::Platforms;
@@ -306,8 +306,8 @@ impl<'a> Process<'a> {
     }
 
     /// See [`cordon::node_with_data`].
-    pub fn returns_to(&self, ctx: &Context<'_>, slot: u32, is_vacant: bool) -> Option<NodeId> {
-        cordon::node_with_data(ctx, self.app, self.spec?, slot, is_vacant)
+    pub(crate) fn returns_to(&self, ctx: &Context<'_>, slot: u32, occupant: Occupant) -> Option<NodeId> {
+        cordon::node_with_data(ctx, self.app, self.spec?, slot, occupant)
     }
 
     /// The instances of any process that may have one of the slot's volumes mounted, unless both share it.

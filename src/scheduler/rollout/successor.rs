@@ -1,8 +1,10 @@
 //! Lists the instances that can start only after others have stopped, and what each waits for.
 //! `succession.rs` decides on them.
 
+use super::goal::Why;
 use super::process::Process;
 use crate::context::Context;
+use crate::placement::cordon::Occupant;
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::{Desired, Instance};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +53,16 @@ impl<'p, 'a> Successor<'p, 'a> {
 
     /// The node whose cordon does not apply to it.
     pub fn returns_to(&self, ctx: &Context<'_>) -> Option<NodeId> {
-        self.process.returns_to(ctx, self.slot, self.predecessors.is_empty())
+        let is_predecessor = |old: &Instance| self.predecessors.iter().any(|it| it.id == old.id);
+        let mut old = self.process.old.iter();
+        let occupant = if self.predecessors.is_empty() {
+            Occupant::None
+        } else if old.any(|(instance, why)| matches!(why, Why::Leaving(_)) && is_predecessor(instance)) {
+            Occupant::UpToDate
+        } else {
+            Occupant::Outdated
+        };
+        self.process.returns_to(ctx, self.slot, occupant)
     }
 
     /// An instance that still mounts one of its volumes, or runs in its slot.

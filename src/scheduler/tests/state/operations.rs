@@ -5,7 +5,7 @@ use crate::testing::{World, key};
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::placement::Extent;
 use nodectl_model::app::volume::{Mount, Source, VolumeRecord};
-use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::app::{AppSpec, ProcessSpec, Strategy};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::{Action, Command, Rejection, Reply};
@@ -190,13 +190,48 @@ fn closed_node_starts_only_instances_whose_data_it_has() {
 }
 
 #[test]
-fn restart_proceeds_on_a_cordoned_node_and_waits_on_a_draining_one() {
-    for (draining, expected) in [(false, InstanceId(3)), (true, InstanceId(1))] {
+fn restart_proceeds_once_on_a_cordoned_or_draining_node() {
+    for draining in [false, true] {
         let mut world = full_node(Extent::Count);
         world.act(close_node(draining));
         world.act(Action::Restart { app: key("db"), process: None, slot: None });
         settle(&mut world);
-        assert_eq!(ready(&world, "db"), [expected]);
+        assert_eq!(ready(&world, "db"), [InstanceId(3)]);
+    }
+}
+
+/// The drain moves no volume while an operation holds its app, so a deploy that waited for the move would never end.
+#[test]
+fn deploy_finishes_on_a_draining_node_that_has_the_volumes() {
+    for (count, strategy) in [(1, Strategy::Rolling), (3, Strategy::Rolling), (3, Strategy::Recreate)] {
+        let mut world = World::new();
+        world.add_node(
+            "node-1",
+            "a",
+            Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 64 << 30 },
+        );
+        world.state.feature_level = LEVEL_6;
+        let mut spec = spec(true);
+        spec.deploy.strategy = strategy;
+        spec.processes.values_mut().for_each(|process| process.count = count);
+        world.deploy("db", spec.clone(), false);
+        settle(&mut world);
+
+        world.act(close_node(true));
+        spec.processes.values_mut().for_each(|process| process.memory_bytes /= 2);
+        world.deploy("db", spec, false);
+        for _ in 0..count * 3 {
+            let plan = world.plan();
+            world.apply(&plan);
+            assert!(strategy == Strategy::Recreate || ready(&world, "db").len() as u32 >= count - 1);
+            world.all_gone();
+            world.all_ready();
+        }
+        settle(&mut world);
+
+        let releases: Vec<_> = world.state.instances().map(|instance| instance.release.0).collect();
+        assert_eq!(releases, vec![2; count as usize], "{strategy:?}");
+        assert_eq!(ready(&world, "db").iter().max(), Some(&InstanceId(u64::from(count) * 2)));
     }
 }
 
