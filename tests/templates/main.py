@@ -57,8 +57,8 @@ def run_machine(machine, home, cache):
     try:
         trial.wait_for_end(process, home)
     finally:
-        trial.remove_cgroups(home / "data/identity")
-    shutil.rmtree(home / "data")
+        trial.remove_cgroups(home)
+    shutil.rmtree(home / "data-1")
     (home / "ended").unlink()
 
 

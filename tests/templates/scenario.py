@@ -215,7 +215,7 @@ def start_node(line, machine):
 
     print(f"$ nodectl {line}", flush=True)
     command = [
-        *["nodectl", *line.split(), f"--data-dir={Path.cwd()}/data"],
+        *["nodectl", *line.split(), f"--data-dir={Path.cwd()}/data-1"],
         *["--recovery-key-file=recovery.key", "--listen=127.0.0.1:7400"],
         *["--hop=127.0.0.1:7401", "--http=127.0.0.1:80"],
     ]
