@@ -27,13 +27,14 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
       - run: cargo install --locked cargo-deny@0.19.0
       - run: cargo deny --locked check
-      - run: cargo build --locked --release
+      - run: sudo apt-get update && tools/build-pgo --packages | xargs sudo apt-get install -y --no-install-recommends
+      - run: tools/build-pgo
       - name: Check that the tag is the version
-        run: test "$(target/release/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
-      - run: tools/package target/release/nodectl target/packages
+        run: test "$(target/pgo/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
+      - run: tools/package target/pgo/nodectl target/packages
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}
