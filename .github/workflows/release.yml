@@ -31,6 +31,7 @@ jobs:
       - run: cargo install --locked cargo-deny@0.19.0
       - run: cargo deny --locked check
       - run: sudo apt-get update && tools/build-pgo --packages | xargs sudo apt-get install -y --no-install-recommends
+      - run: sudo modprobe br_netfilter
       - run: tools/build-pgo
       - name: Check that the tag is the version
         run: test "$(target/pgo/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
