@@ -3,8 +3,8 @@
 
 `nodectl dev` serves examples/site, and all three proxies forward to that one container with a
 worker per core, the same ECDSA certificate, TLS 1.3 and the same forwarded headers. nodectl keeps
-its in-memory access log on; the others log nothing. They take turns, and each figure is the median
-of the rounds. CPU time is the proxy's own, user and kernel.
+its in-memory access log on; the others log nothing. They take turns, unless --together is given,
+and each figure is the median of the rounds. CPU time is the proxy's own, user and kernel.
 
   cargo build --release && bench/deployed.py [--binary FILE] [--rounds 5] [--seconds 1] [--only http1]
 
