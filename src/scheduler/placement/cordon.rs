@@ -40,8 +40,9 @@ pub(crate) fn node_with_data(
 
     let keys = spec.volume_keys(app, slot);
     let mut nodes = keys.iter().map(|key| ctx.state.volumes.get(key).map(|record| record.node));
-    let node = ctx.state.nodes.get(&nodes.next()??)?;
-    let has_all = nodes.all(|other| other == Some(node.id));
+    let node = ctx.state.nodes.get(&nodes.clone().flatten().next()?)?;
+    // A drain takes a new volume away with the slot's others. Under a plain cordon, it would stay.
+    let has_all = nodes.all(|other| other.map_or(node.draining, |other| other == node.id));
     let must_leave = node.draining && occupant == Occupant::UpToDate;
     (has_all && !must_leave && !ctx.is_overdue(node)).then_some(node.id)
 }

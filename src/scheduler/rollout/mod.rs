@@ -358,6 +358,11 @@ pub(super) fn old_candidates<'a>(
         let holds = process.holds_place(instance);
         let tier = tier + if instance.is_ready() { 8 } else { 4 * u8::from(holds) };
 
+        // A slot beyond the count goes before those whose data is still wanted.
+        let is_dropped =
+            process.is_bound() && !process.follows_nodes && process.is_beyond_count(instance.slot);
+        let tier = 2 * tier + u8::from(!is_dropped);
+
         // Lower slots first, the order that operators expect.
         let rank = u64::from(taken.contains(&instance.slot)) << 32 | u64::from(u32::MAX - instance.slot);
         let counted = counts_as_spread(ctx, instance, &why);

@@ -35,7 +35,7 @@ pub struct Process<'a> {
     /// The deployment is paused. A slot may then have one instance of each release, and both stay.
     pub paused: bool,
     /// The count that old instances are kept to maintain until the deployment is complete: the larger of
-    /// `wanted` and the previous release's count.
+    /// `wanted` and the previous release's count, unless the process stops first.
     pub kept_for: u32,
     /// The previous release's count, if any. Caps the number of instances that must be kept.
     pub had: Option<u32>,
@@ -133,6 +133,11 @@ impl<'a> Process<'a> {
             replaces && !recreate && specs.iter().all(|spec| spec.is_some_and(|spec| !stands_alone(spec)))
         });
 
+        // Such a process never runs more than `wanted`, so keeping a higher count would block every start.
+        let shrinks_first =
+            spec.is_some_and(|spec| spec.stops_first() && !spec.placement.extent.follows_nodes());
+        let kept_for = if shrinks_first { wanted } else { count(goal.previous).max(wanted) };
+
         let skipped_slots = ctx.state.skipped_slots(&goal.app.key);
         Process {
             app: &goal.app.key,
@@ -144,7 +149,7 @@ impl<'a> Process<'a> {
             is_final: ctx.state.feature_level >= LEVEL_5 && goal.deployment.is_none() && goal.held.is_none(),
             most: count(goal.held).max(wanted).saturating_add(if paused { surge } else { 0 }),
             paused,
-            kept_for: count(goal.previous).max(wanted),
+            kept_for,
             had: Some(count(goal.previous)).filter(|before| *before > 0),
             before: before.map(|release| (release.number, count(Some(release)))),
             // With zero surge and zero unavailable, the rollout could never progress.
@@ -221,9 +226,17 @@ impl<'a> Process<'a> {
         self.wanted - self.excused
     }
 
-    /// Whether all required instances are current and ready, so that no old instance is needed.
+    /// Whether all required instances are current and ready, so that no old instance is needed. One that waits for
+    /// a drain to move its volumes counts as current.
     pub fn is_complete(&self) -> bool {
-        self.ready_current() >= self.required()
+        let awaits_move = |(instance, why): &&(&Instance, Why<'_>)| {
+            matches!(why, Why::Leaving(_))
+                && self.is_bound()
+                && Some(instance.release) == self.release
+                && !self.is_beyond_count(instance.slot)
+                && self.is_ready(instance)
+        };
+        self.ready_current() + self.old.iter().filter(awaits_move).count() as u32 >= self.required()
     }
 
     /// The number of the previous release's instances to recreate after node losses during a rollout. The

@@ -14,6 +14,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::uptest;
 use nodectl_model::app::{Check, Deployment, DeploymentStatus};
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::reason::{Reason, port_advice};
 
@@ -279,7 +280,12 @@ pub(crate) fn waits_for<'a>(
     if let Some(instance) = new.iter().find(|i| !i.is_ready_or_completed() || !is_up(state, i)) {
         return (describe_unready(state, instance, is_over), None);
     }
-    if let Some(unplaced) = Succession::plan(ctx, processes, pool).unplaced.into_iter().next() {
+
+    // A new instance that cannot leave its draining node is reported too, but does not block the rollout.
+    let has_new =
+        |process: &ProcessName, slot: u32| new.iter().any(|i| i.process == *process && i.slot == slot);
+    let mut reports = Succession::plan(ctx, processes, pool).unplaced.into_iter();
+    if let Some(unplaced) = reports.find(|it| it.slots.iter().any(|slot| !has_new(&it.process, *slot))) {
         let text =
             format!("the old {} keeps running because its successor can't be placed", unplaced.process);
         return (text, Some(unplaced.refusal));

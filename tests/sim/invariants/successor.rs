@@ -69,8 +69,8 @@ fn obstacle(state: &ClusterState, app: &App, old: &Instance) -> Option<String> {
     let others =
         state.used_on(node.id).saturating_sub(own.fold(Resources::default(), Resources::saturating_add));
     let mut volumes = spec.volumes().filter_map(|volume| state.volume(&app.key, volume, old.slot));
-    let may_return = state.feature_level >= 6
-        && spec.volume_keys(&app.key, old.slot).iter().all(|key| state.volumes.contains_key(key));
+    let has_all = spec.volume_keys(&app.key, old.slot).iter().all(|key| state.volumes.contains_key(key));
+    let may_return = state.feature_level >= 6 && (has_all || node.draining);
     if !node.accepts_instances() && !may_return {
         Some(format!("{} accepts no instances", node.name))
     } else if !node.capacity.saturating_sub(others).covers(spec.need()) {

@@ -204,20 +204,11 @@ fn restart_proceeds_once_on_a_cordoned_or_draining_node() {
 #[test]
 fn deploy_finishes_on_a_draining_node_that_has_the_volumes() {
     for (count, strategy) in [(1, Strategy::Rolling), (3, Strategy::Rolling), (3, Strategy::Recreate)] {
-        let mut world = World::new();
-        world.add_node(
-            "node-1",
-            "a",
-            Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 64 << 30 },
-        );
-        world.state.feature_level = LEVEL_6;
         let mut spec = spec(true);
         spec.deploy.strategy = strategy;
         spec.processes.values_mut().for_each(|process| process.count = count);
-        world.deploy("db", spec.clone(), false);
-        settle(&mut world);
+        let mut world = draining_node(spec.clone());
 
-        world.act(close_node(true));
         spec.processes.values_mut().for_each(|process| process.memory_bytes /= 2);
         world.deploy("db", spec, false);
         for _ in 0..count * 3 {
@@ -233,6 +224,70 @@ fn deploy_finishes_on_a_draining_node_that_has_the_volumes() {
         assert_eq!(releases, vec![2; count as usize], "{strategy:?}");
         assert_eq!(ready(&world, "db").iter().max(), Some(&InstanceId(u64::from(count) * 2)));
     }
+}
+
+#[test]
+fn release_that_adds_a_volume_or_drops_instances_finishes_on_a_draining_node() {
+    let main = ProcessName::new("main").unwrap();
+    let mut two_volumes = spec(true);
+    let source = Source::Volume { name: "media".into(), size_bytes: None };
+    let media = Mount { path: "/media".into(), read_only: false, source };
+    two_volumes.processes.get_mut(&main).unwrap().mounts.push(media);
+    let mut two_processes = spec(true);
+    two_processes.processes.insert(ProcessName::new("side").unwrap(), spec(false).processes[&main].clone());
+    let mut three_instances = spec(true);
+    three_instances.processes.get_mut(&main).unwrap().count = 3;
+
+    for (case, before, after) in [
+        ("new volume", spec(true), two_volumes),
+        ("dropped process", two_processes, spec(true)),
+        ("lower count", three_instances, spec(true)),
+    ] {
+        let mut world = draining_node(before);
+        world.deploy("db", after, false);
+        settle(&mut world);
+
+        let releases: Vec<_> = world.state.instances().map(|instance| instance.release.0).collect();
+        assert_eq!(releases, [2], "{case}");
+        assert_eq!(world.state.app(&key("db")).unwrap().deployment, None, "{case}");
+    }
+}
+
+#[test]
+fn release_with_fewer_instances_that_have_volumes_stops_the_extra_slots_and_then_one_at_a_time() {
+    let with_count = |count| {
+        let mut spec = spec(true);
+        spec.processes.values_mut().for_each(|process| process.count = count);
+        spec
+    };
+    let running = |world: &World| {
+        Vec::from_iter(world.state.instances().filter(|it| it.is_ready()).map(|it| (it.slot, it.release.0)))
+    };
+    let mut world = only_app(with_count(4));
+
+    world.deploy("db", with_count(2), false);
+    let plan = world.plan();
+    world.apply(&plan);
+    assert_eq!(running(&world), [(2, 1)]);
+
+    settle(&mut world);
+    assert_eq!(running(&world), [(1, 2), (2, 2)]);
+}
+
+/// `db` runs on the only node.
+fn only_app(spec: AppSpec) -> World {
+    let mut world = World::new();
+    world.add_node("node-1", "a", Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 64 << 30 });
+    world.state.feature_level = LEVEL_6;
+    world.deploy("db", spec, false);
+    settle(&mut world);
+    world
+}
+
+fn draining_node(spec: AppSpec) -> World {
+    let mut world = only_app(spec);
+    world.act(close_node(true));
+    world
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! A node that is cordoned, drained or down gains nothing. From feature level 6, an instance may return to its
-//! volumes there, or to the place that an operation has kept for it.
+//! volumes there, or to the place that an operation has kept for it. Only a draining node adds a volume to those.
 
 use crate::invariants::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
@@ -18,7 +18,8 @@ impl Invariant for ClosedNodes {
             let node = before.nodes.get(&instance.node);
             let volumes = spec_of(after, instance).map(|spec| spec.volume_keys(&instance.app, instance.slot));
             let has_data = volumes.is_some_and(|keys| {
-                !keys.is_empty() && keys.iter().all(|key| before.volumes.contains_key(key))
+                let existing = keys.iter().filter(|key| before.volumes.contains_key(*key)).count();
+                existing > 0 && (existing == keys.len() || node.is_some_and(|node| node.draining))
             });
             let has_place =
                 || before.kept_places(&instance.app).iter().any(|place| place.node == instance.node);
