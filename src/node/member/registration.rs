@@ -3,7 +3,7 @@
 use super::{Cluster, RETRY_EVERY};
 use nodectl_model::cluster::features;
 use nodectl_model::command::{Action, NodeFacts};
-use nodectl_model::ids::{NodeName, Zone};
+use nodectl_model::ids::{NodeName, RaftId, Zone};
 use nodectl_proto::v1;
 
 impl Cluster {
@@ -61,7 +61,8 @@ impl Cluster {
             }
 
             if ours.is_some() || store.view().state.nodes.is_empty() {
-                let facts = NodeFacts { raft_id: ours.flatten().or(facts.raft_id), ..facts.clone() };
+                let facts =
+                    NodeFacts { raft_id: newest_raft_id(ours.flatten(), facts.raft_id), ..facts.clone() };
                 match store.propose("node", Action::RegisterNode(facts)).await {
                     Ok(_) => return Ok(()),
                     Err(error) => tracing::debug!(%error, "not registered yet"),
@@ -87,8 +88,26 @@ impl Cluster {
     }
 }
 
+/// The Raft id to register. A server that lost its store has a new, higher id, while the part of the log that it has
+/// replayed may still name the old one. With that id, it would never vote again.
+fn newest_raft_id(in_local_state: Option<RaftId>, in_settings: Option<RaftId>) -> Option<RaftId> {
+    in_local_state.max(in_settings)
+}
+
 /// Whether this is a new cluster whose state does not yet have the recovery key for sealing backups.
 fn has_no_key(store: &nodectl_raft::Handle) -> bool {
     let state = store.view().state;
     store.raft_id() == 1 && state.cluster_id != 0 && state.recovery_key.is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_that_is_replaying_the_log_keeps_its_new_raft_id() {
+        for (in_local_state, in_settings) in [(Some(2), Some(4)), (None, Some(4)), (Some(4), None)] {
+            assert_eq!(newest_raft_id(in_local_state.map(RaftId), in_settings.map(RaftId)), Some(RaftId(4)));
+        }
+    }
 }
