@@ -11,6 +11,7 @@ mod leases;
 mod lifecycle;
 mod memory;
 mod node_killed;
+mod orphans;
 mod pause;
 mod secrets;
 mod shared;

@@ -149,8 +149,12 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
             _ => Stopped::Failed("it ended before it was executed".to_owned()),
         });
     }
-    send_order(socket, &Word { say: Some(Say::Started(true)) }, &master)
-        .map_err(|e| format!("the node is gone: {e}"))?;
+    if let Err(error) = send_order(socket, &Word { say: Some(Say::Started(true)) }, &master) {
+        // The container cannot end until this child is reaped, and the host's PID 1 may never reap an orphan.
+        send_signal(child, libc::SIGKILL);
+        wait(child);
+        return Err(format!("the node is gone: {error}").into());
+    }
     drop(master);
     Ok(watch(socket, child))
 }
