@@ -18,13 +18,22 @@ const DEFAULT_TESTS: [&str; 10] = [
 ];
 
 /// Tests of several nodes that need no containers. Without root, they run in trial mode.
-const TRIAL_TESTS: [&str; 6] = [
+const TRIAL_TESTS: [&str; 15] = [
     "nodes::concurrent_writes::concurrent_config_changes_are_answered_with_their_own_versions",
     "nodes::leaders::full_cluster_restart_loses_no_writes",
     "nodes::leaders::no_acknowledged_write_is_lost_when_leaders_are_killed",
+    "nodes::leaders::paused_follower_serves_no_stale_reads",
     "nodes::leaders::paused_leader_serves_no_stale_reads",
     "nodes::leaders::stopped_or_killed_dev_cluster_leaves_nothing_behind",
+    "nodes::leaders::writes_through_followers_survive_leader_kills",
     "nodes::leaving::leader_can_leave_a_two_server_cluster",
+    "nodes::leaving::server_removed_while_paused_stops_on_resume",
+    "nodes::leaving::two_of_three_servers_can_leave_concurrently",
+    "nodes::partitions::membership_changes_lose_no_concurrent_writes",
+    "nodes::partitions::node_rejoins_with_its_disk_or_an_empty_one",
+    "nodes::partitions::removed_node_is_rejected_on_existing_connections",
+    "nodes::partitions::without_quorum_stale_reads_work_and_write_errors_list_missing_servers",
+    "nodes::ports::events_after_an_outage_of_all_servers_carry_the_current_time",
 ];
 
 /// The programs that the other tests may use without a check of their own.
