@@ -361,7 +361,7 @@ pub(super) fn old_candidates<'a>(
         // A slot beyond the count goes before those whose data is still wanted.
         let is_dropped =
             process.is_bound() && !process.follows_nodes && process.is_beyond_count(instance.slot);
-        let tier = 2 * tier + u8::from(!is_dropped);
+        let tier = tier + 16 * u8::from(!is_dropped);
 
         // Lower slots first, the order that operators expect.
         let rank = u64::from(taken.contains(&instance.slot)) << 32 | u64::from(u32::MAX - instance.slot);

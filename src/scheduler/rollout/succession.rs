@@ -55,6 +55,7 @@ impl Succession {
         let mut succession = Self::default();
         for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
             succession.find_places(ctx, of_process, &refills, pool, &mut forecast);
+            succession.keep_extra_slots(of_process);
         }
 
         let outdated = processes.iter().flat_map(|process| &process.old).map(|(instance, _)| *instance);
@@ -115,6 +116,21 @@ impl Succession {
                     self.report(ctx, successor, || forecast.refusal(pool, &requirements, successor));
                 }
             }
+        }
+    }
+
+    /// A release with a lower count stops the extra slots first, but not while none of its instances has a place.
+    fn keep_extra_slots(&mut self, successors: &[Successor<'_, '_>]) {
+        let process = successors[0].process;
+        let shrinks = process.stops_first && process.had.is_some_and(|had| had > process.kept_for);
+        let is_blocked = |successor: &Successor<'_, '_>| {
+            successor.predecessors.iter().any(|old| self.kept.contains(&old.id))
+        };
+        let has_started =
+            !process.current.is_empty() || process.old.iter().any(|(_, why)| !matches!(why, Why::Release));
+
+        if shrinks && !has_started && successors.iter().all(is_blocked) {
+            self.kept.extend(process.old.iter().map(|(instance, _)| instance.id));
         }
     }
 

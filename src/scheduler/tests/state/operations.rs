@@ -274,6 +274,21 @@ fn release_with_fewer_instances_that_have_volumes_stops_the_extra_slots_and_then
     assert_eq!(running(&world), [(1, 2), (2, 2)]);
 }
 
+#[test]
+fn release_with_fewer_instances_stops_none_if_it_has_no_place() {
+    let mut spec = spec(true);
+    spec.processes.values_mut().for_each(|process| process.count = 3);
+    let mut world = only_app(spec.clone());
+
+    for process in spec.processes.values_mut() {
+        process.count = 1;
+        process.memory_bytes = 16 << 30;
+    }
+    world.deploy("db", spec, false);
+    settle(&mut world);
+    assert_eq!(ready(&world, "db"), [1, 2, 3].map(InstanceId));
+}
+
 /// `db` runs on the only node.
 fn only_app(spec: AppSpec) -> World {
     let mut world = World::new();
