@@ -33,9 +33,14 @@ fn volumes_follow_a_rename_and_move_only_together_to_a_usable_node() {
         assert_eq!(files().trim(), "lock");
 
         ok(&["node", "drain", "node-1"]);
-        let warning = text(&stage.at("node-1", &["restart", "db"]).stderr);
-        assert!(warning.contains("keeps running") && warning.contains("volume move"), "{warning}");
+        ok(&["restart", "db"]);
+        wait_for("a restart beside the volumes", SOON, || {
+            let events = ok(&["events", "db"]);
+            (events.matches("v2 placed on node-1").count() == 2).then_some(()).ok_or(events)
+        });
         assert_eq!(files().trim(), "lock");
+        let reason = ok(&["why", "db"]);
+        assert!(reason.contains("stays there") && reason.contains("volume move"), "{reason}");
 
         ok(&["stop", "db"]);
         ok(&["node", "uncordon", "node-1"]);
