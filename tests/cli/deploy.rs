@@ -201,6 +201,16 @@ fn failed_rollout_shows_serving_release_and_log_tail() {
 }
 
 #[test]
+fn release_that_was_stopped_before_the_first_progress_is_not_called_untouched() {
+    let first = progress(DeploymentStatus::Running, Some(2), "", vec![instance(1, 3, starting())]);
+    let replacement = Instance { created_at_ms: minutes_ago() + 60_000, ..instance(1, 2, ready()) };
+    let last = progress(DeploymentStatus::Reverted, Some(2), "web.1 exited", vec![replacement]);
+
+    let run = node(vec![first, last]).run(&["deploy", "--image", "shop:1.4"]);
+    assert!(run.stderr.contains("error: failed, v2 is serving again: web.1 exited"), "{}", run.stderr);
+}
+
+#[test]
 fn failed_reverted_and_cancelled_rollouts_exit_with_1() {
     for (name, status, previous, message) in [
         ("deploy-first-failed", DeploymentStatus::Failed, None, "no instance became ready within 5 min"),

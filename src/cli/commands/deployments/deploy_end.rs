@@ -29,7 +29,13 @@ impl PreviousInstances {
     /// Whether none of the previous instances was stopped.
     fn are_untouched(&self, last: &DeploymentProgress) -> bool {
         let now = PreviousInstances::running(last);
-        !now.is_empty() && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
+        let started_at_ms = last.deployment.as_ref().map_or(0, |deployment| deployment.started_at_ms);
+        // A rollout that stops first may do so before the first progress is sent.
+        let is_replacement = |i: &Instance| now.contains(&i.id) && i.created_at_ms > started_at_ms;
+
+        !now.is_empty()
+            && !last.instances.iter().any(is_replacement)
+            && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
     }
 
     /// Whether any previous instance is ready. After a recreate, they may still be restarting.
