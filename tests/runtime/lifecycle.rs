@@ -362,9 +362,7 @@ async fn oom_killed_exec_reports_its_status() {
     within(session.take_stdout().expect("stdout").read_to_string(&mut output)).await.expect("read");
     let became = (output.as_str(), within(session.wait()).await);
 
-    // Unified control groups end as a whole.
-    let is_unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    assert_eq!(became, if is_unified { ("", 137) } else { ("137\n", 0) });
+    assert_eq!(became, ("137\n", 0), "only `tail` is killed, with either version of cgroups");
     container.remove().await.expect("removed");
     host.close().await;
 }
