@@ -485,8 +485,11 @@ fn remove(bridge: &str, table: &str) -> Result<(), Error> {
 /// Locks the network namespace's own file, so the lock has exactly that scope. It is released with the
 /// returned file or its process, and leaves nothing on disk.
 pub fn lock_namespace() -> Result<Flock<File>, Error> {
+    /// All nodes of `nodectl dev --nodes` may be ahead in the queue, and each takes seconds on a slow machine.
+    const WAIT_MAX: Duration = Duration::from_secs(60);
+
     let failed = || kernel("wait for another node of this host to open its network");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + WAIT_MAX;
     let mut file = File::open("/proc/thread-self/ns/net").map_err(failed())?;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
