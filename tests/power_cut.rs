@@ -107,7 +107,8 @@ impl Machine {
                 "none",
                 "-no-reboot",
             ])
-            .args(["-serial", "stdio", "-append", "console=ttyS0 quiet panic=1"])
+            // On a busy host, the emulated timer can miss the check at boot, and the kernel panics.
+            .args(["-serial", "stdio", "-append", "console=ttyS0 no_timer_check quiet panic=1"])
             .arg("-kernel")
             .arg(&tools.kernel)
             .arg("-initrd")

@@ -212,7 +212,8 @@ impl Vm {
             .arg(image)
             .arg("-initrd")
             .arg(initramfs)
-            .args(["-append", "console=ttyS0 quiet panic=-1"])
+            // On a busy host, the emulated timer can miss the check at boot, and the kernel panics.
+            .args(["-append", "console=ttyS0 no_timer_check quiet panic=-1"])
             .args(["-serial", &format!("file:{}", console.display()), "-serial", "stdio"]);
 
         if let Some(disk) = &self.disk {
