@@ -277,7 +277,11 @@ fn acknowledged_writes_survive_power_cuts() {
             break;
         }
 
-        machine.listen(&mut witness, |w| w.acknowledged() > cuts, Instant::now() + Duration::from_secs(60));
+        let before = witness.acknowledged();
+        let has_written = |witness: &Witness| witness.acknowledged() > before;
+        machine.listen(&mut witness, has_written, Instant::now() + Duration::from_secs(120));
+        assert!(has_written(&witness), "no write was acknowledged after cut {cut}: {:#?}", witness.tail);
+
         let lifetime = Duration::from_millis(200 + lot.draw(3000));
         machine.listen(&mut witness, |_| false, Instant::now() + lifetime);
 
