@@ -34,6 +34,12 @@ impl World {
         let pace = self.faults.pace_ms;
         let delay = self.rng.range(pace / 4, pace * 2);
         self.later(delay, WorldEvent::Fault);
+        if self.has_late_leases() {
+            if self.faults.partition == 0 {
+                self.cut_off_exclusive();
+            }
+            return;
+        }
         if self.rng.chance(150) && self.cut_off_exclusive() {
             return;
         }

@@ -3,6 +3,7 @@
 
 use crate::container::Behaviour;
 use crate::log::ReplyTo;
+use crate::scenarios::late_leases;
 use crate::world::{World, WorldEvent};
 use nodectl::model::app::canary::Canary;
 use nodectl::model::app::placement::Placement;
@@ -188,7 +189,7 @@ impl World {
             processes.insert(process("worker"), worker);
         }
 
-        if rng.chance(300) {
+        if rng.chance(300) || late_leases::SEEDS.contains(&self.seed) {
             let placement = Placement { exclusive: true, ..Placement::default() };
             let solo = ProcessSpec {
                 memory_bytes: 64_000_000,

@@ -2,15 +2,15 @@
 //! it, within some seeds. Without the bug the same seeds are clean: `main.rs` runs them all.
 
 use crate::run::run;
-use crate::scenarios::operations;
 use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};
+use crate::scenarios::{late_leases, operations};
 use nodectl::model::planted::{Bug, OperationBug, VolumeBug, plant, plant_operation_bug, plant_volume_bug};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.
 const WITHIN: u64 = 199;
 
 /// A bug, and who may notice it first.
-const BUGS: [(Bug, &[&str]); 21] = [
+const BUGS: [(Bug, &[&str]); 20] = [
     (Bug::StopsByAnOldView, &["wanted"]),
     (Bug::TakesOlderViews, &["versions"]),
     (Bug::IgnoresWhatWasHeard, &["converges"]),
@@ -19,7 +19,6 @@ const BUGS: [(Bug, &[&str]); 21] = [
     (Bug::AdoptsWithoutProbes, &["converges"]),
     (Bug::TrustsTheClock, &["converges"]),
     (Bug::StartsUnconfirmed, &["exclusive"]),
-    (Bug::RenewsFromTheAnswer, &["exclusive"]),
     (Bug::TakesLateReports, &["observed"]),
     (Bug::IgnoresWhatChangesExpect, &["closed_nodes", "one_deployment", "doubles"]),
     (Bug::PlacesTwice, &["doubles"]),
@@ -43,6 +42,15 @@ impl Drop for Planted {
         plant_volume_bug(None);
         plant_operation_bug(None);
     }
+}
+
+#[test]
+fn lease_counted_from_its_arrival_is_noticed() {
+    let _planted = Planted;
+    plant(Some(Bug::RenewsFromTheAnswer));
+    let failures = late_leases::SEEDS.filter_map(|seed| run(seed, false).err());
+    let invariants: Vec<&str> = failures.map(|failure| failure.invariant).take(2).collect();
+    assert_eq!(invariants, ["exclusive", "exclusive"]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod absence;
 mod bad_nodes;
+pub(super) mod late_leases;
 pub(super) mod lost_servers;
 pub(super) mod operations;
 mod priorities;
