@@ -207,7 +207,18 @@ fn release_that_was_stopped_before_the_first_progress_is_not_called_untouched() 
     let last = progress(DeploymentStatus::Reverted, Some(2), "web.1 exited", vec![replacement]);
 
     let run = node(vec![first, last]).run(&["deploy", "--image", "shop:1.4"]);
-    assert!(run.stderr.contains("error: failed, v2 is serving again: web.1 exited"), "{}", run.stderr);
+    assert!(run.stderr.contains("error: failed, v2 is serving: web.1 exited"), "{}", run.stderr);
+}
+
+#[test]
+fn release_that_lost_one_slot_before_the_first_progress_is_not_called_untouched() {
+    let survivor = instance(2, 2, ready());
+    let first =
+        progress(DeploymentStatus::Running, Some(2), "", vec![instance(1, 3, starting()), survivor.clone()]);
+    let last = progress(DeploymentStatus::Reverted, Some(2), "web.1 exited", vec![survivor]);
+
+    let run = node(vec![first, last]).run(&["deploy", "--image", "shop:1.4"]);
+    assert!(run.stderr.contains("error: failed, v2 is serving: web.1 exited"), "{}", run.stderr);
 }
 
 #[test]
@@ -227,12 +238,12 @@ fn failed_reverted_and_cancelled_rollouts_exit_with_1() {
 }
 
 #[test]
-fn revert_after_old_instances_stopped_reports_serving_again() {
+fn revert_after_old_instances_stopped_reports_serving() {
     let old = |ids: &[u32]| ids.iter().map(|slot| instance(*slot, 2, ready())).collect();
     let running = progress(DeploymentStatus::Running, Some(2), "", old(&[1, 2]));
     let reverted = progress(DeploymentStatus::Reverted, Some(2), "web.2 crashed", old(&[1]));
     let run = node(vec![running, reverted]).run(&["deploy", "--image", "shop:1.4"]);
-    assert!(run.stderr.contains("error: failed, v2 is serving again: web.2 crashed"), "{}", run.stderr);
+    assert!(run.stderr.contains("error: failed, v2 is serving: web.2 crashed"), "{}", run.stderr);
 }
 
 #[test]

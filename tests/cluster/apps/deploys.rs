@@ -74,7 +74,7 @@ fn deploy(stage: &Stage, at: &str, file: &str, kind: Kind) {
     assert!(printed.contains(kind.told()), "{kind:?}: {printed}");
     if kind != Kind::Good {
         assert!(printed.contains("error: failed, v"), "{printed}");
-        let was_repaired = || printed.contains(" is serving again: ") && lost_an_instance(stage, at);
+        let was_repaired = || printed.contains(" is serving: ") && lost_an_instance(stage, at);
         assert!(printed.contains(" untouched: ") || was_repaired(), "{printed}");
     }
 }

@@ -13,11 +13,23 @@ use std::time::Duration;
 
 /// Instances of the release that was serving when the rollout started.
 #[derive(Default)]
-pub struct PreviousInstances(Option<BTreeSet<u64>>);
+pub struct PreviousInstances {
+    first_seen: Option<BTreeSet<u64>>,
+    /// A rollout that stops first may do so before the first progress is sent.
+    may_have_lost_slot: bool,
+}
 
 impl PreviousInstances {
     pub fn record(&mut self, progress: &DeploymentProgress) {
-        self.0.get_or_insert_with(|| PreviousInstances::running(progress));
+        let Some(deployment) = &progress.deployment else { return };
+        let running = PreviousInstances::running(progress);
+        let previous = progress.instances.iter().filter(|i| running.contains(&i.id));
+        let slots: BTreeSet<(&str, u32)> = previous.map(|i| (i.process.as_str(), i.slot)).collect();
+        let is_new = |i: &&Instance| i.release == deployment.release && Some(i.id) != deployment.command;
+
+        let mut new = progress.instances.iter().filter(is_new);
+        self.may_have_lost_slot |= new.any(|i| !slots.contains(&(i.process.as_str(), i.slot)));
+        self.first_seen.get_or_insert(running);
     }
 
     fn running(progress: &DeploymentProgress) -> BTreeSet<u64> {
@@ -26,16 +38,16 @@ impl PreviousInstances {
         progress.instances.iter().filter(runs).map(|instance| instance.id).collect()
     }
 
-    /// Whether none of the previous instances was stopped.
+    /// Whether the progress shows that none of the previous instances was stopped.
     fn are_untouched(&self, last: &DeploymentProgress) -> bool {
         let now = PreviousInstances::running(last);
         let started_at_ms = last.deployment.as_ref().map_or(0, |deployment| deployment.started_at_ms);
-        // A rollout that stops first may do so before the first progress is sent.
         let is_replacement = |i: &Instance| now.contains(&i.id) && i.created_at_ms > started_at_ms;
 
         !now.is_empty()
             && !last.instances.iter().any(is_replacement)
-            && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
+            && !self.may_have_lost_slot
+            && self.first_seen.as_ref().is_none_or(|first| first.is_subset(&now))
     }
 
     /// Whether any previous instance is ready. After a recreate, they may still be restarting.
@@ -74,7 +86,7 @@ pub fn finish(
     if !done {
         let before = match (old.are_untouched(progress), PreviousInstances::serve(progress)) {
             (true, _) => "untouched",
-            (false, true) => "is serving again",
+            (false, true) => "is serving",
             (false, false) => "is restarting",
         };
         return Err(failure(rollout, &deployment, failed, &log_tail, is_whole, before).into());
