@@ -11,6 +11,7 @@ unsafe extern "C" {
     safe fn mallinfo() -> Mallinfo;
 }
 fn main() {
+    // mallinfo(3): hblkhd and uordblks.
     let allocated = || mallinfo().0[4] + mallinfo().0[7];
     let before = allocated();
     assert!(std::panic::catch_unwind(|| std::panic::resume_unwind(Box::new(()))).is_err());
@@ -21,7 +22,8 @@ fn main() {
 #[test]
 fn first_unwind_at_a_fixed_address_builds_no_index() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (source, program) = (directory.path().join("unwind.rs"), directory.path().join("unwind"));
+    let program = directory.path().join("unwind");
+    let source = program.with_extension("rs");
     std::fs::write(&source, PROGRAM).unwrap();
     let mut rustc = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/rustc-static"));
     rustc.args(["rustc", "-C", "relocation-model=static", "-o"]).arg(&program).arg(&source);

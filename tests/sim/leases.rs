@@ -61,7 +61,7 @@ impl World {
         if self.has_quorum(leader) {
             let instances = project::confirmed(&self.log.truth, self.nodes[node].id, self.log.truth.now);
             let asked_at = self.now;
-            // The worst case arrives just before the lease ends.
+            // The worst case arrives just before the end of the previous lease, which is up to 1 s old.
             let delay = if self.has_late_leases() { LIFE_MS - 1200 } else { self.rng.range(9_000, 14_500) };
             self.process(node, delay, ProcessEvent::Confirmed { asked_at, instances });
         }

@@ -1,5 +1,5 @@
 //! Whether the simulator would notice: each planted bug must be, by an invariant that is about
-//! it, within some seeds. Without the bug the same seeds are clean: `main.rs` runs them all.
+//! it, within some seeds. Without the bug the same seeds are clean, which other tests check.
 
 use crate::run::run;
 use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};

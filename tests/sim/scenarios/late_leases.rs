@@ -1,5 +1,5 @@
-//! The only fault cuts off the node of an exclusive process, and its last lease arrives late. Among other faults, such
-//! a partition rarely lasts until the process is replaced.
+//! Runs with one fault: the node of an exclusive process is cut off, and its last lease arrives late. Among other
+//! faults, such a partition rarely lasts until the process is replaced.
 
 use crate::run::run;
 use crate::world::World;
