@@ -2,18 +2,26 @@
 
 use nodectl_base::telemetry::Health;
 use nodectl_controller::history::Store;
+use nodectl_model::time::Timestamp;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Also the wait for the first removal, because the state is incomplete just after start-up.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(3600);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(
     raft: nodectl_raft::Handle,
     store: Arc<Store>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
+    let Some(started_at) = shutdown.run_until_cancelled(start_time(&raft)).await else { return Ok(()) };
+    {
+        let view = raft.view();
+        store.tick(&view.state, &view.events, started_at);
+    }
+
     let mut health = Health::new("storing the history of metrics and events");
     let mut last_removal = Instant::now();
     let mut ticks = super::ticks();
@@ -39,4 +47,14 @@ pub(super) async fn run(
             return Ok(());
         }
     }
+}
+
+/// The cluster time of this call. Until the servers have compared their clocks, cluster time continues from the last
+/// write, which would hide an outage of all servers.
+async fn start_time(raft: &nodectl_raft::Handle) -> Timestamp {
+    let started = Instant::now();
+    while raft.clock_time().is_none() {
+        tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
+    }
+    Timestamp::from_unix_ms(raft.now().unix_ms.saturating_sub(started.elapsed().as_millis() as u64))
 }

@@ -174,6 +174,27 @@ fn power_cut_of_the_only_server_is_an_incident() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
+fn power_cut_is_an_incident_when_servers_start_before_they_know_the_time() {
+    with_lab(|lab| {
+        let first = init(lab);
+        let second = lab.join(2, &first, "");
+        first.deploy("shop", "");
+        drop((first, second));
+        std::thread::sleep(std::time::Duration::from_secs(15));
+
+        // Unlike a single server, two need an election before they compare their clocks.
+        let mut hosts = [lab.boot(1), lab.boot(2)];
+        hosts.iter_mut().for_each(|host| host.spawn("node run"));
+        hosts[0].wait_for("why shop --since 1h", "power cut");
+        let report = hosts[0].ok("why shop --since 1h");
+        let (_, length) = report.split_once("down for up to ").unwrap();
+        let seconds: f64 = length.split(' ').next().unwrap().parse().unwrap();
+        assert!(seconds >= 10.0, "{report}");
+    });
+}
+
+#[test]
 fn new_server_answers_for_the_time_before_it_joined() {
     with_lab(|lab| {
         let first = init(lab);
