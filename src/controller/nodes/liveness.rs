@@ -47,7 +47,7 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
 
         liveness.peers.heartbeats.record(liveness.peers.node, clock::now().unix_ms);
         let (state, beats) = (store.view().state, liveness.peers.heartbeats.all());
-        if let Some(time) = cluster_time(&beats, &state, store.now()) {
+        if let Some(time) = cluster_time(&liveness.peers, &beats, &state, store.now()) {
             store.set_time(time);
         }
 
@@ -159,14 +159,22 @@ impl Liveness {
 
 /// The cluster time: the median of the servers' clocks. `None` until a majority of the servers that are up
 /// have reported; otherwise a new leader would rely on its own clock alone.
-fn cluster_time(beats: &Beats, state: &ClusterState, expected: Timestamp) -> Option<Timestamp> {
+fn cluster_time(
+    peers: &Peers,
+    beats: &Beats,
+    state: &ClusterState,
+    expected: Timestamp,
+) -> Option<Timestamp> {
     // The first server of a new or restored cluster has yet to register.
     if state.servers().next().is_none() {
         return Some(clock::now());
     }
 
-    let up: Vec<NodeId> =
-        state.servers().filter(|node| node.status == NodeStatus::Up).map(|node| node.id).collect();
+    // A returning server counts before it is marked up, because that write needs the time.
+    let is_up = |node: &Node| {
+        node.status == NodeStatus::Up || beats.get(&node.id).is_some_and(|beat| peers.is_recent(beat))
+    };
+    let up: Vec<NodeId> = state.servers().filter(|node| is_up(node)).map(|node| node.id).collect();
     let clocks = up.iter().filter_map(|id| beats.get(id)).map(|beat| beat.clock(Instant::now()));
     median_clock(clocks.collect(), up.len(), expected)
 }

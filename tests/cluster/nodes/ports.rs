@@ -123,31 +123,45 @@ fn one_way_fault_of_each_port_is_reported_and_the_others_keep_serving() {
     });
 }
 
+/// The times of the "is up again" events.
+fn return_times(stage: &Stage) -> Vec<jiff::Timestamp> {
+    let events = text(&stage.at("node-1", &["events", "-o", "json"]).stdout);
+    let events = events.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let returns = events.filter(|event| event["message"].to_string().contains("is up again"));
+    returns.map(|event| event["at"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+fn assert_current_time_after_outage(stage: &Stage, running: &[&str], returning: &[&str]) {
+    stage.ok_at("node-1", &["node", "label", "node-1", "last=write"]);
+    let before = wait_for("the first start", SOON, || {
+        Some(return_times(stage).len()).filter(|n| *n >= 2).ok_or(String::new())
+    });
+
+    stage.chaos(&format!("kill {}", running.join(" ")));
+    // The length of the outage is the error that is to be ruled out.
+    std::thread::sleep(Duration::from_secs(10));
+    let restarted_at = jiff::Timestamp::now();
+    stage.chaos(&format!("restart {}", returning.join(" ")));
+
+    let times = wait_for("all to register", SOON, || {
+        Some(return_times(stage)).filter(|times| times.len() >= before + returning.len()).ok_or(String::new())
+    });
+    assert!(times[before..].iter().all(|at| *at >= restarted_at), "{times:?}, {restarted_at}");
+}
+
 #[test]
 fn events_after_an_outage_of_all_servers_carry_the_current_time() {
     with_nodes(3, |stage| {
-        let returns = |stage: &Stage| {
-            let events = text(&stage.at("node-1", &["events", "-o", "json"]).stdout);
-            let events = events.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-            let returns = events.filter(|event| event["message"].to_string().contains("is up again"));
-            returns
-                .map(|event| event["at"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap())
-                .collect::<Vec<_>>()
-        };
-        stage.ok_at("node-1", &["node", "label", "node-1", "last=write"]);
-        let before = wait_for("the first start", SOON, || {
-            Some(returns(stage).len()).filter(|n| *n >= 2).ok_or(String::new())
-        });
+        let all = ["node-1", "node-2", "node-3"];
+        assert_current_time_after_outage(stage, &all, &all);
 
-        stage.chaos("kill node-1 node-2 node-3");
-        // The length of the outage is the error that is to be ruled out.
-        std::thread::sleep(Duration::from_secs(5));
-        let restarted_at = jiff::Timestamp::now();
-        stage.chaos("restart node-1 node-2 node-3");
-
-        let times = wait_for("all to register", SOON, || {
-            Some(returns(stage)).filter(|times| times.len() >= before + 3).ok_or(String::new())
+        // The returning quorum includes a server that is marked down.
+        stage.chaos("kill node-3");
+        wait_for("node-3 to be marked down", SOON, || {
+            let nodes = stage.nodes_at("node-1")?;
+            let is_down = nodes.iter().any(|(name, status, _)| name == "node-3" && status != "up");
+            if is_down { Ok(()) } else { Err(format!("{nodes:?}")) }
         });
-        assert!(times[before..].iter().all(|at| *at >= restarted_at), "{times:?}, {restarted_at}");
+        assert_current_time_after_outage(stage, &["node-1", "node-2"], &["node-1", "node-3"]);
     });
 }
