@@ -268,6 +268,18 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_reports_cluster_time_only_once_it_is_known() {
+    let world = world().await;
+    let member = world.credentials(Role::Worker, 2, SHORT_LIVED);
+    let mut agents = v1::agents_client::AgentsClient::new(world.channel(Some(&member)).await.unwrap());
+    for (awaits_time, is_reported) in [(true, false), (false, true)] {
+        world.store.awaits_time.store(awaits_time, std::sync::atomic::Ordering::Relaxed);
+        let reply = agents.heartbeat(v1::HeartbeatRequest::default()).await.unwrap().into_inner();
+        assert_eq!((reply.from_leader, reply.now_ms.is_some()), (true, is_reported));
+    }
+}
+
 /// A node that is told it was removed stops all its instances, so a server with a wrong clock must not report
 /// an expired certificate that way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

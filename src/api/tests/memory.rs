@@ -14,6 +14,7 @@ use tokio::sync::watch;
 pub struct Memory {
     view: watch::Sender<View>,
     pub is_leaderless: AtomicBool,
+    pub awaits_time: AtomicBool,
     /// Whether the leader changes during each command, before this server has applied it.
     pub loses_outcomes: AtomicBool,
     /// The view of a server that has not applied the latest changes. A read ends the lag.
@@ -105,6 +106,9 @@ impl Store for Memory {
     }
     fn now(&self) -> Timestamp {
         self.state().now
+    }
+    fn is_time_known(&self) -> bool {
+        !self.awaits_time.load(Ordering::Relaxed)
     }
     fn leader(&self) -> Leader {
         Leader {

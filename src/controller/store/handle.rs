@@ -87,6 +87,10 @@ impl Store for Handle {
         Handle::cut_off_servers(self)
     }
 
+    fn is_time_known(&self) -> bool {
+        self.clock_time().is_some()
+    }
+
     fn now(&self) -> Timestamp {
         Handle::now(self)
     }

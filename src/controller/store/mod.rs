@@ -59,6 +59,11 @@ pub trait Store: Send + Sync + 'static {
 
     /// Cluster time, as this node would stamp it.
     fn now(&self) -> Timestamp;
+    /// Whether the servers have compared their clocks. Until then, [`Store::now`] may be behind.
+    #[doc(hidden)]
+    fn is_time_known(&self) -> bool {
+        true
+    }
 }
 
 /// A subscription to state changes.
