@@ -71,6 +71,8 @@ struct Now {
 #[derive(Clone)]
 struct Power {
     init: i32,
+    /// Set from the kill until the last process has exited. The proxy's port still accepts connections then.
+    is_killed: bool,
     cable: String,
     /// Set once the machine has been slowed.
     detour: Option<Detour>,
@@ -124,7 +126,8 @@ impl Machine {
 
     /// Whether client connections should be forwarded to this machine.
     pub fn answers(&self) -> bool {
-        matches!(self.state(), State::Running | State::Paused { machine: false })
+        self.power().is_ok_and(|power| !power.is_killed)
+            && matches!(self.state(), State::Running | State::Paused { machine: false })
     }
 
     /// Powers the machine on. Call this on a thread that lives as long as the cluster: the kernel kills the
@@ -198,7 +201,7 @@ impl Machine {
         });
 
         let mut now = self.now();
-        now.power = Some(Power { init, cable, detour, orders, process: seen, ended });
+        now.power = Some(Power { init, is_killed: false, cable, detour, orders, process: seen, ended });
         now.state = State::Running;
         Ok(())
     }
@@ -233,6 +236,9 @@ impl Machine {
     /// The machine is already dead, or one of its processes does not exit.
     pub async fn kill(&self) -> anyhow::Result<()> {
         let power = self.power()?;
+        if let Some(current) = &mut self.now().power {
+            current.is_killed = true;
+        }
         signal(power.init, Signal::SIGKILL)?;
         self.wait_until_off(power).await
     }
@@ -478,4 +484,33 @@ fn sweep(data_dir: &Path) -> anyhow::Result<()> {
         cgroup.destroy_tree(END_WITHIN).context("could not remove control groups")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[tokio::test]
+    async fn killed_machine_gets_no_connections_while_its_processes_exit() {
+        let directory = tempfile::tempdir().unwrap();
+        let (data, log) = (directory.path().join("data"), directory.path().join("log"));
+        let machine = Machine::new("node-1".into(), "a".into(), Ipv4Addr::LOCALHOST, data, log, Vec::new());
+        let init = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
+        let (_last_process, ended) = watch::channel(());
+        machine.now().state = State::Running;
+        machine.now().power = Some(Power {
+            init: init.id().unwrap().try_into().unwrap(),
+            is_killed: false,
+            cable: String::new(),
+            detour: None,
+            orders: mpsc::channel(1).0,
+            process: watch::channel(Process::default()).1,
+            ended,
+        });
+        assert!(machine.answers());
+
+        assert!(machine.kill().now_or_never().is_none());
+        assert!(!machine.answers());
+    }
 }

@@ -50,6 +50,7 @@ fn zone_loss_fails_only_in_flight_requests() {
         clients.wait_for_more(100);
         assert_eq!(clients.failed(), 0, "all is well");
 
+        clients.during("kill");
         stage.chaos("kill zone-b");
         clients.wait_for_more(300);
         // Its instances come back elsewhere.
@@ -59,6 +60,7 @@ fn zone_loss_fails_only_in_flight_requests() {
             if alive == 6 { Ok(()) } else { Err(format!("{placed:?}")) }
         });
         clients.wait_for_more(100);
+        clients.during("restart");
         stage.chaos("restart zone-b");
         stage.wait_for_voters(3);
         clients.wait_for_more(200);
