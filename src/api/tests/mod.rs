@@ -12,7 +12,7 @@ mod events;
 mod host;
 mod images;
 mod instances;
-mod memory;
+pub(crate) mod memory;
 mod projects;
 mod releases;
 mod retries;

@@ -21,7 +21,7 @@ use nodectl_scheduler::volume_move::companions;
 use std::time::Duration;
 
 /// Bounds the retries after losing a race with another request.
-const ATTEMPTS: u32 = 16;
+pub(super) const ATTEMPTS: u32 = 16;
 /// Well below a client's timeout.
 const CATALOGUE_WAIT: Duration = Duration::from_secs(10);
 

@@ -3,16 +3,17 @@
 use super::requests;
 use super::select::Selector;
 use crate::public::cluster::nodes;
-use crate::{Api, Fault, auth};
+use crate::{Api, Fault, Store, StoreError, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::{Kind, VolumeCopy};
 use nodectl_model::app::standby::{Phase, Standby};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::Subject;
-use nodectl_model::command::Action;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use nodectl_scheduler::standby::{is_promotable, missing_volume};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Below a client's timeout.
@@ -79,11 +80,8 @@ impl Api {
     }
 
     async fn promote_standbys(&self, state: &ClusterState, chosen: &[Standby]) -> Result<(), Fault> {
-        let approve = |it: &Standby| {
-            Standby { approved_outage: state.loss_of(&it.originals(state)), ..it.clone() }.write(state)
-        };
-        let action = Action::ChangeSettings(chosen.iter().map(approve).collect());
-        self.store.propose(&self.by(), action).await?;
+        let outages = chosen.iter().map(|it| (it.id, state.loss_of(&it.originals(state)))).collect();
+        approve(&*self.store, &self.by(), state.clone(), &outages).await?;
 
         let mut changes = self.store.watch();
         let deadline = tokio::time::Instant::now() + PROMOTION_WAIT;
@@ -97,6 +95,34 @@ impl Api {
              --at to restore a backup instead"
                 .into(),
         ))
+    }
+}
+
+/// Approves a failover to each standby, by id, for the given outage. The leader writes to the same records
+/// whenever a round fails, which is likely just after a loss.
+async fn approve(
+    store: &dyn Store,
+    by: &str,
+    mut state: ClusterState,
+    outages: &BTreeMap<u64, Option<Timestamp>>,
+) -> Result<(), Fault> {
+    let mut attempt = 1;
+    loop {
+        let approval =
+            |it: Standby| Some(Standby { approved_outage: *outages.get(&it.id)?, ..it }.write(&state));
+        let changes: Vec<_> = state.volume_standbys().filter_map(approval).collect();
+        if changes.len() < outages.len() {
+            return Err(Fault::Conflict(
+                "a standby was just removed, so nothing was restored: try again".into(),
+            ));
+        }
+
+        match store.propose(by, Action::ChangeSettings(changes)).await {
+            Err(StoreError::Rejected(Rejection::Conflict(_))) if attempt < requests::ATTEMPTS => attempt += 1,
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Ok(()),
+        }
+        state = store.read().await?.state;
     }
 }
 
@@ -190,4 +216,45 @@ fn is_opted_out(state: &ClusterState, record: &VolumeRecord) -> bool {
 
 fn is_promoted(state: &ClusterState, id: u64) -> bool {
     state.volume_standbys().any(|standby| standby.id == id && matches!(standby.phase, Phase::Promoted { .. }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::memory::Memory;
+    use nodectl_model::ids::{AppName, NodeId, TenantName};
+
+    #[tokio::test]
+    async fn approval_survives_a_round_that_is_recorded_meanwhile() {
+        let store = Memory::default();
+        store.apply("test", Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
+        store.change(|state| state.feature_level = 6);
+        let write =
+            |it: &Standby| store.apply("test", Action::ChangeSettings(vec![it.write(&store.state())]));
+        let standby = Standby {
+            id: 7,
+            tenant: TenantName::new("default").unwrap(),
+            app: AppName::new("wiki").unwrap(),
+            slot: 1,
+            volumes: [("data".into(), Timestamp::default())].into(),
+            source: NodeId(1),
+            node: NodeId(2),
+            phase: Phase::Copying,
+            is_superseded: false,
+            sealed: None,
+            attempted_at: Timestamp::default(),
+            failures: 0,
+            problem: None,
+            approved_outage: None,
+            full_nodes: Vec::new(),
+        };
+        write(&standby).unwrap();
+        let read = store.state();
+        write(&Standby { failures: 1, ..standby }).unwrap();
+
+        let outage = Some(Timestamp::from_unix_ms(5));
+        approve(&store, "ann", read, &[(7, outage)].into()).await.unwrap();
+        let stored = store.state().volume_standbys().next().unwrap();
+        assert_eq!((stored.approved_outage, stored.failures), (outage, 1));
+    }
 }
