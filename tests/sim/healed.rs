@@ -2,7 +2,7 @@
 
 use crate::operations::Violation;
 use crate::world::{Fact, World, WorldEvent};
-use nodectl::model::app::DeploymentStatus;
+use nodectl::model::app::{DeploymentStatus, Strategy};
 use nodectl::model::ids::ProcessKey;
 use nodectl::model::instance::{Desired, Phase};
 use nodectl::model::project;
@@ -187,11 +187,16 @@ impl World {
                 continue;
             }
 
+            // A recreate rollout keeps the other release whole while any of its processes has no place.
+            let waits_as_a_whole = release.spec.deploy.strategy == Strategy::Recreate
+                && truth.instances_of(&app.key).any(|i| i.release != target);
+
             for (name, spec) in &release.spec.processes {
                 let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
                 let own = truth.instances_of(&app.key).filter(|i| i.process == *name);
                 let there = own.filter(|i| !outlasts_drain(truth, i)).count();
-                let is_reported = report.iter().any(|u| u.app == app.key && u.process == *name);
+                let is_reported =
+                    report.iter().any(|u| u.app == app.key && (waits_as_a_whole || u.process == *name));
                 if there != wanted && !is_reported {
                     return Some(format!("{}/{name} has {there} of {wanted}", app.key));
                 }
