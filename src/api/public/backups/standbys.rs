@@ -106,14 +106,20 @@ async fn approve(
     mut state: ClusterState,
     outages: &BTreeMap<u64, Option<Timestamp>>,
 ) -> Result<(), Fault> {
+    // A round that succeeds shows that the volumes are back.
+    let rounds: BTreeMap<_, _> = state.volume_standbys().map(|it| (it.id, it.sealed)).collect();
+    let is_as_chosen = |it: &Standby| {
+        matches!(it.phase, Phase::Promoted { .. }) || it.is_active() && rounds.get(&it.id) == Some(&it.sealed)
+    };
+
     let mut attempt = 1;
     loop {
         let approval =
             |it: Standby| Some(Standby { approved_outage: *outages.get(&it.id)?, ..it }.write(&state));
-        let changes: Vec<_> = state.volume_standbys().filter_map(approval).collect();
+        let changes: Vec<_> = state.volume_standbys().filter(is_as_chosen).filter_map(approval).collect();
         if changes.len() < outages.len() {
             return Err(Fault::Conflict(
-                "a standby was just removed, so nothing was restored: try again".into(),
+                "a standby has just changed, so nothing was restored: try again".into(),
             ));
         }
 
@@ -222,10 +228,11 @@ fn is_promoted(state: &ClusterState, id: u64) -> bool {
 mod tests {
     use super::*;
     use crate::tests::memory::Memory;
+    use nodectl_model::app::standby::SealedRound;
     use nodectl_model::ids::{AppName, NodeId, TenantName};
 
     #[tokio::test]
-    async fn approval_survives_a_round_that_is_recorded_meanwhile() {
+    async fn approval_survives_a_concurrent_write_unless_the_standby_is_updated_or_retired() {
         let store = Memory::default();
         store.apply("test", Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
         store.change(|state| state.feature_level = 6);
@@ -248,13 +255,21 @@ mod tests {
             approved_outage: None,
             full_nodes: Vec::new(),
         };
-        write(&standby).unwrap();
-        let read = store.state();
-        write(&Standby { failures: 1, ..standby }).unwrap();
+        let at = Timestamp::from_unix_ms(5);
+        for (meanwhile, is_approved) in [
+            (Standby { failures: 1, ..standby.clone() }, true),
+            (Standby { phase: Phase::Promoted { at, lost_until: at }, ..standby.clone() }, true),
+            (Standby { phase: Phase::Retired, ..standby.clone() }, false),
+            (Standby { sealed: Some(SealedRound { at, index: 9 }), ..standby.clone() }, false),
+        ] {
+            write(&standby).unwrap();
+            let read = store.state();
+            write(&meanwhile).unwrap();
 
-        let outage = Some(Timestamp::from_unix_ms(5));
-        approve(&store, "ann", read, &[(7, outage)].into()).await.unwrap();
-        let stored = store.state().volume_standbys().next().unwrap();
-        assert_eq!((stored.approved_outage, stored.failures), (outage, 1));
+            let result = approve(&store, "ann", read, &[(7, Some(at))].into()).await;
+            assert_eq!(result.is_ok(), is_approved, "{meanwhile:?}");
+            let expected = Standby { approved_outage: is_approved.then_some(at), ..meanwhile };
+            assert_eq!(store.state().volume_standbys().next(), Some(expected));
+        }
     }
 }
