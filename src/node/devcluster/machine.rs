@@ -494,7 +494,8 @@ mod tests {
     #[tokio::test]
     async fn killed_machine_gets_no_connections_while_its_processes_exit() {
         let directory = tempfile::tempdir().unwrap();
-        let (data, log) = (directory.path().join("data"), directory.path().join("log"));
+        let data = directory.path().join("data");
+        let log = directory.path().join("log");
         let machine = Machine::new("node-1".into(), "a".into(), Ipv4Addr::LOCALHOST, data, log, Vec::new());
         let init = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
         let (_last_process, ended) = watch::channel(());
