@@ -45,6 +45,9 @@ mod tests {
 
     #[test]
     fn an_app_that_relies_on_expansion_keeps_it_except_in_a_shell() {
+        if !crate::skipped::has_programs(&["bash"]) {
+            return;
+        }
         for (command, expected) in [
             (["serve", "-b", ":$PORT"], "serve -b :$PORT"),
             (["/bin/sh", "-c", "exit $?"], "exec '/bin/sh' '-c' 'exit $?'"),
@@ -61,6 +64,9 @@ mod tests {
 
     #[test]
     fn only_a_buildpacks_own_process_is_expanded_again() {
+        if !crate::skipped::has_programs(&["bash"]) {
+            return;
+        }
         let words = |text: &str| text.split('|').map(str::to_owned).collect::<Vec<_>>();
         let launcher = Launcher { has_bash: true, expands_lists: false };
         for (command, expected) in [

@@ -288,6 +288,9 @@ fn write_platform(context: &Path, request: &Request, options: &Options) -> Resul
 mod tests {
     #[test]
     fn python_workers_follow_the_memory_limit_on_cgroup_v2() {
+        if !crate::skipped::has_programs(&["bash"]) {
+            return;
+        }
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         std::fs::create_dir(root.join(".profile.d")).unwrap();
