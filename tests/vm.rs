@@ -37,7 +37,7 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
 
     let output = cargo
         .arg("test")
-        .args(config_arguments())
+        .args(build_arguments())
         .args(which)
         .args(["--no-run", "--message-format=json", "--manifest-path"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"))
@@ -52,12 +52,25 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
     found.next_back().unwrap_or_else(|| panic!("no program: {}", String::from_utf8_lossy(&output.stderr)))
 }
 
-/// The `--config` arguments of the cargo that runs this test. Without them, another cargo would compile everything again.
-fn config_arguments() -> Vec<String> {
+/// The arguments that select the build of the cargo that runs this test. Without them, another cargo would compile
+/// everything again, and its tests would expect the binary at another path.
+fn build_arguments() -> Vec<String> {
     let path = format!("/proc/{}/cmdline", std::os::unix::process::parent_id());
     let command_line = std::fs::read_to_string(path).expect("the parent is running");
-    let command_line = command_line.replace("--config\0", "--config=");
-    command_line.split('\0').filter(|argument| argument.starts_with("--config=")).map(str::to_owned).collect()
+    let mut arguments = command_line.split('\0');
+    let takes_value = |name| ["--config", "--profile", "--target", "--target-dir"].contains(&name);
+
+    let mut selected = Vec::new();
+    while let Some(argument) = arguments.next() {
+        if takes_value(argument) {
+            selected.extend(arguments.next().map(|value| format!("{argument}={value}")));
+        } else if ["--release", "-r"].contains(&argument)
+            || argument.split('=').next().is_some_and(takes_value)
+        {
+            selected.push(argument.to_owned());
+        }
+    }
+    selected
 }
 
 #[test]
