@@ -171,9 +171,9 @@ impl DataDir {
     }
 
     /// Removes what `open` created, so that an early startup failure leaves no trace. Keeps anything that
-    /// existed before or was added since.
+    /// existed before or was added since, and then also the identity, without which `open` would refuse the directory.
     pub fn withdraw(self) {
-        if !self.made.identity {
+        if !self.made.identity || is_empty_except(&self.path, &["identity"]).is_ok_and(|is_empty| !is_empty) {
             return;
         }
         for name in ["identity", "identity.tmp", "lock"] {
@@ -206,9 +206,13 @@ fn open_lock(path: &Path) -> io::Result<File> {
 
 /// Whether the directory is empty, ignoring `lost+found` and leftovers of an interrupted first start.
 pub(crate) fn is_empty(path: &Path) -> io::Result<bool> {
+    is_empty_except(path, &[])
+}
+
+fn is_empty_except(path: &Path, ignored: &[&str]) -> io::Result<bool> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
-        if name != "lock" && name != "identity.tmp" && name != "lost+found" {
+        if !["lock", "identity.tmp", "lost+found"].iter().chain(ignored).any(|known| name == *known) {
             return Ok(false);
         }
     }
@@ -259,6 +263,16 @@ mod tests {
         let node = DataDir::open(&path).unwrap().node;
         DataDir::open(&path).unwrap().withdraw();
         assert_eq!(DataDir::open(&path).unwrap().node, node, "a node that was here before stays");
+    }
+
+    #[test]
+    fn directory_opens_after_a_failed_start_that_left_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path()).unwrap();
+        fs::create_dir_all(dir.path().join("run/proxy")).unwrap();
+        first.withdraw();
+
+        DataDir::open(dir.path()).unwrap();
     }
 
     #[test]
