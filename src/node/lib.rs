@@ -181,13 +181,16 @@ fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            let text = format!("{error:#}");
-            let hint = hint(&text).map(|hint| format!("\n  {hint}")).unwrap_or_default();
-            nodectl_base::telemetry::journal::print_error(&format!("{text}{hint}"));
-            ExitCode::FAILURE
-        }
+        Err(error) => report_failure(&error),
     }
+}
+
+/// Prints the error that ends this process, with a hint if there is one.
+fn report_failure(error: &anyhow::Error) -> ExitCode {
+    let text = format!("{error:#}");
+    let hint = hint(&text).map(|hint| format!("\n  {hint}")).unwrap_or_default();
+    nodectl_base::telemetry::journal::print_error(&format!("{text}{hint}"));
+    ExitCode::FAILURE
 }
 
 /// Returns a hint for an OS error. Matches on the message text, so it works for errors from any store.

@@ -25,6 +25,8 @@ const MESH_PORT: u16 = 7400;
 const HOP_PORT: u16 = 7401;
 /// Generous, because the host may be busy starting other nodes.
 const READY_WITHIN: Duration = Duration::from_secs(60);
+/// A node that needs more attempts to come up has a lasting fault. These take about seven seconds.
+const MAX_STARTS: u32 = 5;
 const LOOK_EVERY: Duration = Duration::from_millis(30);
 /// A few heartbeat intervals, to exclude heartbeats from before the cluster was last stopped.
 const HEARD_WITHIN_MS: u64 = 5000;
@@ -199,6 +201,9 @@ impl Machines {
                 }
                 if self.is_up(machine).await {
                     return Ok(());
+                }
+                if machine.process().starts > MAX_STARTS {
+                    bail!("{} keeps exiting; {}", machine.name, log());
                 }
                 tokio::time::sleep(LOOK_EVERY).await;
             }
@@ -425,6 +430,11 @@ fn failed(error: anyhow::Error) -> Status {
 }
 
 fn last_line(log: &std::path::Path) -> String {
+    // The node could not log its error, and an earlier one would mislead.
+    if rustix::fs::statvfs(log).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0) {
+        return ", but that disk is full: free some space".to_owned();
+    }
+
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let errors = text.lines().rev().filter(|line| line.starts_with("error"));
     errors.take(1).map(|line| format!(", and says: {line}")).collect()

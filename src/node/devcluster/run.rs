@@ -78,10 +78,7 @@ fn run_in_foreground(options: Options, on_up: OnUp<'_>) -> ExitCode {
         ended
     }) {
         Ok(code) => code,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
+        Err(error) => crate::report_failure(&error),
     }
 }
 

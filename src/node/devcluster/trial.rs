@@ -24,7 +24,8 @@ pub fn subnet(data_dir: &Path) -> anyhow::Result<Ipv4Addr> {
     if !path.exists() {
         let [second, third] = nodectl_base::clock::random_bytes::<2>();
         let text = Ipv4Addr::new(127, 1 + second % 127, third, 0).to_string();
-        nodectl_base::durable::replace(&path, &path.with_extension("tmp"), 0o600, text.as_bytes())?;
+        nodectl_base::durable::replace(&path, &path.with_extension("tmp"), 0o600, text.as_bytes())
+            .with_context(|| format!("could not write {}", path.display()))?;
     }
     fs::read_to_string(&path)?.trim().parse().with_context(|| format!("{} is damaged", path.display()))
 }

@@ -315,3 +315,25 @@ fn sigint_during_container_startup_leaves_no_containers() {
         assert_eq!(node.traces(), Vec::<String>::new());
     });
 }
+
+#[test]
+fn dev_cluster_on_a_full_disk_names_the_cause_without_timing_out() {
+    on_own_network(|| {
+        // Enough to enrol a node, but not for a segment of its Raft log.
+        let disk = Disk::of_bytes(4 << 20);
+        let start = |name: &str| {
+            let data = disk.path().join(name);
+            let args = ["dev", "--nodes", "3", "--data-dir", data.to_str().unwrap(), "--http", HTTP];
+            let output = std::process::Command::new(BINARY).args(args).output().unwrap();
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            text(&output.stderr)
+        };
+        let printed = start("small");
+        assert!(printed.contains("node-1 keeps exiting") && printed.contains("disk is full"), "{printed}");
+
+        // Now a node cannot even write its error to its log.
+        disk.fill();
+        let printed = start("full");
+        assert!(printed.contains("disk is full"), "{printed}");
+    });
+}
