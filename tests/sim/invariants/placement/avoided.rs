@@ -3,6 +3,7 @@
 
 use crate::invariants::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
+use nodectl::model::app::placement::Extent;
 use nodectl::model::command::{Action, ChangeKind};
 use nodectl::model::ids::NodeId;
 
@@ -34,8 +35,10 @@ impl Invariant for Avoided {
         };
 
         for instance in placed(before, after) {
-            // With `unique`, a node that has room may be no alternative.
-            if spec_of(after, instance).is_some_and(|spec| !spec.placement.max_per.is_empty()) {
+            // With `unique`, or with an instance on every node, a node that has room may be no alternative.
+            let placement = spec_of(after, instance).map(|spec| &spec.placement);
+            if placement.is_some_and(|rules| !rules.max_per.is_empty() || rules.extent == Extent::Everywhere)
+            {
                 continue;
             }
 
