@@ -3,9 +3,12 @@
 
 use crate::invariants::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
+use nodectl::model::ClusterState;
+use nodectl::model::app::Strategy;
 use nodectl::model::app::placement::Extent;
-use nodectl::model::command::{Action, ChangeKind};
+use nodectl::model::command::{Action, Change, ChangeKind};
 use nodectl::model::ids::NodeId;
+use nodectl::model::resources::Resources;
 
 #[derive(Default)]
 pub struct Avoided;
@@ -49,9 +52,9 @@ impl Invariant for Avoided {
                 continue;
             }
 
+            let need = after.need_of(instance).saturating_add(kept_for_successors(known, changes));
             let better = known.nodes.values().find(|node| {
-                let has_capacity =
-                    node.capacity.saturating_sub(used_on(node.id)).covers(after.need_of(instance));
+                let has_capacity = node.capacity.saturating_sub(used_on(node.id)).covers(need);
                 node.accepts_instances() && has_capacity && !earliest.contains_key(&node.id)
             });
             if let Some(node) = better {
@@ -65,4 +68,16 @@ impl Invariant for Avoided {
 
         Ok(())
     }
+}
+
+/// A drain stops a recreate release's instances before it replaces them, and the plan keeps room for that.
+fn kept_for_successors(state: &ClusterState, changes: &[Change]) -> Resources {
+    let needs = changes.iter().filter_map(|change| {
+        let ChangeKind::Stop { instance, .. } = &change.kind else { return None };
+        let instance = state.instance(*instance)?;
+        let recreates =
+            state.release(&instance.app, instance.release)?.spec.deploy.strategy == Strategy::Recreate;
+        (recreates && state.nodes.get(&instance.node)?.draining).then(|| state.need_of(instance))
+    });
+    needs.fold(Resources::default(), Resources::saturating_add)
 }
