@@ -89,7 +89,6 @@ pub fn run(world: &mut World, invariants: &mut [Box<dyn Invariant>]) -> Result<(
         served: Vec::new(),
     };
 
-    outage.register_missing_nodes()?;
     outage.empty_the_cluster()?;
     outage.full_count = outage.places();
     outage.count = outage.full_count;
@@ -104,19 +103,6 @@ pub fn run(world: &mut World, invariants: &mut [Box<dyn Invariant>]) -> Result<(
 }
 
 impl Outage<'_> {
-    /// Unlike a real node, a simulated one has no timeout that repeats a lost registration.
-    fn register_missing_nodes(&mut self) -> Result<(), Failure> {
-        for node in 0..self.world.nodes.len() {
-            let id = self.world.nodes[node].id;
-            let is_registered = |outage: &Self| outage.world.log.truth.nodes.contains_key(&id);
-            if !self.world.nodes[node].is_retired && !is_registered(self) {
-                self.world.register(node);
-                self.wait_until("a registration", is_registered)?;
-            }
-        }
-        Ok(())
-    }
-
     fn empty_the_cluster(&mut self) -> Result<(), Failure> {
         self.world.open_all_nodes(self.world.log.leader.expect("the cluster has converged"));
         for app in self.world.operator.apps.clone() {

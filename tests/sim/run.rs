@@ -53,6 +53,9 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     }
 
     world.count_operations();
+    if world.has_outage() || world.chooses_servers() {
+        register_missing_nodes(&mut world, &mut invariants)?;
+    }
     if world.has_outage() {
         outage::run(&mut world, &mut invariants)?;
     }
@@ -61,6 +64,30 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     }
 
     Ok(Report { coverage: world.coverage, events: world.events })
+}
+
+/// Unlike a real node, a simulated one has no timeout that repeats a lost registration.
+fn register_missing_nodes(world: &mut World, invariants: &mut [Box<dyn Invariant>]) -> Result<(), Failure> {
+    for node in 0..world.nodes.len() {
+        let is_registered = |world: &World| world.log.truth.nodes.contains_key(&world.nodes[node].id);
+        if world.nodes[node].is_retired || is_registered(world) {
+            continue;
+        }
+
+        world.register(node);
+        let deadline = world.now + LIMIT_MS;
+        while !is_registered(world) {
+            if world.now > deadline {
+                return Err(fails(
+                    world,
+                    "converges",
+                    format!("{} did not register", world.nodes[node].name),
+                ));
+            }
+            step(world, invariants)?;
+        }
+    }
+    Ok(())
 }
 
 /// Lets one event happen, and checks the invariants.
