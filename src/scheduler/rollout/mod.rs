@@ -151,7 +151,7 @@ fn forced<'a>(
     process.old.iter().filter(|(instance, _)| is_forced(ctx, instance, succession)).copied().collect()
 }
 
-/// Whether another process is due to take over the instance's volumes, or its node's drain deadline has passed.
+/// Whether another process or slot is due to take over the instance's volumes, or its node's drain deadline has passed.
 fn is_forced(ctx: &Context<'_>, instance: &Instance, succession: &Succession) -> bool {
     succession.released.contains(&instance.id)
         || ctx.node_of(instance).is_some_and(|node| ctx.is_overdue(node))

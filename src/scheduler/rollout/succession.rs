@@ -27,7 +27,7 @@ pub(crate) struct Succession {
     pub kept: BTreeSet<InstanceId>,
     /// Instances that have a successor. Those of a dropped process stop only once they are `released`.
     pub succeeded: BTreeSet<InstanceId>,
-    /// Instances to stop now, because another process takes over their volumes.
+    /// Instances to stop now, because another process or slot takes over their volumes.
     pub released: BTreeSet<InstanceId>,
     /// The capacity that an instance's successor needs beyond what the instance frees.
     pub growth: BTreeMap<InstanceId, (NodeId, Resources)>,
@@ -67,6 +67,7 @@ impl Succession {
         }
         for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
             succession.hand_over(processes, of_process);
+            succession.unblock_vacant_slot(ctx, of_process);
         }
         succession
     }
@@ -201,6 +202,24 @@ impl Succession {
                 self.kept.remove(&instance.id);
             }
         }
+    }
+
+    /// When a volume becomes shared or stops being shared, an old instance can block a vacant slot of its own process.
+    /// `max_unavailable` would make each wait for the other, so one is released once nothing else can progress.
+    fn unblock_vacant_slot<'a>(&mut self, ctx: &Context<'a>, successors: &[Successor<'_, 'a>]) {
+        let process = successors[0].process;
+        let is_stalled = process.stopping.is_empty()
+            && process.ready_current() as usize == process.current.len()
+            && successors.iter().all(|successor| !successor.predecessors.is_empty());
+        if !is_stalled || !process.is_bound() {
+            return;
+        }
+
+        let vacant = successors.iter().filter(|it| process.old.iter().all(|(old, _)| old.slot != it.slot));
+        let mut users = vacant.flat_map(|successor| process.volume_users(ctx, successor.slot));
+        let is_own = |user: &Instance| process.old.iter().any(|(old, _)| old.id == user.id);
+        let next = users.find(|user| is_own(user) && !self.kept.contains(&user.id));
+        self.released.extend(next.map(|instance| instance.id));
     }
 
     /// Releases the instances of other processes that mount the volumes of one process's successors, within
