@@ -411,15 +411,18 @@ fn unready_apps(attempt: &Attempt, names: &[AppName]) -> Vec<AppKey> {
 pub fn is_ready(state: &ClusterState, key: &AppKey) -> bool {
     let Some(app) = state.app(key).filter(|app| !app.removing) else { return true };
     let Some(release) = app.target.and_then(|number| state.release(key, number)) else { return true };
-    let wanted: u32 = release.spec.processes.iter().map(|(name, spec)| app.count(name, spec)).sum();
-    let instances = state
+    // A slot has two instances while it moves, and the second must not stand in for another slot.
+    let ready_slots: std::collections::BTreeSet<_> = state
         .instances_of(key)
-        .filter(|it| it.release == release.number && it.desired == nodectl_model::instance::Desired::Run);
+        .filter(|it| it.release == release.number && it.desired == nodectl_model::instance::Desired::Run)
+        .filter(|it| it.is_ready() || (it.observed.has_exited() && it.observed.failures == 0))
+        .map(|it| (&it.process, it.slot))
+        .collect();
     !app.stopped
-        && instances
-            .filter(|it| it.is_ready() || (it.observed.has_exited() && it.observed.failures == 0))
-            .count()
-            >= wanted as usize
+        && release.spec.processes.iter().all(|(name, spec)| {
+            ready_slots.iter().filter(|(process, _)| *process == name).count()
+                >= app.count(name, spec) as usize
+        })
 }
 
 #[cfg(test)]
