@@ -52,6 +52,8 @@ fn roll_out(attempt: &mut Attempt, key: &AppKey, urgency: Urgency) -> Result<boo
                 Ok(false)
             }
             DeploymentStatus::Done => Ok(true),
+            // As for an app that was stopped before its rollout.
+            DeploymentStatus::Cancelled if app.stopped => Ok(true),
             _ => Err(Error::Conflict(format!(
                 "the rollout of {key} v{} failed: {}",
                 last.release, last.message
