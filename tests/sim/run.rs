@@ -7,6 +7,9 @@ use crate::scenarios::lost_servers;
 use crate::world::World;
 use crate::{outage, setup};
 
+/// Longer than the nine minutes that a project's backup waits for an app whose volume was lost.
+const OPERATIONS_LIMIT_MS: u64 = 660_000;
+
 pub struct Report {
     pub coverage: Coverage,
     pub events: u64,
@@ -28,11 +31,11 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     world.trace.all = traced && std::env::var("NODECTL_SIM_SEED").is_ok();
 
     let mut invariants = invariants::all();
+    let limit = if world.has_operations() { OPERATIONS_LIMIT_MS } else { LIMIT_MS };
     loop {
         step(&mut world, &mut invariants)?;
 
-        let deadline =
-            world.converged_at.map_or(world.faults.end_at + LIMIT_MS, |at| at + STAYS_MS + AGAIN_MS);
+        let deadline = world.converged_at.map_or(world.faults.end_at + limit, |at| at + STAYS_MS + AGAIN_MS);
         if world.is_quiet() {
             break;
         }

@@ -60,6 +60,7 @@ pub struct Checks {
 #[derive(Clone, Debug)]
 struct Interruption {
     operation: String,
+    instance: InstanceId,
     last_instance: InstanceId,
 }
 
@@ -93,7 +94,13 @@ impl Operations {
         self.check_rows(before, after);
         self.checks.interrupted.retain(|(app, process), since| {
             let mut new = after.instances_of(app).filter(|it| it.id > since.last_instance);
+            // A suspension can end before the scheduler has stopped the instance.
+            let was_spared = after.app(app).is_some_and(|it| !it.stopped)
+                && after
+                    .instance(since.instance)
+                    .is_some_and(|it| it.desired == Desired::Run && it.is_ready());
             after.app(app).is_some_and(|it| !it.removing)
+                && !was_spared
                 && !new.any(|it| it.process == *process && it.is_ready())
         });
 
@@ -214,8 +221,11 @@ impl Operations {
                 continue;
             }
             if runs(before, &instance.app, instance.id) && !runs(after, &instance.app, instance.id) {
-                let since =
-                    Interruption { operation: id.into(), last_instance: InstanceId(after.next_instance) };
+                let since = Interruption {
+                    operation: id.into(),
+                    instance: instance.id,
+                    last_instance: InstanceId(after.next_instance),
+                };
                 self.checks.interrupted.insert((instance.app.clone(), instance.process.clone()), since);
             }
         }
