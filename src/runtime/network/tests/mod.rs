@@ -73,8 +73,13 @@ fn converse(client: &Space, server: &Space, address: IpAddr, port: u16) -> io::R
     let timeout = Duration::from_secs(2);
     let listener = server.run(move || TcpListener::bind((address, port))).expect("listens");
 
-    let near = client.run(move || TcpStream::connect_timeout(&(address, port).into(), timeout))?;
-    let (far, peer) = listener.accept()?;
+    let near = client.run(move || TcpStream::connect_timeout(&(address, port).into(), timeout));
+    let accepted = near.and_then(|near| Ok((near, listener.accept()?)));
+    // Closing would not free the port while another test's child has yet to reach `exec`.
+    TcpStream::from(std::os::fd::OwnedFd::from(listener))
+        .shutdown(std::net::Shutdown::Both)
+        .expect("stops listening");
+    let (near, (far, peer)) = accepted?;
     let mut word = [0; 4];
     for (mut from, mut to) in [(&near, &far), (&far, &near)] {
         to.set_read_timeout(Some(timeout))?;
