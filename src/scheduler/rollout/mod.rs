@@ -1,7 +1,7 @@
 //! Plans one rollout step for a process: which instances to stop and how many to start. At most
 //! `wanted + surge` run at any step, and an old one is stopped only if `wanted - unavailable` ready
-//! ones remain. `scheduler/placement/spread.rs` chooses which. `shortfall.rs` and `in_place.rs` have the two
-//! exceptions: nodes that are down, and nodes that are full.
+//! ones remain. `scheduler/placement/spread.rs` chooses which. The exceptions are nodes that are down
+//! (`shortfall.rs`) or full (`in_place.rs`), and volumes that another instance needs (`succession.rs`).
 
 pub(super) mod eviction;
 pub(super) mod goal;

@@ -13,6 +13,7 @@ use crate::placement::forecast::Forecast;
 use crate::placement::pool::Pool;
 use crate::placement::refusal::Refusal;
 use crate::placement::unplaced::Unplaced;
+use nodectl_model::app::volume::SHARED_SLOT;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
 use nodectl_model::instance::Instance;
@@ -68,6 +69,7 @@ impl Succession {
         for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
             succession.hand_over(processes, of_process);
             succession.unblock_vacant_slot(ctx, of_process);
+            succession.stop_shared_slot_last(of_process);
         }
         succession
     }
@@ -216,10 +218,23 @@ impl Succession {
         }
 
         let vacant = successors.iter().filter(|it| process.old.iter().all(|(old, _)| old.slot != it.slot));
-        let mut users = vacant.flat_map(|successor| process.volume_users(ctx, successor.slot));
+        let users = vacant.flat_map(|successor| process.volume_users(ctx, successor.slot));
         let is_own = |user: &Instance| process.old.iter().any(|(old, _)| old.id == user.id);
-        let next = users.find(|user| is_own(user) && !self.kept.contains(&user.id));
+        let next = users
+            .filter(|user| is_own(user) && !self.kept.contains(&user.id))
+            .min_by_key(|user| user.is_ready());
         self.released.extend(next.map(|instance| instance.id));
+    }
+
+    /// The slot that inherits a shared volume cannot start while another slot shares it, so it serves until then.
+    fn stop_shared_slot_last(&mut self, successors: &[Successor<'_, '_>]) {
+        for heir in successors.iter().filter(|it| it.slot == SHARED_SLOT && !it.process.recreate) {
+            let own = heir.predecessors.iter().filter(|old| old.process == *heir.process.name);
+            if own.clone().any(|old| old.slot != SHARED_SLOT) {
+                self.kept
+                    .extend(own.filter(|old| old.slot == SHARED_SLOT && old.is_ready()).map(|old| old.id));
+            }
+        }
     }
 
     /// Releases the instances of other processes that mount the volumes of one process's successors, within
