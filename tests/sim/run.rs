@@ -8,7 +8,7 @@ use crate::world::World;
 use crate::{outage, setup};
 
 /// Longer than the nine minutes that a project's backup waits for an app whose volume was lost.
-const OPERATIONS_LIMIT_MS: u64 = 660_000;
+const LIMIT_AFTER_LOSS_MS: u64 = 660_000;
 
 pub struct Report {
     pub coverage: Coverage,
@@ -31,10 +31,11 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     world.trace.all = traced && std::env::var("NODECTL_SIM_SEED").is_ok();
 
     let mut invariants = invariants::all();
-    let limit = if world.has_operations() { OPERATIONS_LIMIT_MS } else { LIMIT_MS };
     loop {
         step(&mut world, &mut invariants)?;
 
+        let has_loss = world.operations.as_ref().is_some_and(|it| it.checks.has_loss);
+        let limit = if has_loss { LIMIT_AFTER_LOSS_MS } else { LIMIT_MS };
         let deadline = world.converged_at.map_or(world.faults.end_at + limit, |at| at + STAYS_MS + AGAIN_MS);
         if world.is_quiet() {
             break;

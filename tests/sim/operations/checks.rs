@@ -54,7 +54,7 @@ pub struct Checks {
     stopped: BTreeSet<AppKey>,
     rows: Data,
     /// A machine or the cluster's state was lost, so operations may need a person.
-    has_loss: bool,
+    pub has_loss: bool,
 }
 
 #[derive(Clone, Debug)]
