@@ -10,6 +10,7 @@ use super::routing::{Index, InternalRoutes, Route, forward_auth, sign_in};
 use super::stats::ServiceCounters;
 use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
+use super::upstream::departed::Departed;
 use super::upstream::pending::{ON_DEMAND_TIMEOUT, Queue};
 use super::upstream::sticky;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ViewVersion};
@@ -59,6 +60,7 @@ pub struct Inside {
 pub struct Service {
     pub key: ProcessKey,
     pub backends: Balance,
+    pub departed: Rc<Departed>,
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
@@ -86,6 +88,7 @@ pub struct ServiceState {
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
+    pub departed: Rc<Departed>,
     newest: Rc<RefCell<Weak<Service>>>,
 }
 
@@ -291,7 +294,7 @@ impl Service {
         listed: &routes::Service,
         random: impl Fn() -> u64,
     ) -> Self {
-        let ServiceState { counters, queue, log, newest } = lasting;
+        let ServiceState { counters, queue, log, departed, newest } = lasting;
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
 
         let backends = Balance::new(backends, &listed.shares, random);
@@ -301,6 +304,7 @@ impl Service {
         Self {
             key: key.clone(),
             backends,
+            departed,
             counters,
             queue,
             log,
@@ -319,6 +323,16 @@ impl Service {
     /// Returns this service as the newest table has it.
     pub fn newest(&self) -> Option<Rc<Service>> {
         self.newest.borrow().upgrade()
+    }
+
+    /// Returns the listed and the departed backends, each with whether its release had a share of the traffic.
+    pub fn recent_backends(&self) -> impl Iterator<Item = (Rc<Backend>, bool)> {
+        let listed = self.backends.with_shares().map(|(backend, has_share)| (Rc::clone(backend), has_share));
+        listed.chain(self.departed.with_shares())
+    }
+
+    pub fn may_run_several_releases(&self) -> bool {
+        self.backends.has_several_releases || !self.departed.is_empty()
     }
 
     /// Whether a request that no backend accepts is worth queueing: an instance is expected, or one is still

@@ -1,10 +1,15 @@
 //! While two releases run, the assets of both are served.
 
+use crate::mesh::Mesh;
 use crate::support::*;
-use nodectl::model::ids::ReleaseNumber;
+use nodectl::model::ids::{InstanceId, ReleaseNumber};
+use nodectl::proxy::{EndlessStreams, GateClosed};
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
+
+const PAGE: &str = "200 OK\r\ncontent-type: text/html";
 
 /// An app that has the paths that contain `name`, and answers others with the head `otherwise`.
 async fn release(name: &'static str, otherwise: &'static str) -> SocketAddr {
@@ -24,7 +29,7 @@ async fn release(name: &'static str, otherwise: &'static str) -> SocketAddr {
 #[tokio::test]
 async fn asset_comes_from_the_release_that_has_it() {
     let old = release("/old", "404 Not Found").await;
-    let new = release("/new", "200 OK\r\ncontent-type: text/html").await;
+    let new = release("/new", PAGE).await;
     let apps: &[(&str, &[(u64, SocketAddr)])] = &[("shop", &[(100, old), (200, new)])];
     let proxy = Proxy::start().await;
     proxy.serve(table(1, apps)).await;
@@ -44,4 +49,80 @@ async fn asset_comes_from_the_release_that_has_it() {
         assert!(get(proxy.address, "shop.localhost", path).await.ends_with(expected), "{path}");
     }
     proxy.end().await;
+}
+
+/// Two nodes. Instance 100 on the second has just served a page, and a new release has started on the first.
+async fn after_last_page(is_still_listed: bool) -> Mesh {
+    let old = (100, 1, release("/old", PAGE).await);
+    let new = (200, 0, release("/new", "404 Not Found").await);
+    let mut mesh = Mesh::start(&["a", "a"]).await;
+    mesh.serve(&[("shop", &[old])]).await;
+    assert!(get(mesh.address(0), "shop.localhost", "/").await.ends_with("/old"));
+
+    let listed = if is_still_listed { vec![old, new] } else { vec![new] };
+    mesh.serve(&[("shop", &listed)]).await;
+    mesh
+}
+
+async fn serves_old(mesh: &Mesh, node: usize, path: &str) -> bool {
+    get(mesh.address(node), "shop.localhost", path).await.ends_with("/old")
+}
+
+#[tokio::test]
+async fn stopping_instance_serves_the_assets_of_its_last_page() {
+    let case = async |is_still_listed| {
+        let before_page = Instant::now();
+        let mesh = after_last_page(is_still_listed).await;
+        let closing = tokio::spawn(mesh.proxies[1].supervisor().close_gate(InstanceId(100), 0, DEADLINE));
+
+        until("an asset is missing", async || {
+            // The owner refuses this request, after which the edge skips the instance.
+            serves_old(&mesh, 0, "/old").await;
+            !serves_old(&mesh, 0, "/old.css").await || !serves_old(&mesh, 1, "/old.css").await
+        })
+        .await;
+        assert!(before_page.elapsed() >= Duration::from_secs(3), "still listed: {is_still_listed}");
+
+        assert_eq!(closing.await.unwrap().unwrap(), GateClosed { in_flight: 0 });
+        for node in [0, 1] {
+            assert!(!serves_old(&mesh, node, "/old.css").await, "a request passed a closed gate");
+        }
+        mesh.end().await;
+    };
+    tokio::join!(case(true), case(false));
+}
+
+#[tokio::test]
+async fn killed_or_urgently_stopped_instance_serves_no_assets() {
+    for (drain, streams) in [(Duration::ZERO, EndlessStreams::Await), (DEADLINE, EndlessStreams::Ignore)] {
+        let mesh = after_last_page(false).await;
+        for node in [0, 1] {
+            assert!(serves_old(&mesh, node, "/old.css").await);
+            assert!(!serves_old(&mesh, node, "/old").await);
+        }
+
+        let closed = mesh.proxies[1].supervisor().close_gate_with(InstanceId(100), 0, drain, streams).await;
+        assert_eq!(closed.unwrap(), GateClosed { in_flight: 0 });
+        for node in [0, 1] {
+            assert!(!serves_old(&mesh, node, "/old.css").await, "{streams:?}");
+        }
+        mesh.end().await;
+    }
+}
+
+#[tokio::test]
+async fn abandoned_release_serves_assets_only_if_it_had_traffic() {
+    let old = (100, release("/old", "404 Not Found").await);
+    let new = (200, release("/new", "404 Not Found").await);
+    for (share, expected) in [(0, "/old"), (1, "/new")] {
+        let proxy = Proxy::start().await;
+        let mut both = table(1, &[("shop", &[old, new])]);
+        both.services.get_mut(&key("shop")).unwrap().shares =
+            [(ReleaseNumber(1), 1), (ReleaseNumber(2), share)].into();
+        proxy.serve(both).await;
+        proxy.serve(table(2, &[("shop", &[old])])).await;
+
+        assert!(get(proxy.address, "shop.localhost", "/new.js").await.ends_with(expected), "share {share}");
+        proxy.end().await;
+    }
 }

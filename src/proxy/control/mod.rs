@@ -3,6 +3,7 @@
 pub(super) mod callers;
 pub(super) mod convert;
 pub(super) mod descriptors;
+mod gate;
 pub(super) mod handover;
 pub(super) mod link;
 pub(super) mod listen;

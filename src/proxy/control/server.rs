@@ -9,7 +9,7 @@ use crate::edge::listeners::{Listener, ListenerSet};
 use crate::hop::{Pinger, Tls};
 use crate::routing::backlog::Backlogs;
 use crate::stats::Stats;
-use crate::worker::{self, ToWorker};
+use crate::worker::{self, GateStage, ToWorker};
 use crate::{AccessPage, AccessQuery, Limits};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::routes::policy::Callers;
@@ -100,8 +100,8 @@ pub async fn run(
     }
     for gate in &first.closed_gates {
         control.broadcast(|| ToWorker::CloseGate {
-            instance: InstanceId(gate.instance),
-            attempt: gate.attempt,
+            key: (InstanceId(gate.instance), gate.attempt),
+            stage: GateStage::All,
             streams: gate.streams(),
             closed: oneshot::channel().0,
         });
@@ -392,32 +392,9 @@ impl Control {
 
     /// Closes the gate on every worker, and replies when nothing is in flight or the drain times out.
     fn close_gate(&self, gate: wire::CloseGate, out: mpsc::Sender<wire::Body>) {
-        let (instance, attempt) = (InstanceId(gate.instance), gate.attempt);
-        let mut waits = Vec::new();
-        self.broadcast(|| {
-            let (closed, wait) = oneshot::channel();
-            waits.push(wait);
-            ToWorker::CloseGate { instance, attempt, streams: gate.streams(), closed }
-        });
-
-        let workers = self.workers.clone();
+        let closed = super::gate::close(self.workers.clone(), gate);
         tokio::spawn(async move {
-            let all = async {
-                for wait in waits {
-                    let _ = wait.await;
-                }
-            };
-
-            let mut in_flight = 0;
-            if tokio::time::timeout(Duration::from_millis(gate.drain_ms), all).await.is_err() {
-                for worker in &workers {
-                    let (reply, count) = oneshot::channel();
-                    worker.send(ToWorker::InFlight { instance, attempt, reply });
-                    in_flight += count.await.unwrap_or(0);
-                }
-            }
-
-            let response = wire::GateClosed { request: gate.request, in_flight };
+            let response = closed.await;
             // The node asks again on its next connection.
             let _ = out.send(wire::Body::GateClosed(response)).await;
         });

@@ -15,11 +15,12 @@ use crate::http::pages::Problem;
 use crate::http::received::Received;
 use crate::http::signals::Signals;
 use crate::http::window::GrowingWindows;
+use crate::upstream::assets;
 use crate::upstream::balance::Balance;
 use crate::upstream::exchange::{Backends, By, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use ::bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -162,7 +163,12 @@ async fn handle(
     };
 
     // Check the gate before reading any of the body.
-    let Some(backend) = worker.here(requested.backend) else {
+    let for_assets = |method: &Method, uri: &Uri| {
+        let is_asset = requested.upgrade.is_none() && assets::is_asset(method, uri);
+        is_asset.then(|| worker.here_for_assets(requested.backend))?
+    };
+    let Some(backend) = worker.here(requested.backend).or_else(|| for_assets(&parts.method, &parts.uri))
+    else {
         return Ok(speak(&worker, Word::Gone, active));
     };
 
@@ -192,7 +198,17 @@ async fn handle(
     };
 
     let backends = Balance::of_one(backend);
-    Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None).await {
+    let mut result = exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None).await;
+    // The gate may have begun to close while the connection was made.
+    if matches!(result, Err(Failed { problem: Problem::NothingReady, sent: false, .. }))
+        && let Some(backend) = for_assets(&upstream_request.method, &upstream_request.uri)
+    {
+        let backends = Balance::of_one(backend);
+        result =
+            Box::pin(exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None)).await;
+    }
+
+    Ok(match result {
         Ok(exchanged) => answer(&worker, &sender, exchanged, raw, active),
         Err(failed) => {
             let mut response = speak(&worker, word_for(&failed, upstream_request.broken.get().last), active);

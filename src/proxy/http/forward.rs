@@ -427,7 +427,7 @@ impl Call<'_> {
                 Box::pin(pending::wait(worker, watched, service, request, self.began, failed)).await
             }
             Ok(exchanged)
-                if service.backends.has_several_releases && assets::is_missing(request, &exchanged) =>
+                if service.may_run_several_releases() && assets::is_missing(request, &exchanged) =>
             {
                 Ok(Box::pin(assets::find_in_other_release(worker, service, request, exchanged)).await)
             }

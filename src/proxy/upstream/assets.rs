@@ -1,29 +1,41 @@
 //! Finds a page's script in another release while several run, because each release has only its own files.
 
+use super::backend::Backend;
 use super::balance::Balance;
 use super::exchange::{Backends, UpstreamRequest, UpstreamResponse, exchange};
 use crate::table::Service;
 use crate::worker::Worker;
 use http::header::CONTENT_TYPE;
-use http::{Method, StatusCode};
+use http::{Method, Response, StatusCode, Uri};
+use nodectl_model::ids::ReleaseNumber;
 use nodectl_model::routes::assets::{is_code, is_hashed};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
+
+/// The time for all stopping instances together. One may have left the table because it hangs, or its node is lost.
+const STOPPING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Whether the request reads a file that a page loads.
+pub fn is_asset(method: &Method, uri: &Uri) -> bool {
+    matches!(*method, Method::GET | Method::HEAD) && (is_code(uri.path()) || is_hashed(uri.path()))
+}
+
+pub fn is_page<B>(response: &Response<B>) -> bool {
+    response.headers().get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
+}
 
 /// Whether the request is for an asset that the responding release lacks.
 pub fn is_missing(request: &UpstreamRequest, exchanged: &UpstreamResponse) -> bool {
     let response = &exchanged.response;
     // The server of a single-page app answers every unknown path with its page.
-    let is_page = response.status() == StatusCode::OK
-        && response
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
+    let is_fallback = response.status() == StatusCode::OK && is_page(response);
 
-    (response.status() == StatusCode::NOT_FOUND || is_page)
-        && matches!(request.method, Method::GET | Method::HEAD)
+    (response.status() == StatusCode::NOT_FOUND || is_fallback)
         && request.upload.is_none()
         && request.is_repeatable()
-        && (is_code(request.uri.path()) || is_hashed(request.uri.path()))
+        && is_asset(&request.method, &request.uri)
 }
 
 /// Returns the asset from another release, or else `missing`.
@@ -36,17 +48,65 @@ pub async fn find_in_other_release(
     // Counted now, so that the search adds nothing to the release's latency.
     std::mem::take(&mut missing.attempt).answered(missing.response.status(), crate::tick::now());
     let first_backend = request.last_backend.get();
+    let release = missing.lease.backend().release;
 
-    for backends in service.backends.other_releases(missing.lease.backend().release) {
-        let balance = Balance::of(backends);
-        if let Ok(found) = exchange(worker, Backends::Fixed(&balance), &service.counters, request, None).await
-            && (found.response.status().is_success() || found.response.status() == StatusCode::NOT_MODIFIED)
-            && !is_missing(request, &found)
-        {
-            return UpstreamResponse { is_from_other_release: true, ..found };
+    let mut serving: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for backend in other_releases(service, release).filter(|it| it.is_good() && !it.is_leaving()) {
+        serving.entry(Reverse(backend.release)).or_default().push(backend);
+    }
+    let mut lacking = Vec::new();
+    for backends in serving.into_values() {
+        if let Some(found) = fetch(worker, service, request, Balance::of(backends), &mut lacking).await {
+            return found;
         }
+    }
+
+    let search = tokio::time::timeout(STOPPING_TIMEOUT, async {
+        // One at a time, because more may have stopped than one exchange has attempts.
+        for stopping in other_releases(service, release).filter(|it| it.is_leaving()) {
+            let backend = stopping.for_assets();
+            if backend.is_good()
+                && !lacking.contains(&backend.release)
+                && let Some(found) =
+                    fetch(worker, service, request, Balance::of_one(backend), &mut lacking).await
+            {
+                return Some(found);
+            }
+        }
+        None
+    });
+    if let Ok(Some(found)) = search.await {
+        return found;
     }
 
     request.last_backend.set(first_backend);
     missing
+}
+
+/// The backends of each other release that may have served a page. A newer release without a share has not, and
+/// must stay private.
+fn other_releases(service: &Service, release: ReleaseNumber) -> impl Iterator<Item = Rc<Backend>> {
+    service
+        .recent_backends()
+        .filter(move |(backend, has_share)| {
+            backend.release < release || (*has_share && backend.release > release)
+        })
+        .map(|(backend, _)| backend)
+}
+
+/// Requests the asset from one release, which is added to `lacking` if it responds without the asset.
+async fn fetch(
+    worker: &Rc<Worker>,
+    service: &Service,
+    request: &UpstreamRequest,
+    backends: Balance,
+    lacking: &mut Vec<ReleaseNumber>,
+) -> Option<UpstreamResponse> {
+    let found = exchange(worker, Backends::Fixed(&backends), &service.counters, request, None).await.ok()?;
+    let status = found.response.status();
+    if (status.is_success() || status == StatusCode::NOT_MODIFIED) && !is_missing(request, &found) {
+        return Some(UpstreamResponse { is_from_other_release: true, ..found });
+    }
+    lacking.push(found.lease.backend().release);
+    None
 }

@@ -14,14 +14,14 @@ use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_model::routes;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Context;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -94,16 +94,28 @@ pub struct Backend {
     stale: Cell<bool>,
     pub health: Health,
     idles: Notify,
+    /// The end of its last HTML response.
+    last_page: Cell<Option<Instant>>,
+    for_assets: OnceCell<Rc<Backend>>,
 }
 
 impl Backend {
     /// `is_new`: the backend joins others that this worker already knows, so it gets a slow start.
     pub fn new(backend: &routes::Backend, way: Way, closed: bool, is_new: bool) -> Self {
+        let backend = Self::open((backend.instance, backend.attempt), backend.release, way, is_new);
+        if closed {
+            backend.close();
+            backend.for_assets().close();
+        }
+        backend
+    }
+
+    fn open(key: Key, release: ReleaseNumber, way: Way, is_new: bool) -> Self {
         Self {
-            key: (backend.instance, backend.attempt),
+            key,
             way,
             outside: None,
-            release: backend.release,
+            release,
             requests: Cell::new(0),
             load: Arc::default(),
             in_flight: Cell::new(0),
@@ -113,13 +125,15 @@ impl Backend {
             young: Cell::new(0),
             idle: RefCell::new(Vec::new()),
             h2c: h2c::Pool::default(),
-            closed: Cell::new(closed),
+            closed: Cell::new(false),
             gone: Cell::new(false),
             refusals: Cell::new(0),
             set_aside_until_ms: Cell::new(0),
             stale: Cell::new(false),
             health: Health::new(tick::now_ms(), is_new),
             idles: Notify::new(),
+            last_page: Cell::new(None),
+            for_assets: OnceCell::new(),
         }
     }
 
@@ -144,6 +158,25 @@ impl Backend {
     /// Whether requests may be sent there at all.
     pub fn is_open(&self) -> bool {
         !self.closed.get() && !self.stale.get()
+    }
+
+    /// Whether it has left the table, or its gate has begun to close.
+    pub fn is_leaving(&self) -> bool {
+        self.gone.get() || !self.is_open()
+    }
+
+    /// Returns a second backend for the same instance, which closes only in the gate's last stage.
+    pub fn for_assets(&self) -> Rc<Backend> {
+        Rc::clone(self.for_assets.get_or_init(|| {
+            let backend = Self::open(self.key, self.release, self.way.clone(), false);
+            // No sweep would close its idle connections.
+            backend.leave();
+            Rc::new(backend)
+        }))
+    }
+
+    pub fn last_page(&self) -> Option<Instant> {
+        self.last_page.get()
     }
 
     /// Whether the backend is open, and neither it nor its node has failed recently.
@@ -189,7 +222,7 @@ impl Backend {
     /// As [`Self::lease`], for a backend that was chosen elsewhere. The request is not part of the [`Load`].
     pub fn lease_unbalanced(self: &Rc<Self>) -> Lease {
         self.in_flight.set(self.in_flight.get() + 1);
-        Lease { backend: Rc::clone(self), counted: None, endless: None }
+        Lease { backend: Rc::clone(self), counted: None, endless: None, is_page: false }
     }
 
     /// Counts a TCP connection until the lease is dropped.
@@ -327,6 +360,8 @@ pub struct Lease {
     counted: Option<Counted>,
     /// Present for an endless response, and completes when that must end.
     endless: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// The response is HTML, so requests for its assets may follow.
+    pub is_page: bool,
 }
 
 impl Lease {
@@ -384,6 +419,9 @@ impl Drop for StreamLease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        if self.is_page {
+            self.backend.last_page.set(Some(tick::now()));
+        }
         let left = self.backend.in_flight.get() - 1;
         self.backend.in_flight.set(left);
         self.backend.endless.set(self.backend.endless.get() - u64::from(self.endless.is_some()));

@@ -227,6 +227,7 @@ pub async fn exchange(
         let failure = match send(worker, backends, &backend, &retries, request).await {
             Ok(mut exchanged) => {
                 exchanged.lease.handle_response(endless::is_endless(&request.method, &exchanged.response));
+                exchanged.lease.is_page = upstream::assets::is_page(&exchanged.response);
                 if let Some(upload) = &request.upload {
                     upload.settle();
                 }

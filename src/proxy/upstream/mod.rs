@@ -3,6 +3,7 @@
 pub(super) mod assets;
 pub(super) mod backend;
 pub(super) mod balance;
+pub(super) mod departed;
 mod endless;
 pub(super) mod exchange;
 pub mod h2c;

@@ -361,6 +361,7 @@ mod tests {
         Rc::new(Service {
             key,
             backends: Balance::new(backends, &Default::default(), || 0),
+            departed: Rc::default(),
             counters: Rc::default(),
             queue: Rc::clone(queue),
             expected,

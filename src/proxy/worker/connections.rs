@@ -114,6 +114,7 @@ impl Worker {
         }
 
         self.backends.borrow().values().for_each(|backend| backend.sweep());
+        self.services.borrow().values().for_each(|service| service.departed.expire(tick::now_ms()));
         self.hops.sweep(self.limits());
         self.poll_queues();
     }

@@ -2,6 +2,7 @@
 //! backends' load with other workers; the control thread sends it updates.
 
 mod connections;
+mod gates;
 
 use super::account::report::{self, LedgerReport};
 use super::control::{convert, wire};
@@ -17,6 +18,7 @@ use super::upstream::pending::{PendingQueue, Queue};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick};
 use connections::Connection;
 pub use connections::ConnectionRegistration;
+pub use gates::GateStage;
 use http::HeaderValue;
 use nodectl_model::ids::{InstanceId, NodeId, ProcessKey};
 use nodectl_model::routes::policy::Callers;
@@ -27,25 +29,22 @@ use std::io;
 use std::net::TcpListener;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::LocalOptions;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-/// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
-/// within an incarnation, so older instances have left every table.
-const REMEMBERED_GATES: usize = 4096;
 /// A message from the control thread.
 pub enum ToWorker {
     Table {
         table: Arc<RoutingTable>,
         done: oneshot::Sender<()>,
     },
-    /// `closed` is signalled when nothing is in flight.
+    /// See [`Worker::close_gate`].
     CloseGate {
-        instance: InstanceId,
-        attempt: u32,
+        key: Key,
+        stage: GateStage,
         streams: wire::EndlessStreams,
-        closed: oneshot::Sender<()>,
+        closed: oneshot::Sender<Option<Instant>>,
     },
     InFlight {
         instance: InstanceId,
@@ -111,7 +110,7 @@ pub struct Worker {
     pub public_streams: Rc<()>,
     /// The backends in the current table.
     backends: RefCell<HashMap<Key, Rc<Backend>>>,
-    /// Backends that left the table with requests in flight.
+    /// Backends that left the table, and have requests in flight or may serve assets.
     leaving: RefCell<Vec<Weak<Backend>>>,
     closed: RefCell<VecDeque<Key>>,
     services: RefCell<HashMap<ProcessKey, ServiceState>>,
@@ -208,13 +207,11 @@ async fn obey(
                 worker.take_table(&table);
                 let _ = done.send(());
             }
-            ToWorker::CloseGate { instance, attempt, streams, closed } => {
-                worker.close_gate((instance, attempt), streams, closed);
+            ToWorker::CloseGate { key, stage, streams, closed } => {
+                worker.close_gate(key, stage, streams, closed)
             }
             ToWorker::InFlight { instance, attempt, reply } => {
-                let in_flight =
-                    worker.all_of((instance, attempt)).iter().map(|b| b.requests_in_flight()).sum();
-                let _ = reply.send(in_flight);
+                let _ = reply.send(worker.requests_in_flight((instance, attempt)));
             }
             ToWorker::Stats { omits_services, reply } => {
                 drop(reply.send((worker.stats(omits_services), worker.ledgers())))
@@ -394,7 +391,8 @@ impl Worker {
 
     fn take_table(&self, table: &RoutingTable) {
         let held = self.table.borrow().as_ref().map(|table| table.version.incarnation);
-        if held.is_some_and(|held| held < table.version.incarnation) {
+        let is_restored = held.is_some_and(|held| held < table.version.incarnation);
+        if is_restored {
             // A restored cluster reuses instance ids.
             self.closed.borrow_mut().clear();
         }
@@ -443,6 +441,11 @@ impl Worker {
             || self.random(),
         );
 
+        if is_restored {
+            services.values().for_each(|service| service.departed.clear());
+        } else {
+            self.record_departures(&before);
+        }
         let mut leaving = self.leaving.borrow_mut();
         leaving.retain(|backend| backend.strong_count() > 0);
         for backend in before.into_values() {
@@ -462,6 +465,18 @@ impl Worker {
         self.table_changed.notify_waiters();
     }
 
+    /// Records the instances that the next table removes in their services.
+    fn record_departures(&self, removed: &HashMap<Key, Rc<Backend>>) {
+        let Some(table) = self.table().filter(|_| !removed.is_empty()) else { return };
+        for service in table.services() {
+            for (backend, has_share) in service.backends.with_shares() {
+                if backend.outside.is_none() && removed.contains_key(&backend.key) {
+                    service.departed.add(backend, has_share, tick::now_ms());
+                }
+            }
+        }
+    }
+
     /// Releases waiting requests whose service now has a ready instance.
     fn poll_queues(&self) {
         if self.waiting.get() > 0
@@ -472,41 +487,6 @@ impl Worker {
                 Queue::release_ready(service);
             }
         }
-    }
-
-    /// Returns the local backend for `key` if its gate is open.
-    pub fn here(&self, key: Key) -> Option<Rc<Backend>> {
-        let backend = self.backends.borrow().get(&key).cloned();
-        backend.filter(|backend| backend.is_here() && backend.is_open())
-    }
-
-    /// Returns the backends for `key`, including those that have left the table.
-    fn all_of(&self, key: Key) -> Vec<Rc<Backend>> {
-        let leaving = self.leaving.borrow();
-        let left = leaving.iter().filter_map(Weak::upgrade).filter(|backend| backend.key == key);
-        self.backends.borrow().get(&key).cloned().into_iter().chain(left).collect()
-    }
-
-    fn close_gate(&self, key: Key, streams: wire::EndlessStreams, closed: oneshot::Sender<()>) {
-        let mut remembered = self.closed.borrow_mut();
-        if !remembered.contains(&key) {
-            if remembered.len() == REMEMBERED_GATES {
-                remembered.pop_front();
-            }
-            remembered.push_back(key);
-        }
-
-        let backends = self.all_of(key);
-        backends.iter().for_each(|backend| backend.close());
-        if streams == wire::EndlessStreams::End {
-            backends.iter().for_each(|backend| backend.end_streams());
-        }
-        tokio::task::spawn_local(async move {
-            for backend in backends {
-                backend.idle(streams).await;
-            }
-            let _ = closed.send(());
-        });
     }
 
     fn access_log(&self, query: &AccessQuery) -> Vec<AccessEntry> {

@@ -114,18 +114,9 @@ impl Balance {
         Self::new(backends.into_iter().map(|backend| (backend, true)).collect(), &BTreeMap::new(), || 0)
     }
 
-    /// The healthy backends of each other release that may have served a page. A newer release without a share
-    /// has not, and must stay private.
-    pub fn other_releases(&self, release: ReleaseNumber) -> Vec<Vec<Rc<Backend>>> {
-        let mut releases: BTreeMap<ReleaseNumber, Vec<Rc<Backend>>> = BTreeMap::new();
-        for group in &self.groups {
-            for backend in group.iter().filter(|backend| backend.release != release && backend.is_good()) {
-                if group.share > 0 || backend.release < release {
-                    releases.entry(backend.release).or_default().push(Rc::clone(backend));
-                }
-            }
-        }
-        releases.into_values().rev().collect()
+    /// Returns each backend, and whether its release has a share of the traffic.
+    pub fn with_shares(&self) -> impl Iterator<Item = (&Rc<Backend>, bool)> {
+        self.groups.iter().flat_map(|group| group.iter().map(|backend| (backend, group.share > 0)))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Rc<Backend>> {

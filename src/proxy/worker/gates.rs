@@ -1,0 +1,88 @@
+//! One worker's gates. `control/gate.rs` closes them on all workers, stage by stage.
+
+use super::Worker;
+use crate::control::wire::EndlessStreams;
+use crate::table::Service;
+use crate::upstream::backend::{Backend, Key};
+use std::rc::{Rc, Weak};
+use std::time::Instant;
+use tokio::sync::oneshot;
+
+/// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
+/// within an incarnation, so older instances have left every table.
+const REMEMBERED_GATES: usize = 4096;
+
+/// The requests that a closing gate refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GateStage {
+    AllButAssets,
+    All,
+}
+
+impl Worker {
+    /// Returns the local backend for `key` if its gate is open.
+    pub fn here(&self, key: Key) -> Option<Rc<Backend>> {
+        let backend = self.backends.borrow().get(&key).cloned();
+        backend.filter(|backend| backend.is_here() && backend.is_open())
+    }
+
+    /// Returns a local backend for `key` if its gate still admits requests for assets.
+    pub fn here_for_assets(&self, key: Key) -> Option<Rc<Backend>> {
+        let backend = self.all_of(key).into_iter().find(|backend| backend.is_here())?;
+        Some(backend.for_assets()).filter(|backend| backend.is_open())
+    }
+
+    pub(super) fn requests_in_flight(&self, key: Key) -> u64 {
+        let count = |it: &Rc<Backend>| it.requests_in_flight() + it.for_assets().requests_in_flight();
+        self.all_of(key).iter().map(count).sum()
+    }
+
+    /// Replies once the stage's requests have ended. If another release replaces the instance, the reply has the
+    /// end of its last page.
+    pub(super) fn close_gate(
+        &self,
+        key: Key,
+        stage: GateStage,
+        streams: EndlessStreams,
+        closed: oneshot::Sender<Option<Instant>>,
+    ) {
+        let mut remembered = self.closed.borrow_mut();
+        if !remembered.contains(&key) {
+            if remembered.len() == REMEMBERED_GATES {
+                remembered.pop_front();
+            }
+            remembered.push_back(key);
+        }
+
+        let mut backends = self.all_of(key);
+        if stage == GateStage::All {
+            backends.extend(self.all_of(key).iter().map(|backend| backend.for_assets()));
+        }
+        backends.iter().for_each(|backend| backend.close());
+        if streams == EndlessStreams::End {
+            backends.iter().for_each(|backend| backend.end_streams());
+        }
+
+        let is_replaced = self.table().is_some_and(|table| table.services().any(|it| replaces(it, key)));
+        tokio::task::spawn_local(async move {
+            for backend in &backends {
+                backend.idle(streams).await;
+            }
+            let last_page = backends.iter().filter_map(|backend| backend.last_page()).max();
+            let _ = closed.send(last_page.filter(|_| is_replaced));
+        });
+    }
+
+    /// Returns the backends for `key`, including those that have left the table.
+    fn all_of(&self, key: Key) -> Vec<Rc<Backend>> {
+        let leaving = self.leaving.borrow();
+        let left = leaving.iter().filter_map(Weak::upgrade).filter(|backend| backend.key == key);
+        self.backends.borrow().get(&key).cloned().into_iter().chain(left).collect()
+    }
+}
+
+/// Whether the instance belongs to `service`, and that lists another release.
+fn replaces(service: &Service, key: Key) -> bool {
+    let own = service.recent_backends().find(|(backend, _)| backend.key == key);
+    own.is_some_and(|(own, _)| service.backends.iter().any(|backend| backend.release != own.release))
+}
