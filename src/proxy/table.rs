@@ -298,6 +298,7 @@ impl Service {
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
 
         let backends = Balance::new(backends, &listed.shares, random);
+        backends.with_share().for_each(|backend| backend.had_share.set(true));
         let cookie = (listed.sticky && backends.is_split()).then(|| sticky::name(key).into());
         let (expected, leaving) = (listed.expected, listed.leaving);
 
@@ -325,10 +326,9 @@ impl Service {
         self.newest.borrow().upgrade()
     }
 
-    /// Returns the listed and the departed backends, each with whether its release had a share of the traffic.
-    pub fn recent_backends(&self) -> impl Iterator<Item = (Rc<Backend>, bool)> {
-        let listed = self.backends.with_shares().map(|(backend, has_share)| (Rc::clone(backend), has_share));
-        listed.chain(self.departed.with_shares())
+    /// Returns the listed and the departed backends.
+    pub fn recent_backends(&self) -> impl Iterator<Item = Rc<Backend>> {
+        self.backends.iter().cloned().chain(self.departed.backends())
     }
 
     pub fn may_run_several_releases(&self) -> bool {

@@ -32,12 +32,6 @@ async fn asset_comes_from_the_release_that_has_it() {
     let new = release("/new", PAGE).await;
     let apps: &[(&str, &[(u64, SocketAddr)])] = &[("shop", &[(100, old), (200, new)])];
     let proxy = Proxy::start().await;
-    proxy.serve(table(1, apps)).await;
-
-    for name in ["/old", "/new"].repeat(20) {
-        let response = get(proxy.address, "shop.localhost", &format!("/assets{name}-B3xk9_Qa.js")).await;
-        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with(name), "{response}");
-    }
 
     // An unpromoted release stays private, and pages never come from a replaced release.
     for (index, serving, path, expected) in
@@ -47,6 +41,12 @@ async fn asset_comes_from_the_release_that_has_it() {
         table.services.get_mut(&key("shop")).unwrap().shares = [(ReleaseNumber(serving), 1)].into();
         proxy.serve(table).await;
         assert!(get(proxy.address, "shop.localhost", path).await.ends_with(expected), "{path}");
+    }
+
+    proxy.serve(table(5, apps)).await;
+    for name in ["/old", "/new"].repeat(20) {
+        let response = get(proxy.address, "shop.localhost", &format!("/assets{name}-B3xk9_Qa.js")).await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with(name), "{response}");
     }
     proxy.end().await;
 }
@@ -116,13 +116,56 @@ async fn abandoned_release_serves_assets_only_if_it_had_traffic() {
     let new = (200, release("/new", "404 Not Found").await);
     for (share, expected) in [(0, "/old"), (1, "/new")] {
         let proxy = Proxy::start().await;
-        let mut both = table(1, &[("shop", &[old, new])]);
-        both.services.get_mut(&key("shop")).unwrap().shares =
-            [(ReleaseNumber(1), 1), (ReleaseNumber(2), share)].into();
-        proxy.serve(both).await;
-        proxy.serve(table(2, &[("shop", &[old])])).await;
+        for (index, share) in [(1, share), (2, 0)] {
+            let mut both = table(index, &[("shop", &[old, new])]);
+            both.services.get_mut(&key("shop")).unwrap().shares =
+                [(ReleaseNumber(1), 1), (ReleaseNumber(2), share)].into();
+            proxy.serve(both).await;
+            assert!(
+                get(proxy.address, "shop.localhost", "/new.js").await.ends_with(expected),
+                "table {index}"
+            );
+        }
+        proxy.serve(table(3, &[("shop", &[old])])).await;
 
         assert!(get(proxy.address, "shop.localhost", "/new.js").await.ends_with(expected), "share {share}");
         proxy.end().await;
     }
+}
+
+#[tokio::test]
+async fn only_the_last_instance_of_a_release_waits_for_assets() {
+    let old = release("/old", PAGE).await;
+    let new = release("/new", PAGE).await;
+    let proxy = Proxy::start().await;
+    proxy.serve(table(1, &[("blog", &[(100, old)]), ("shop", &[(101, old)])])).await;
+    for host in ["blog.localhost", "shop.localhost"] {
+        assert!(get(proxy.address, host, "/").await.ends_with("/old"));
+    }
+    proxy.serve(table(2, &[("blog", &[(200, new)]), ("shop", &[(102, old), (201, new)])])).await;
+
+    let last = tokio::spawn(proxy.supervisor().close_gate(InstanceId(100), 0, DEADLINE));
+    proxy.supervisor().close_gate(InstanceId(101), 0, DEADLINE).await.unwrap();
+    // The blog's page is the older one, so its grace period would have ended first.
+    assert!(get(proxy.address, "blog.localhost", "/old.css").await.ends_with("/old"));
+    last.await.unwrap().unwrap();
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn hung_instance_is_not_asked_for_assets_again() {
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let new = release("/new", "404 Not Found").await;
+    let proxy = Proxy::start().await;
+    proxy.serve(table(1, &[("shop", &[(100, hung.local_addr().unwrap())])])).await;
+    proxy.serve(table(2, &[("shop", &[(200, new)])])).await;
+
+    let mut client = client(proxy.address).await;
+    for _ in 0..2 {
+        let response = fetch(&mut client, request("GET", "shop.localhost", "/none.css", empty())).await;
+        assert_eq!(response.unwrap().0, 404);
+    }
+    hung.set_nonblocking(true).unwrap();
+    assert_eq!(hung.incoming().take_while(Result::is_ok).count(), 1);
+    proxy.end().await;
 }

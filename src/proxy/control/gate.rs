@@ -7,12 +7,9 @@ use super::wire::{self, EndlessStreams};
 use crate::worker::{GateStage, Handle, ToWorker};
 use futures_util::future::join_all;
 use nodectl_model::ids::InstanceId;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{sleep_until, timeout};
-
-/// Several round trips of a slow mobile connection. Each step of a deploy under traffic may take this much longer.
-const ASSET_GRACE: Duration = Duration::from_secs(3);
+use tokio::time::timeout;
 
 /// Refuses new requests at once. The future ends when nothing is in flight, or the drain times out.
 pub fn close(workers: Vec<Handle>, gate: wire::CloseGate) -> impl Future<Output = wire::GateClosed> {
@@ -22,9 +19,7 @@ pub fn close(workers: Vec<Handle>, gate: wire::CloseGate) -> impl Future<Output 
 
     async move {
         let drained = timeout(Duration::from_millis(gate.drain_ms), async {
-            if let Some(last_page) = first_stage.await.filter(|_| !is_urgent) {
-                sleep_until((last_page + ASSET_GRACE).into()).await;
-            }
+            first_stage.await;
             close_stage(&workers, &gate, GateStage::All).await;
         });
 
@@ -42,12 +37,12 @@ pub fn close(workers: Vec<Handle>, gate: wire::CloseGate) -> impl Future<Output 
     }
 }
 
-/// Tells the workers at once. The future waits for their requests, and returns the end of the last page.
+/// Tells the workers at once. The future waits for the end of the stage.
 fn close_stage(
     workers: &[Handle],
     gate: &wire::CloseGate,
     stage: GateStage,
-) -> impl Future<Output = Option<Instant>> + use<> {
+) -> impl Future<Output = ()> + use<> {
     let key = (InstanceId(gate.instance), gate.attempt);
     let mut replies = Vec::new();
     for worker in workers {
@@ -55,5 +50,7 @@ fn close_stage(
         worker.send(ToWorker::CloseGate { key, stage, streams: gate.streams(), closed });
         replies.push(reply);
     }
-    async { join_all(replies).await.into_iter().flatten().flatten().max() }
+    async {
+        join_all(replies).await;
+    }
 }

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// The time for all stopping instances together. One may have left the table because it hangs, or its node is lost.
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,37 +62,33 @@ pub async fn find_in_other_release(
         }
     }
 
-    let search = tokio::time::timeout(STOPPING_TIMEOUT, async {
-        // One at a time, because more may have stopped than one exchange has attempts.
-        for stopping in other_releases(service, release).filter(|it| it.is_leaving()) {
-            let backend = stopping.for_assets();
-            if backend.is_good()
-                && !lacking.contains(&backend.release)
-                && let Some(found) =
-                    fetch(worker, service, request, Balance::of_one(backend), &mut lacking).await
-            {
-                return Some(found);
+    // One at a time, because more may have stopped than one exchange has attempts.
+    let deadline = Instant::now() + STOPPING_TIMEOUT;
+    for backend in other_releases(service, release).filter(|it| it.is_leaving()).map(|it| it.for_assets()) {
+        if !backend.is_good() || lacking.contains(&backend.release) {
+            continue;
+        }
+        let backends = Balance::of_one(Rc::clone(&backend));
+        match timeout_at(deadline, fetch(worker, service, request, backends, &mut lacking)).await {
+            Ok(Some(found)) => return found,
+            Ok(None) => {}
+            Err(_) => {
+                backend.close();
+                break;
             }
         }
-        None
-    });
-    if let Ok(Some(found)) = search.await {
-        return found;
     }
 
     request.last_backend.set(first_backend);
     missing
 }
 
-/// The backends of each other release that may have served a page. A newer release without a share has not, and
-/// must stay private.
+/// The backends of each other release that may have served a page. A newer release that never had a share has
+/// not, and must stay private.
 fn other_releases(service: &Service, release: ReleaseNumber) -> impl Iterator<Item = Rc<Backend>> {
     service
         .recent_backends()
-        .filter(move |(backend, has_share)| {
-            backend.release < release || (*has_share && backend.release > release)
-        })
-        .map(|(backend, _)| backend)
+        .filter(move |it| it.release < release || (it.release > release && it.had_share.get()))
 }
 
 /// Requests the asset from one release, which is added to `lacking` if it responds without the asset.

@@ -72,6 +72,8 @@ pub struct Backend {
     /// Set for a server of an outside service.
     pub outside: Option<Box<outside::Server>>,
     pub release: ReleaseNumber,
+    /// Its release has had a share of the traffic in this table or an earlier one.
+    pub had_share: Cell<bool>,
     pub requests: Cell<u64>,
     pub load: Arc<Load>,
     in_flight: Cell<u64>,
@@ -116,6 +118,7 @@ impl Backend {
             way,
             outside: None,
             release,
+            had_share: Cell::new(false),
             requests: Cell::new(0),
             load: Arc::default(),
             in_flight: Cell::new(0),

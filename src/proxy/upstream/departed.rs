@@ -14,7 +14,6 @@ pub struct Departed(RefCell<Vec<Departure>>);
 #[derive(Debug)]
 struct Departure {
     backend: Rc<Backend>,
-    had_share: bool,
     at_ms: u64,
 }
 
@@ -23,13 +22,13 @@ impl Departed {
         self.0.borrow().is_empty()
     }
 
-    pub fn add(&self, backend: &Rc<Backend>, had_share: bool, now_ms: u64) {
-        self.0.borrow_mut().push(Departure { backend: Rc::clone(backend), had_share, at_ms: now_ms });
+    pub fn add(&self, backend: &Rc<Backend>, now_ms: u64) {
+        self.0.borrow_mut().push(Departure { backend: Rc::clone(backend), at_ms: now_ms });
     }
 
-    /// Returns each backend, latest departure first, and whether its release had a share of the traffic.
-    pub fn with_shares(&self) -> Vec<(Rc<Backend>, bool)> {
-        self.0.borrow().iter().rev().map(|it| (Rc::clone(&it.backend), it.had_share)).collect()
+    /// Returns the backends, latest departure first.
+    pub fn backends(&self) -> Vec<Rc<Backend>> {
+        self.0.borrow().iter().rev().map(|it| Rc::clone(&it.backend)).collect()
     }
 
     pub fn expire(&self, now_ms: u64) {

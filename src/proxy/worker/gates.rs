@@ -5,12 +5,15 @@ use crate::control::wire::EndlessStreams;
 use crate::table::Service;
 use crate::upstream::backend::{Backend, Key};
 use std::rc::{Rc, Weak};
-use std::time::Instant;
+use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
 /// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
 /// within an incarnation, so older instances have left every table.
 const REMEMBERED_GATES: usize = 4096;
+/// The time for a browser to request a page's assets: several round trips of a slow mobile connection.
+const ASSET_GRACE: Duration = Duration::from_secs(3);
 
 /// The requests that a closing gate refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,14 +40,13 @@ impl Worker {
         self.all_of(key).iter().map(count).sum()
     }
 
-    /// Replies once the stage's requests have ended. If another release replaces the instance, the reply has the
-    /// end of its last page.
+    /// Replies once the stage's requests have ended, and its grace period.
     pub(super) fn close_gate(
-        &self,
+        self: &Rc<Self>,
         key: Key,
         stage: GateStage,
         streams: EndlessStreams,
-        closed: oneshot::Sender<Option<Instant>>,
+        closed: oneshot::Sender<()>,
     ) {
         let mut remembered = self.closed.borrow_mut();
         if !remembered.contains(&key) {
@@ -63,14 +65,24 @@ impl Worker {
             backends.iter().for_each(|backend| backend.end_streams());
         }
 
-        let is_replaced = self.table().is_some_and(|table| table.services().any(|it| replaces(it, key)));
+        let worker = Rc::clone(self);
         tokio::task::spawn_local(async move {
             for backend in &backends {
                 backend.idle(streams).await;
             }
-            let last_page = backends.iter().filter_map(|backend| backend.last_page()).max();
-            let _ = closed.send(last_page.filter(|_| is_replaced));
+            if stage == GateStage::AllButAssets
+                && let Some(last_page) = backends.iter().filter_map(|backend| backend.last_page()).max()
+            {
+                let _ = timeout_at((last_page + ASSET_GRACE).into(), worker.until_not_needed(key)).await;
+            }
+            let _ = closed.send(());
         });
+    }
+
+    async fn until_not_needed(&self, key: Key) {
+        while self.table().is_some_and(|table| table.services().any(|it| needs_for_assets(it, key))) {
+            self.table_changed.notified().await;
+        }
     }
 
     /// Returns the backends for `key`, including those that have left the table.
@@ -81,8 +93,15 @@ impl Worker {
     }
 }
 
-/// Whether the instance belongs to `service`, and that lists another release.
-fn replaces(service: &Service, key: Key) -> bool {
-    let own = service.recent_backends().find(|(backend, _)| backend.key == key);
-    own.is_some_and(|(own, _)| service.backends.iter().any(|backend| backend.release != own.release))
+/// Whether the instance may be the last of a release that another one replaces. If every instance waited, a fast
+/// rollout would run far more containers than `max_surge`.
+fn needs_for_assets(service: &Service, key: Key) -> bool {
+    let Some(own) = service.recent_backends().find(|backend| backend.key == key) else { return false };
+    let is_replaced = service.backends.iter().any(|backend| backend.release != own.release);
+    let has_sibling =
+        service.backends.iter().any(|backend| backend.release == own.release && backend.is_good());
+    // A table that still lists the instance may also list siblings that stop with it.
+    let is_table_late = service.backends.iter().any(|backend| backend.key == key);
+
+    is_replaced && (is_table_late || !has_sibling)
 }

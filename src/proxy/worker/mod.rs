@@ -29,7 +29,7 @@ use std::io;
 use std::net::TcpListener;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::LocalOptions;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -44,7 +44,7 @@ pub enum ToWorker {
         key: Key,
         stage: GateStage,
         streams: wire::EndlessStreams,
-        closed: oneshot::Sender<Option<Instant>>,
+        closed: oneshot::Sender<()>,
     },
     InFlight {
         instance: InstanceId,
@@ -469,9 +469,9 @@ impl Worker {
     fn record_departures(&self, removed: &HashMap<Key, Rc<Backend>>) {
         let Some(table) = self.table().filter(|_| !removed.is_empty()) else { return };
         for service in table.services() {
-            for (backend, has_share) in service.backends.with_shares() {
+            for backend in service.backends.iter() {
                 if backend.outside.is_none() && removed.contains_key(&backend.key) {
-                    service.departed.add(backend, has_share, tick::now_ms());
+                    service.departed.add(backend, tick::now_ms());
                 }
             }
         }

@@ -114,9 +114,9 @@ impl Balance {
         Self::new(backends.into_iter().map(|backend| (backend, true)).collect(), &BTreeMap::new(), || 0)
     }
 
-    /// Returns each backend, and whether its release has a share of the traffic.
-    pub fn with_shares(&self) -> impl Iterator<Item = (&Rc<Backend>, bool)> {
-        self.groups.iter().flat_map(|group| group.iter().map(|backend| (backend, group.share > 0)))
+    /// The backends whose release has a share of the traffic.
+    pub fn with_share(&self) -> impl Iterator<Item = &Rc<Backend>> {
+        self.groups[..self.shared].iter().flat_map(Group::iter)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Rc<Backend>> {
