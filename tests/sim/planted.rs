@@ -68,15 +68,18 @@ fn planted_volume_bugs_are_noticed() {
 #[test]
 #[ignore = "long: just test-full"]
 fn planted_operation_bugs_are_noticed() {
-    for (bug, invariant) in [
-        (OperationBug::ReplacesHotfix, "lasts"),
-        (OperationBug::AcceptsImport, "lasts"),
-        (OperationBug::SuspendsLikeStop, "resumes"),
+    for seed in operations::IMPORT_SEEDS {
+        run(seed, false).unwrap_or_else(|failure| panic!("{}", crate::tell(seed, &failure)));
+    }
+
+    for (bug, invariant, seeds) in [
+        (OperationBug::AcceptsImport, "lasts", operations::IMPORT_SEEDS),
+        (OperationBug::ReplacesHotfix, "lasts", operations::SEEDS),
+        (OperationBug::SuspendsLikeStop, "resumes", operations::SEEDS),
     ] {
         let _planted = Planted;
         plant_operation_bug(Some(bug));
-        let mut failures =
-            operations::SEEDS.take(49).filter_map(|seed| Some((seed, run(seed, false).err()?)));
+        let mut failures = seeds.take(49).filter_map(|seed| Some((seed, run(seed, false).err()?)));
         let noticed = failures.find(|(_, failure)| failure.invariant == invariant);
         let (seed, failure) = noticed.unwrap_or_else(|| panic!("{bug:?} was not noticed by {invariant}"));
         println!("{bug:?}: {}", crate::tell(seed, &failure));

@@ -20,6 +20,9 @@ use nodectl_operations::Leader;
 use std::ops::Range;
 
 pub const SEEDS: Range<u64> = 2_600_000..2_700_000;
+/// Runs whose user only upgrades the database and imports into it. Among other commands, an import rarely falls
+/// between an upgrade's copy and its switch.
+pub const IMPORT_SEEDS: Range<u64> = 2_699_000..2_699_008;
 const DEFAULT_SEEDS: u64 = 48;
 /// After the faults, the user cancels the operations that still wait for capacity.
 const PATIENCE_MS: u64 = 90_000;
@@ -79,6 +82,10 @@ impl World {
             if self.now > self.faults.end_at + PATIENCE_MS {
                 operations.send(self, Command::Cancel, &app_key(WIKI), node);
             }
+        } else if IMPORT_SEEDS.contains(&self.seed) {
+            let is_accepted = operations.send(self, Command::Import, &app_key(DATABASE), node);
+            let result = operations.start(self, Kind::Upgrade);
+            self.note(|| format!("import: accepted={is_accepted}; upgrade: {result:?}"));
         } else if self.rng.chance(80) {
             operations.disks.full = self.rng.chance(400).then_some(node).into_iter().collect();
         } else if self.rng.chance(400) {
