@@ -78,14 +78,15 @@ async fn stopping_instance_serves_the_assets_of_its_last_page() {
         until("an asset is missing", async || {
             // The owner refuses this request, after which the edge skips the instance.
             serves_old(&mesh, 0, "/old").await;
-            !serves_old(&mesh, 0, "/old.css").await || !serves_old(&mesh, 1, "/old.css").await
+            !serves_old(&mesh, 0, "/old-3fa9c1d2.css").await
+                || !serves_old(&mesh, 1, "/old-3fa9c1d2.css").await
         })
         .await;
         assert!(before_page.elapsed() >= Duration::from_secs(3), "still listed: {is_still_listed}");
 
         assert_eq!(closing.await.unwrap().unwrap(), GateClosed { in_flight: 0 });
         for node in [0, 1] {
-            assert!(!serves_old(&mesh, node, "/old.css").await, "a request passed a closed gate");
+            assert!(!serves_old(&mesh, node, "/old-3fa9c1d2.css").await, "a request passed a closed gate");
         }
         mesh.end().await;
     };
@@ -97,14 +98,14 @@ async fn killed_or_urgently_stopped_instance_serves_no_assets() {
     for (drain, streams) in [(Duration::ZERO, EndlessStreams::Await), (DEADLINE, EndlessStreams::Ignore)] {
         let mesh = after_last_page(false).await;
         for node in [0, 1] {
-            assert!(serves_old(&mesh, node, "/old.css").await);
-            assert!(!serves_old(&mesh, node, "/old").await);
+            assert!(serves_old(&mesh, node, "/old-3fa9c1d2.css").await);
+            assert!(!serves_old(&mesh, node, "/old.css").await);
         }
 
         let closed = mesh.proxies[1].supervisor().close_gate_with(InstanceId(100), 0, drain, streams).await;
         assert_eq!(closed.unwrap(), GateClosed { in_flight: 0 });
         for node in [0, 1] {
-            assert!(!serves_old(&mesh, node, "/old.css").await, "{streams:?}");
+            assert!(!serves_old(&mesh, node, "/old-3fa9c1d2.css").await, "{streams:?}");
         }
         mesh.end().await;
     }
@@ -122,13 +123,16 @@ async fn abandoned_release_serves_assets_only_if_it_had_traffic() {
                 [(ReleaseNumber(1), 1), (ReleaseNumber(2), share)].into();
             proxy.serve(both).await;
             assert!(
-                get(proxy.address, "shop.localhost", "/new.js").await.ends_with(expected),
+                get(proxy.address, "shop.localhost", "/new-3fa9c1d2.js").await.ends_with(expected),
                 "table {index}"
             );
         }
         proxy.serve(table(3, &[("shop", &[old])])).await;
 
-        assert!(get(proxy.address, "shop.localhost", "/new.js").await.ends_with(expected), "share {share}");
+        assert!(
+            get(proxy.address, "shop.localhost", "/new-3fa9c1d2.js").await.ends_with(expected),
+            "share {share}"
+        );
         proxy.end().await;
     }
 }
@@ -147,7 +151,7 @@ async fn only_the_last_instance_of_a_release_waits_for_assets() {
     let last = tokio::spawn(proxy.supervisor().close_gate(InstanceId(100), 0, DEADLINE));
     proxy.supervisor().close_gate(InstanceId(101), 0, DEADLINE).await.unwrap();
     // The blog's page is the older one, so its grace period would have ended first.
-    assert!(get(proxy.address, "blog.localhost", "/old.css").await.ends_with("/old"));
+    assert!(get(proxy.address, "blog.localhost", "/old-3fa9c1d2.css").await.ends_with("/old"));
     last.await.unwrap().unwrap();
     proxy.end().await;
 }
@@ -162,7 +166,8 @@ async fn hung_instance_is_not_asked_for_assets_again() {
 
     let mut client = client(proxy.address).await;
     for _ in 0..2 {
-        let response = fetch(&mut client, request("GET", "shop.localhost", "/none.css", empty())).await;
+        let response =
+            fetch(&mut client, request("GET", "shop.localhost", "/none-3fa9c1d2.css", empty())).await;
         assert_eq!(response.unwrap().0, 404);
     }
     hung.set_nonblocking(true).unwrap();

@@ -164,7 +164,7 @@ async fn handle(
 
     // Check the gate before reading any of the body.
     let for_assets = |method: &Method, uri: &Uri| {
-        let is_asset = requested.upgrade.is_none() && assets::is_asset(method, uri);
+        let is_asset = requested.upgrade.is_none() && assets::may_use_stopping_instance(method, uri);
         is_asset.then(|| worker.here_for_assets(requested.backend))?
     };
     let Some(backend) = worker.here(requested.backend).or_else(|| for_assets(&parts.method, &parts.uri))

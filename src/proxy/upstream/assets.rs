@@ -18,9 +18,9 @@ use tokio::time::{Instant, timeout_at};
 /// The time for all stopping instances together. One may have left the table because it hangs, or its node is lost.
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether the request reads a file that a page loads.
-pub fn is_asset(method: &Method, uri: &Uri) -> bool {
-    matches!(*method, Method::GET | Method::HEAD) && (is_code(uri.path()) || is_hashed(uri.path()))
+/// Whether the request reads a hashed file. Other deleted files must disappear with the deploy.
+pub fn may_use_stopping_instance(method: &Method, uri: &Uri) -> bool {
+    matches!(*method, Method::GET | Method::HEAD) && is_hashed(uri.path())
 }
 
 pub fn is_page<B>(response: &Response<B>) -> bool {
@@ -34,9 +34,10 @@ pub fn is_missing(request: &UpstreamRequest, exchanged: &UpstreamResponse) -> bo
     let is_fallback = response.status() == StatusCode::OK && is_page(response);
 
     (response.status() == StatusCode::NOT_FOUND || is_fallback)
+        && matches!(request.method, Method::GET | Method::HEAD)
         && request.upload.is_none()
         && request.is_repeatable()
-        && is_asset(&request.method, &request.uri)
+        && (is_code(request.uri.path()) || is_hashed(request.uri.path()))
 }
 
 /// Returns the asset from another release, or else `missing`.
@@ -62,6 +63,23 @@ pub async fn find_in_other_release(
         }
     }
 
+    if may_use_stopping_instance(&request.method, &request.uri)
+        && let Some(found) = find_in_stopping_instance(worker, service, request, release, lacking).await
+    {
+        return found;
+    }
+
+    request.last_backend.set(first_backend);
+    missing
+}
+
+async fn find_in_stopping_instance(
+    worker: &Rc<Worker>,
+    service: &Service,
+    request: &UpstreamRequest,
+    release: ReleaseNumber,
+    mut lacking: Vec<ReleaseNumber>,
+) -> Option<UpstreamResponse> {
     // One at a time, because more may have stopped than one exchange has attempts.
     let deadline = Instant::now() + STOPPING_TIMEOUT;
     for backend in other_releases(service, release).filter(|it| it.is_leaving()).map(|it| it.for_assets()) {
@@ -70,7 +88,7 @@ pub async fn find_in_other_release(
         }
         let backends = Balance::of_one(Rc::clone(&backend));
         match timeout_at(deadline, fetch(worker, service, request, backends, &mut lacking)).await {
-            Ok(Some(found)) => return found,
+            Ok(Some(found)) => return Some(found),
             Ok(None) => {}
             Err(_) => {
                 backend.close();
@@ -78,9 +96,7 @@ pub async fn find_in_other_release(
             }
         }
     }
-
-    request.last_backend.set(first_backend);
-    missing
+    None
 }
 
 /// The backends of each other release that may have served a page. A newer release that never had a share has
