@@ -6,7 +6,7 @@
 //!                │ committed         one sync for all who wait
 //!                ▼
 //!           machine.rs ─► ClusterState::apply ─► hub.rs ─► view, subscribe
-//!                └─► snapshot.rs (files)
+//!                └─► snapshot_store.rs ─► snapshot.rs (files)
 //! ```
 //!
 //! The meaning of a change is in `model`, authorization in `api`, and the decision to propose it in
@@ -38,6 +38,7 @@ mod silent_leader;
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
 mod snapshot;
+mod snapshot_store;
 #[cfg(test)]
 mod tests;
 mod timers;

@@ -1,76 +1,22 @@
 //! openraft's state machine: applies committed entries to the `ClusterState`, and takes and
 //! installs snapshots. It lives in memory; a restart reads the last snapshot and the log.
 
-use super::disk::{Name, Op};
-use super::envelope::{Fault, Kind, seal};
+use super::envelope::Fault;
 use super::hub::Hub;
 use super::snapshot::{self, Applied, SnapshotFile};
+use super::snapshot_store::Snapshots;
 use super::transitions::Transition;
 use super::types::{Encoded, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
-use super::writer::{Moves, Queue};
 use futures_util::{Stream, StreamExt};
 use nodectl_base::background::blocking;
 use nodectl_model::command::{Outcome, Touched};
-use nodectl_proto::v1;
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::Notify;
-
-/// The newest snapshot and the previous one. If the newest is corrupt, the log still reaches back to the
-/// previous one.
-const SNAPSHOTS_KEPT: usize = 2;
-
-/// The snapshots on this server's disk.
-pub(super) struct Snapshots {
-    dir: PathBuf,
-    queue: Queue,
-    kept: Mutex<Vec<(SnapshotMeta, SnapshotFile)>>,
-}
-
-impl Snapshots {
-    /// `kept`: newest first.
-    pub fn new(dir: PathBuf, queue: Queue, kept: Vec<(SnapshotMeta, SnapshotFile)>) -> Self {
-        Self { dir, queue, kept: Mutex::new(kept) }
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Vec<(SnapshotMeta, SnapshotFile)>> {
-        self.kept.lock().expect("no panic while the list is locked")
-    }
-
-    pub fn newest(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
-        self.kept().first().cloned()
-    }
-
-    /// The last entry that may be purged: the end of the oldest retained snapshot.
-    pub fn purge_up_to(&self) -> Option<LogId> {
-        let kept = self.kept();
-        if kept.len() < SNAPSHOTS_KEPT { None } else { kept.last().and_then(|(meta, _)| meta.last_log_id) }
-    }
-
-    /// Durably records `file` as the newest snapshot, and deletes those no longer retained.
-    async fn adopt(&self, meta: SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
-        let pointers = {
-            let mut kept = self.kept();
-            kept.retain(|(_, old)| old.path != file.path);
-            kept.insert(0, (meta, file));
-            kept.truncate(SNAPSHOTS_KEPT);
-            kept.iter().map(|(meta, file)| file.to_pointer(meta.last_log_id)).collect::<Vec<_>>()
-        };
-
-        let names: Vec<String> = pointers.iter().map(|pointer| pointer.file.clone()).collect();
-        let message = v1::SnapshotPointers { snapshots: pointers };
-        let record = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &message).into();
-        self.queue.durable(vec![Op::Put { name: Name::Snapshots, record }], Moves::Nothing).await?;
-
-        let dir = self.dir.clone();
-        blocking(move || snapshot::delete_others(&dir, &names), io::Error::other).await
-    }
-}
 
 /// Counts command bytes since the last snapshot, and requests one past the limit.
 pub(super) struct SnapshotTrigger {
@@ -221,7 +167,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             ));
         }
 
-        self.snapshots.adopt(meta.clone(), file).await?;
+        self.snapshots.install(meta.clone(), file).await?;
         self.applied = applied;
         self.growth.bytes = 0;
         self.hub.replace(self.applied.view.clone());
@@ -252,10 +198,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFile>> {
-        let (dir, applied) = (self.snapshots.dir.clone(), std::mem::take(&mut self.applied));
-        let meta = applied.meta();
-        let snapshot = blocking(move || snapshot::write(&dir, &applied), io::Error::other).await?;
-        self.snapshots.adopt(meta.clone(), snapshot.clone()).await?;
+        self.snapshots.build(std::mem::take(&mut self.applied)).await?;
+
+        // The build may have been skipped. openraft ignores a result that is no newer than its last snapshot.
+        let (meta, snapshot) = self.snapshots.newest().unwrap_or_default();
         Ok(openraft::Snapshot { meta, snapshot })
     }
 }

@@ -18,11 +18,12 @@ use super::error::Error;
 use super::handle::{Handle, Setting, StoreResources};
 use super::hub::Hub;
 use super::log::LogStore;
-use super::machine::{Machine, SnapshotTrigger, Snapshots};
+use super::machine::{Machine, SnapshotTrigger};
 use super::network::Network;
 use super::parts::{self, Opened};
 use super::recover::{Recovered, recover};
 use super::snapshot;
+use super::snapshot_store::Snapshots;
 use super::types::TypeConfig;
 use super::watermark::Watermark;
 use super::writer;
@@ -254,7 +255,7 @@ impl Store {
         }
 
         let hub = Hub::new(applied.view.clone());
-        let snapshots = Arc::new(Snapshots::new(config.dir.join("snapshots"), queue.clone(), snapshots));
+        let snapshots = Arc::new(Snapshots::new(config, queue.clone(), snapshots));
         let growth = SnapshotTrigger::new(config.snapshot_every_bytes);
         let too_much = growth.too_much.clone();
         let machine = Machine::new(applied, hub.clone(), snapshots.clone(), growth);
@@ -300,10 +301,13 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
         election,
         heartbeat_interval: config.heartbeat_interval,
     };
-    let held = StoreResources { queue, released, _lock: lock };
-    let handle = Handle::start(raft, setting, hub, snapshots, too_much, Arc::downgrade(&disk), held);
+    let held = StoreResources { snapshots, queue, released, _lock: lock };
+    let handle = Handle::start(raft, setting, hub, too_much, Arc::downgrade(&disk), held);
     drop(disk);
-    handle.caught_up(START_TIMEOUT).await.map_err(failed)?;
+    if let Err(error) = handle.caught_up(START_TIMEOUT).await {
+        handle.shutdown().await;
+        return Err(failed(error));
+    }
 
     Ok(handle)
 }

@@ -47,7 +47,7 @@ impl Applied {
 }
 
 /// A finished snapshot on this server's disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotFile {
     pub path: PathBuf,
     pub size_bytes: u64,
@@ -75,6 +75,11 @@ impl SnapshotFile {
 
 /// Writes `applied` to a new file in `dir`, durable when this returns.
 pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
+    write_at_most(dir, applied, u64::MAX)
+}
+
+/// Like [`write`], but fails with `StorageFull` before the file exceeds `limit_bytes`.
+pub(super) fn write_at_most(dir: &Path, applied: &Applied, limit_bytes: u64) -> io::Result<SnapshotFile> {
     let name = match &applied.last {
         Some(id) => format!("{:020}-{:010}.snapshot", id.index, id.leader_id.term),
         None => "empty.snapshot".to_owned(),
@@ -82,7 +87,7 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
 
     let path = dir.join(&name);
     let temporary = dir.join(format!("{name}.new"));
-    let written = write_beside(&temporary, applied).and_then(|written| {
+    let written = write_beside(&temporary, applied, limit_bytes).and_then(|written| {
         durable::rename(&temporary, &path)?;
         Ok(written)
     });
@@ -95,14 +100,15 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
     Ok(SnapshotFile { path, size_bytes, hash })
 }
 
-fn write_beside(temporary: &Path, applied: &Applied) -> io::Result<(u64, [u8; 32])> {
+fn write_beside(temporary: &Path, applied: &Applied, limit_bytes: u64) -> io::Result<(u64, [u8; 32])> {
     let mut out = Hashing {
         file: BufWriter::new(File::create(temporary)?),
         hasher: blake3::Hasher::new(),
         size_bytes: 0,
+        limit_bytes,
     };
     write_records(&mut out, applied)?;
-    let Hashing { file, hasher, size_bytes } = out;
+    let Hashing { file, hasher, size_bytes, .. } = out;
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok((size_bytes, *hasher.finalize().as_bytes()))
 }
@@ -129,14 +135,18 @@ pub(super) fn delete_unfinished(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "new") {
-            match std::fs::remove_file(path) {
-                // The writer of a store that this process has just closed may still remove its own file.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
+            delete(&path)?;
         }
     }
     Ok(())
+}
+
+/// Deletes a file if it still exists: a failed transfer deletes its own at any time.
+pub(super) fn delete(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
@@ -466,10 +476,15 @@ struct Hashing {
     file: BufWriter<File>,
     hasher: blake3::Hasher,
     size_bytes: u64,
+    limit_bytes: u64,
 }
 
 impl Write for Hashing {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.size_bytes + bytes.len() as u64 > self.limit_bytes {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
         let written = self.file.write(bytes)?;
         self.hasher.update(&bytes[..written]);
         self.size_bytes += written as u64;
@@ -540,15 +555,4 @@ pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
 
     found.sort_by(|(a, _), (b, _)| b.cmp(a));
     Ok(found.into_iter().map(|(_, pointer)| pointer).collect())
-}
-
-/// Deletes every file in `dir` that is not in `keep`: older snapshots and partial files left by a crash.
-pub(super) fn delete_others(dir: &Path, keep: &[String]) -> io::Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        if !keep.iter().any(|name| entry.file_name() == name.as_str()) {
-            std::fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }

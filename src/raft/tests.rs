@@ -4,6 +4,7 @@ mod damage;
 mod full;
 mod many;
 mod property;
+mod snapshots;
 mod suite;
 mod support;
 mod versions;

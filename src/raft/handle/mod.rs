@@ -8,10 +8,11 @@ use super::batch::Batches;
 use super::disk::Disk;
 use super::error::ProposeError;
 use super::hub::{Hub, Subscription, View};
-use super::machine::{Machine, Snapshots};
+use super::machine::Machine;
 use super::propose::{Calls, propose_error};
 use super::reads::Rounds;
 use super::silent_leader::{self, LeaderContact};
+use super::snapshot_store::Snapshots;
 use super::types::{Member, TypeConfig, vote_to_wire};
 use super::writer::Queue;
 use super::{leader_monitor, network, timers};
@@ -143,6 +144,7 @@ struct Open {
 
 /// The files and lock of a running store, in drop order.
 pub(super) struct StoreResources {
+    pub snapshots: Arc<Snapshots>,
     pub queue: Queue,
     /// Resolves when the disk's files are closed.
     pub released: oneshot::Receiver<()>,
@@ -161,7 +163,6 @@ impl Handle {
         raft: Engine,
         setting: Setting,
         hub: Hub,
-        snapshots: Arc<Snapshots>,
         too_much: Arc<Notify>,
         disk: Weak<dyn Disk>,
         held: StoreResources,
@@ -169,6 +170,7 @@ impl Handle {
         let (sender, leadership) = watch::channel(Leadership::default());
         let (leader_sender, leader) = watch::channel(None);
         let notifiers = Notifiers { leadership: sender, leader: leader_sender };
+        let snapshots = held.snapshots.clone();
         let maintenance_task = tokio::spawn(take_care(raft.clone(), snapshots, too_much, notifiers));
         let open = Mutex::new(Some(Open { held, maintenance_task }));
         let broken = Arc::new(Notify::new());
@@ -495,6 +497,7 @@ impl Handle {
         // A task that panicked was reported when it did; there is nothing left to stop.
         let _ = self.inner.raft.shutdown().await;
         self.inner.hub.close();
+        open.held.snapshots.close().await;
         if let Err(e) = open.held.queue.close().await {
             tracing::error!(error = %e, "the store was not closed cleanly");
         }

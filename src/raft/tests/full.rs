@@ -1,11 +1,13 @@
 //! The disk fills up while the store runs, and the store restarts while it is full. Startup reports the full
 //! disk until there is space, and no acknowledged write is lost.
 
-use super::super::{Config, open};
-use super::support::{app_key, deploy};
+use super::super::{Config, Handle, open};
+use super::support::{app_key, deploy, set_image, until};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nodectl_model::command::{Action, Change, ChangeKind};
 use std::path::Path;
+use std::time::Duration;
 
 const DISK: &str = "size=24m,mode=0700";
 
@@ -17,8 +19,7 @@ fn small_disk(at: &Path) -> nix::Result<()> {
     mount(Some("small"), at, Some("tmpfs"), MsFlags::empty(), Some(DISK))
 }
 
-#[test]
-fn full_disk_and_restart_lose_no_acknowledged_writes() {
+fn on_small_disk(test: impl AsyncFnOnce(&Path) + Send + 'static) {
     if !crate::skipped::has_root() {
         return;
     }
@@ -28,10 +29,37 @@ fn full_disk_and_restart_lose_no_acknowledged_writes() {
         Err(e) => panic!("a small disk could not be mounted: {e}"),
         Ok(()) => {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-            runtime.expect("a runtime").block_on(fill_and_start_again(&at));
+            runtime.expect("a runtime").block_on(test(&at));
         }
     });
     done.join().expect("it holds");
+}
+
+#[test]
+fn full_disk_and_restart_lose_no_acknowledged_writes() {
+    on_small_disk(fill_and_start_again);
+}
+
+#[test]
+fn state_too_large_for_a_snapshot_can_still_be_deleted() {
+    on_small_disk(async |at: &Path| {
+        let config = Config { segment_bytes: 1 << 20, ..Config::new(at.join("raft")) };
+        let store = open(config.clone()).await.expect("a new store");
+        for n in 0..250 {
+            store.propose("test", deploy(&format!("app-{n}"), n, 30_000)).await.expect("deployed");
+        }
+        store.shutdown().await;
+
+        // The log takes 8 MiB, so less than 4 MiB are left for a snapshot of 7.5 MB.
+        std::fs::write(at.join("filler"), vec![1; 12 << 20]).expect("space for it");
+        let store = open(Config { snapshot_every_entries: 40, ..config }).await.expect("the log has space");
+        for n in 0..250 {
+            delete_app(&store, &format!("app-{n}")).await;
+        }
+
+        compact(&store).await;
+        store.shutdown().await;
+    });
 }
 
 async fn fill_and_start_again(at: &Path) {
@@ -69,21 +97,36 @@ async fn fill_and_start_again(at: &Path) {
         }
 
         for n in 0..acknowledged {
-            let app = app_key(&format!("round-{round}-{n}"));
-            store
-                .propose(
-                    "test",
-                    nodectl_model::command::Action::RemoveApp { app: app.clone(), volumes: false },
-                )
-                .await
-                .expect("removed");
-
-            let forget = nodectl_model::command::ChangeKind::ForgetApp { app };
-            let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind: forget }];
-            let term = store.metrics().term;
-            let action = nodectl_model::command::Action::Apply { term, changes };
-            store.propose("test", action).await.expect("forgotten");
+            delete_app(&store, &format!("round-{round}-{n}")).await;
         }
+        compact(&store).await;
         store.shutdown().await;
     }
+}
+
+async fn delete_app(store: &Handle, name: &str) {
+    let remove = Action::RemoveApp { app: app_key(name), volumes: false };
+    let changes = vec![Change { expects: Vec::new(), kind: ChangeKind::ForgetApp { app: app_key(name) } }];
+    for action in [remove, Action::Apply { term: store.metrics().term, changes }] {
+        if let Err(error) = store.propose("test", action).await {
+            let cause = store.engine().with_raft_state(|_| ()).await;
+            panic!("{name} was not deleted: {error}: {cause:?}");
+        }
+    }
+}
+
+/// Replaces both retained snapshots, and checks that the log then gives its space back.
+async fn compact(store: &Handle) {
+    for _ in 0..2 {
+        store.propose("test", set_image("marker")).await.expect("written");
+        let applied = store.view().state.index;
+        let stored = async {
+            while store.metrics().snapshot_index < Some(applied) {
+                store.start_snapshot().await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), stored).await.expect("a snapshot is stored");
+    }
+    until("the log is purged", || store.metrics().log_bytes <= 2 << 20).await;
 }

@@ -91,16 +91,6 @@ impl Node {
     }
 }
 
-async fn until(description: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..1500 {
-        if holds() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("never: {description}");
-}
-
 fn set(name: &str) -> Action {
     set_image(name)
 }

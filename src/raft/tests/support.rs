@@ -5,6 +5,7 @@ use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{AppKey, AppName, Digest, ProcessName, TenantName};
 use nodectl_model::time::Timestamp;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub fn app_key(name: &str) -> AppKey {
     AppKey { tenant: TenantName::default_tenant(), app: AppName::new(name).expect("a label") }
@@ -46,4 +47,14 @@ pub fn set_image(name: &str) -> Action {
             variants: Default::default(),
         },
     }
+}
+
+pub async fn until(description: &str, mut holds: impl FnMut() -> bool) {
+    for _ in 0..1500 {
+        if holds() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("never: {description}");
 }
