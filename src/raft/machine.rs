@@ -198,10 +198,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFile>> {
-        self.snapshots.build(std::mem::take(&mut self.applied)).await?;
+        let newest = self.snapshots.build(std::mem::take(&mut self.applied)).await?;
 
         // The build may have been skipped. openraft ignores a result that is no newer than its last snapshot.
-        let (meta, snapshot) = self.snapshots.newest().unwrap_or_default();
+        let (meta, snapshot) = newest.unwrap_or_default();
         Ok(openraft::Snapshot { meta, snapshot })
     }
 }

@@ -56,6 +56,12 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
+    /// Whether the file is readable and matches its hash.
+    pub(super) fn is_intact(&self) -> bool {
+        let hash = |file| blake3::Hasher::new().update_reader(file).map(|hasher| hasher.finalize());
+        File::open(&self.path).and_then(hash).is_ok_and(|hash| hash == self.hash)
+    }
+
     pub fn to_pointer(&self, last: Option<LogId>) -> v1::SnapshotPointer {
         v1::SnapshotPointer {
             file: self.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
@@ -75,11 +81,6 @@ impl SnapshotFile {
 
 /// Writes `applied` to a new file in `dir`, durable when this returns.
 pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
-    write_at_most(dir, applied, u64::MAX)
-}
-
-/// Like [`write`], but fails with `StorageFull` before the file exceeds `limit_bytes`.
-pub(super) fn write_at_most(dir: &Path, applied: &Applied, limit_bytes: u64) -> io::Result<SnapshotFile> {
     let name = match &applied.last {
         Some(id) => format!("{:020}-{:010}.snapshot", id.index, id.leader_id.term),
         None => "empty.snapshot".to_owned(),
@@ -87,7 +88,7 @@ pub(super) fn write_at_most(dir: &Path, applied: &Applied, limit_bytes: u64) -> 
 
     let path = dir.join(&name);
     let temporary = dir.join(format!("{name}.new"));
-    let written = write_beside(&temporary, applied, limit_bytes).and_then(|written| {
+    let written = write_beside(&temporary, applied).and_then(|written| {
         durable::rename(&temporary, &path)?;
         Ok(written)
     });
@@ -100,15 +101,14 @@ pub(super) fn write_at_most(dir: &Path, applied: &Applied, limit_bytes: u64) -> 
     Ok(SnapshotFile { path, size_bytes, hash })
 }
 
-fn write_beside(temporary: &Path, applied: &Applied, limit_bytes: u64) -> io::Result<(u64, [u8; 32])> {
+fn write_beside(temporary: &Path, applied: &Applied) -> io::Result<(u64, [u8; 32])> {
     let mut out = Hashing {
         file: BufWriter::new(File::create(temporary)?),
         hasher: blake3::Hasher::new(),
         size_bytes: 0,
-        limit_bytes,
     };
     write_records(&mut out, applied)?;
-    let Hashing { file, hasher, size_bytes, .. } = out;
+    let Hashing { file, hasher, size_bytes } = out;
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok((size_bytes, *hasher.finalize().as_bytes()))
 }
@@ -147,6 +147,13 @@ pub(super) fn delete(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
+}
+
+/// The size of the file that [`write`] would produce.
+pub(super) fn size_bytes(applied: &Applied) -> io::Result<u64> {
+    let mut counter = blake3::Hasher::new();
+    write_records(&mut counter, applied)?;
+    Ok(counter.count())
 }
 
 fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
@@ -476,15 +483,10 @@ struct Hashing {
     file: BufWriter<File>,
     hasher: blake3::Hasher,
     size_bytes: u64,
-    limit_bytes: u64,
 }
 
 impl Write for Hashing {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.size_bytes + bytes.len() as u64 > self.limit_bytes {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-
         let written = self.file.write(bytes)?;
         self.hasher.update(&bytes[..written]);
         self.size_bytes += written as u64;

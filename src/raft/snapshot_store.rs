@@ -1,5 +1,8 @@
 //! The snapshots on this server's disk. openraft builds one in a task of its own, which neither an
 //! installation nor a shutdown waits for, so all three take a lock here.
+//!
+//! A snapshot that does not fit on the disk is postponed, so that the server keeps running and operators can
+//! delete things. The older snapshot and its part of the log are then deleted to make space.
 
 use super::Config;
 use super::disk::{Name, Op};
@@ -11,17 +14,24 @@ use nodectl_base::background::blocking;
 use nodectl_proto::v1;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard};
 
 /// The newest snapshot and the previous one. If the newest is corrupt, the log still reaches back to the
 /// previous one.
 const SNAPSHOTS_KEPT: usize = 2;
+/// With this much free space, a snapshot is not measured first, which costs as much CPU as writing it.
+const AMPLE_BYTES: u64 = 1 << 30;
 
 pub(super) struct Snapshots {
     dir: PathBuf,
     segment_bytes: u64,
     queue: Queue,
     kept: Mutex<Vec<(SnapshotMeta, SnapshotFile)>>,
+    /// Whether the older snapshot was ever given up for space, which lets the log start at a single one.
+    was_trimmed: AtomicBool,
+    /// Whether the last snapshot did not fit.
+    is_postponed: AtomicBool,
     /// Whether the store has shut down. Locked for the whole of each change to the files.
     is_closed: tokio::sync::Mutex<bool>,
 }
@@ -34,6 +44,8 @@ impl Snapshots {
             segment_bytes: config.segment_bytes,
             queue,
             kept: Mutex::new(kept),
+            was_trimmed: AtomicBool::new(false),
+            is_postponed: AtomicBool::new(false),
             is_closed: tokio::sync::Mutex::new(false),
         }
     }
@@ -45,28 +57,39 @@ impl Snapshots {
     /// The last entry that may be purged: the end of the oldest retained snapshot.
     pub fn purge_up_to(&self) -> Option<LogId> {
         let kept = self.kept();
-        if kept.len() < SNAPSHOTS_KEPT { None } else { kept.last().and_then(|(meta, _)| meta.last_log_id) }
+        let may_purge = kept.len() >= SNAPSHOTS_KEPT || self.was_trimmed.load(Relaxed);
+        kept.last().filter(|_| may_purge).and_then(|(meta, _)| meta.last_log_id)
     }
 
-    /// Stores a snapshot of `applied`, unless it is outdated or does not fit. Neither is an error: no entry
-    /// is purged without a snapshot, and the server must keep running so that operators can delete things.
-    pub async fn build(&self, applied: Applied) -> io::Result<()> {
+    pub fn is_postponed(&self) -> bool {
+        self.is_postponed.load(Relaxed)
+    }
+
+    /// Stores a snapshot of `applied`, unless it is outdated or does not fit. Returns the newest one.
+    pub async fn build(&self, applied: Applied) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         let is_closed = self.is_closed.lock().await;
         let meta = applied.meta();
         if *is_closed || self.newest().is_some_and(|(newest, _)| newest.last_log_id >= meta.last_log_id) {
-            return Ok(());
+            return Ok(self.newest());
         }
 
+        let was_postponed = self.is_postponed();
         let dir = self.dir.clone();
         let segment_bytes = self.segment_bytes;
-        let write = move || snapshot::write_at_most(&dir, &applied, size_limit(&dir, segment_bytes));
-        match blocking(write, io::Error::other).await {
+        match blocking(move || write_if_it_fits(&dir, &applied, segment_bytes), io::Error::other).await {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                tracing::warn!("the disk is too full for a snapshot, so the Raft log grows: free some space");
-                Ok(())
+                if !self.is_postponed.swap(true, Relaxed) {
+                    tracing::warn!(%error, "the disk is too full for a Raft snapshot: free some space");
+                }
             }
-            written => self.adopt(meta, written?).await,
+            written => self.adopt(meta, written?).await?,
         }
+
+        // The first failure makes space for the retry, and its success frees the log that grew meanwhile.
+        if self.is_postponed() != was_postponed {
+            self.trim().await?;
+        }
+        Ok(self.newest())
     }
 
     /// Stores a snapshot that the leader has sent.
@@ -98,9 +121,24 @@ impl Snapshots {
         let message = v1::SnapshotPointers { snapshots: pointers };
         let record = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &message).into();
         self.queue.durable(vec![Op::Put { name: Name::Snapshots, record }], Moves::Nothing).await?;
+        self.is_postponed.store(false, Relaxed);
 
         let dir = self.dir.clone();
         blocking(move || delete_outdated(&dir, index, &names), io::Error::other).await
+    }
+
+    /// Deletes the older snapshot, if the newest is intact. Its pointer stays, because rewriting the list
+    /// needs space, and recovery reads that file only if the newest is damaged.
+    async fn trim(&self) -> io::Result<()> {
+        let Some((_, newest)) = self.newest() else { return Ok(()) };
+        if !blocking(move || Ok(newest.is_intact()), io::Error::other).await? {
+            return Ok(());
+        }
+
+        let older = self.kept().split_off(1);
+        self.was_trimmed.store(true, Relaxed);
+        let delete = move || older.iter().try_for_each(|(_, file)| snapshot::delete(&file.path));
+        blocking(delete, io::Error::other).await
     }
 
     fn kept(&self) -> MutexGuard<'_, Vec<(SnapshotMeta, SnapshotFile)>> {
@@ -108,18 +146,30 @@ impl Snapshots {
     }
 }
 
-/// The most bytes that a snapshot may take. It leaves space for two segments, because the log is written
-/// meanwhile. Half of the free space is always allowed, because only a snapshot lets the log shrink.
-fn size_limit(dir: &Path, segment_bytes: u64) -> u64 {
-    match nix::sys::statvfs::statvfs(dir) {
-        Ok(disk) if disk.blocks() > 0 => {
-            let free_bytes = u128::from(disk.blocks_free()) * u128::from(disk.fragment_size());
-            let free_bytes = u64::try_from(free_bytes).unwrap_or(u64::MAX);
-            free_bytes.saturating_sub(2 * segment_bytes).max(free_bytes / 2)
-        }
-        // Some file systems report no size.
-        _ => u64::MAX,
+/// Fails with `StorageFull` if the disk of `dir` is known to have less than `needed_bytes` free.
+pub(super) fn require_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
+    // Some file systems report no size.
+    let Some(disk) = nix::sys::statvfs::statvfs(dir).ok().filter(|disk| disk.blocks() > 0) else {
+        return Ok(());
+    };
+
+    // Nodes run as root, which may also use the reserved blocks.
+    let free_bytes = u128::from(disk.blocks_free()) * u128::from(disk.fragment_size());
+    if free_bytes < u128::from(needed_bytes) {
+        let reason = format!("it needs {needed_bytes} bytes, and {free_bytes} are free");
+        return Err(io::Error::new(ErrorKind::StorageFull, reason));
     }
+    Ok(())
+}
+
+/// Leaves space for two segments, because the log is written meanwhile. A smaller snapshot leaves only its
+/// own size, so that the log of a small state can shrink on an almost full disk.
+fn write_if_it_fits(dir: &Path, applied: &Applied, segment_bytes: u64) -> io::Result<SnapshotFile> {
+    if require_space(dir, AMPLE_BYTES).is_err() {
+        let size_bytes = snapshot::size_bytes(applied)?;
+        require_space(dir, size_bytes + size_bytes.min(2 * segment_bytes))?;
+    }
+    snapshot::write(dir, applied)
 }
 
 /// Deletes the files up to `newest_index` that are not in `keep`. A later one is a transfer from the leader.

@@ -35,6 +35,8 @@ use tokio::sync::{Notify, oneshot, watch};
 const ELECTIONS_WAITED: u32 = 5;
 /// Minimum interval between polls of Raft's metrics.
 const FIGURES_EVERY: Duration = Duration::from_millis(1);
+/// How often a snapshot that did not fit is tried again. Each attempt encodes the whole state.
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// This server's view of leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -517,11 +519,13 @@ fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
     Leadership { term, is_leader: metrics.state == ServerState::Leader && settled }
 }
 
-/// Publishes leadership changes, triggers a snapshot when the log has grown large, and purges the entries
-/// that the older of the two snapshots covers. Ends when Raft stops.
+/// Publishes leadership changes, triggers a snapshot when the log has grown large or the last one did not
+/// fit, and purges the entries that the oldest retained snapshot covers. Ends when Raft stops.
 async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, notifiers: Notifiers) {
     let mut metrics = raft.metrics();
-    let mut newest = None;
+    let mut purge_requested = None;
+    let mut retry = tokio::time::interval(SNAPSHOT_RETRY_INTERVAL);
+    retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         // Under load the metrics change thousands of times a second, nearly always for log progress.
         let pace = tokio::time::Instant::now() + FIGURES_EVERY;
@@ -534,16 +538,19 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
         notifiers.leadership.send_if_modified(|published| std::mem::replace(published, now) != now);
         notifiers.leader.send_if_modified(|published| std::mem::replace(published, leader) != leader);
 
-        if snapshot != newest {
-            newest = snapshot;
-            if let Some(upto) = snapshots.purge_up_to().filter(|upto| Some(*upto) > purged) {
-                let _ = raft.trigger().purge_log(upto.index).await;
-            }
+        // Raft purges no further than the snapshot that it knows of.
+        let purgeable = snapshots.purge_up_to().min(snapshot);
+        if let Some(upto) = purgeable.filter(|_| purgeable > purged.max(purge_requested)) {
+            purge_requested = purgeable;
+            let _ = raft.trigger().purge_log(upto.index).await;
         }
 
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { break },
             () = too_much.notified() => drop(raft.trigger().snapshot().await),
+            _ = retry.tick() => if snapshots.is_postponed() {
+                let _ = raft.trigger().snapshot().await;
+            },
         }
         tokio::time::sleep_until(pace).await;
     }

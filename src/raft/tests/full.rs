@@ -6,6 +6,7 @@ use super::support::{app_key, deploy, set_image, until};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nodectl_model::command::{Action, Change, ChangeKind};
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ fn small_disk(at: &Path) -> nix::Result<()> {
     mount(Some("small"), at, Some("tmpfs"), MsFlags::empty(), Some(DISK))
 }
 
-fn on_small_disk(test: impl AsyncFnOnce(&Path) + Send + 'static) {
+pub(super) fn on_small_disk(test: impl AsyncFnOnce(&Path) + Send + 'static) {
     if !crate::skipped::has_root() {
         return;
     }
@@ -52,14 +53,43 @@ fn state_too_large_for_a_snapshot_can_still_be_deleted() {
 
         // The log takes 8 MiB, so less than 4 MiB are left for a snapshot of 7.5 MB.
         std::fs::write(at.join("filler"), vec![1; 12 << 20]).expect("space for it");
-        let store = open(Config { snapshot_every_entries: 40, ..config }).await.expect("the log has space");
+        let store = open(config).await.expect("the log has space");
+        store.start_snapshot().await;
         for n in 0..250 {
             delete_app(&store, &format!("app-{n}")).await;
+            assert!(n > 100 || store.metrics().snapshot_index.is_none());
         }
 
-        compact(&store).await;
+        until("the log is purged without another request", || store.metrics().log_bytes <= 2 << 20).await;
         store.shutdown().await;
     });
+}
+
+#[test]
+fn older_snapshot_and_its_log_give_way_to_a_new_one() {
+    on_small_disk(async |at: &Path| {
+        let config = Config { segment_bytes: 1 << 20, ..Config::new(at.join("raft")) };
+        let store = open(config.clone()).await.expect("a new store");
+        for n in 0..5 {
+            store.propose("test", deploy(&format!("app-{n}"), n, 900_000)).await.expect("deployed");
+        }
+        compact(&store).await;
+        leave_free(at, 3 << 20);
+
+        store_snapshot(&store).await;
+
+        store.shutdown().await;
+        let store = open(config).await.expect("reopened");
+        assert_eq!(store.view().state.apps.len(), 5);
+        store.shutdown().await;
+    });
+}
+
+pub(super) fn leave_free(at: &Path, free_bytes: u64) {
+    let mut filler = std::fs::File::create(at.join("filler")).expect("created");
+    let disk = nix::sys::statvfs::statvfs(at).expect("a disk");
+    let size_bytes = disk.blocks_free() * disk.fragment_size() - free_bytes;
+    std::io::copy(&mut std::io::repeat(1).take(size_bytes), &mut filler).expect("filled");
 }
 
 async fn fill_and_start_again(at: &Path) {
@@ -117,16 +147,20 @@ async fn delete_app(store: &Handle, name: &str) {
 
 /// Replaces both retained snapshots, and checks that the log then gives its space back.
 async fn compact(store: &Handle) {
-    for _ in 0..2 {
-        store.propose("test", set_image("marker")).await.expect("written");
-        let applied = store.view().state.index;
-        let stored = async {
-            while store.metrics().snapshot_index < Some(applied) {
-                store.start_snapshot().await;
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), stored).await.expect("a snapshot is stored");
-    }
+    store_snapshot(store).await;
+    store_snapshot(store).await;
     until("the log is purged", || store.metrics().log_bytes <= 2 << 20).await;
+}
+
+async fn store_snapshot(store: &Handle) {
+    store.propose("test", set_image("marker")).await.expect("written");
+    let applied = store.view().state.index;
+    let stored = async {
+        // openraft drops the request while an earlier build runs.
+        while store.metrics().snapshot_index < Some(applied) {
+            store.start_snapshot().await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), stored).await.expect("a snapshot is stored");
 }
