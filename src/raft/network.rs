@@ -305,7 +305,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let (moved, mut stalled) = tokio::sync::watch::channel(());
         let sending = tokio::spawn(send_chunks(file, head, chunks, moved));
         let stream = ReceiverStream::new(stream);
-        let call = client.snapshot(stream);
+        let call = async {
+            let answer = client.snapshot(stream).await;
+            // A full disk lasts longer than the usual backoff.
+            if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::ResourceExhausted) {
+                tokio::time::sleep(timeout).await;
+            }
+            answer
+        };
 
         let stall = async {
             while tokio::time::timeout(timeout, stalled.changed()).await.is_ok_and(|moved| moved.is_ok()) {}

@@ -5,6 +5,7 @@ use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;
 use super::silent_leader;
 use super::snapshot::SnapshotFile;
+use super::snapshot_store::require_space;
 use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
     vote_from_wire, vote_to_wire,
@@ -209,8 +210,12 @@ async fn receive(
     hash: [u8; 32],
     path: &Path,
 ) -> Result<(), Status> {
-    let disk =
-        |error: std::io::Error| Status::resource_exhausted(format!("could not keep the snapshot: {error}"));
+    let disk = |error: std::io::Error| {
+        tracing::warn!(%error, "could not store the leader's snapshot, so this server cannot catch up");
+        Status::resource_exhausted(format!("could not keep the snapshot: {error}"))
+    };
+    require_space(path.parent().unwrap_or(path), size_bytes).map_err(disk)?;
+
     let mut file = tokio::fs::File::create(temporary).await.map_err(disk)?;
     let (mut hasher, mut written, mut data) = (blake3::Hasher::new(), 0u64, first);
     loop {
@@ -229,6 +234,8 @@ async fn receive(
     if written != size_bytes || *hasher.finalize().as_bytes() != hash {
         return Err(malformed("the snapshot is not the one that was announced"));
     }
+    // Only `flush` reports a failure of the last write.
+    file.flush().await.map_err(disk)?;
     file.sync_all().await.map_err(disk)?;
 
     let from = temporary.to_path_buf();

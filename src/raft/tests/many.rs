@@ -1,13 +1,16 @@
 //! Three servers in one process, over TLS on loopback: replication, forwarding, the loss of a
 //! leader, a late joiner that gets a snapshot.
 
+use super::full::{leave_free, on_small_disk};
 use super::support::*;
-use crate::{Config, Handle, Member, Service, open};
+use crate::types::{Vote, vote_to_wire};
+use crate::{Config, Handle, Member, Service, network, open};
 use nodectl_base::clock;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
 use nodectl_pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -252,6 +255,33 @@ async fn late_joiner_catches_up_by_snapshot_during_writes() {
 
     two.kill().await;
     one.kill().await;
+}
+
+#[test]
+fn received_snapshot_that_does_not_fit_is_refused() {
+    on_small_disk(async |at: &Path| {
+        let authority = Authority::generate(7, clock::now()).unwrap();
+        let one = start(&authority, at, 1, "127.0.0.1:0").await;
+        let two = start(&authority, at, 2, "127.0.0.1:0").await;
+        leave_free(at, 100_000);
+
+        let data = vec![1; 200_000];
+        let head = v1::SnapshotHead {
+            to: 2,
+            vote: Some(vote_to_wire(&Vote::new_committed(1, 1))),
+            size_bytes: 200_000,
+            hash: blake3::hash(&data).as_bytes().to_vec().into(),
+            ..Default::default()
+        };
+        let chunk = v1::SnapshotChunk { head: Some(head), data: data.into() };
+        let channel = network::channel(one.store.dialer().unwrap(), &two.member()).unwrap();
+        let refused = network::client(channel).snapshot(tokio_stream::once(chunk)).await.unwrap_err();
+
+        assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused}");
+        assert_eq!(std::fs::read_dir(at.join("2/snapshots")).unwrap().count(), 0);
+        two.kill().await;
+        one.kill().await;
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
