@@ -301,8 +301,8 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
         election,
         heartbeat_interval: config.heartbeat_interval,
     };
-    let held = StoreResources { snapshots, queue, released, _lock: lock };
-    let handle = Handle::start(raft, setting, hub, too_much, Arc::downgrade(&disk), held);
+    let held = StoreResources { queue, released, _lock: lock };
+    let handle = Handle::start(raft, setting, hub, snapshots, too_much, Arc::downgrade(&disk), held);
     drop(disk);
     if let Err(error) = handle.caught_up(START_TIMEOUT).await {
         handle.shutdown().await;

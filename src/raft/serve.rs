@@ -5,7 +5,6 @@ use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;
 use super::silent_leader;
 use super::snapshot::SnapshotFile;
-use super::snapshot_store::require_space;
 use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
     vote_from_wire, vote_to_wire,
@@ -147,6 +146,7 @@ impl Raft for Service {
             None => "empty-received.snapshot".to_owned(),
         };
         let path = self.store.snapshot_dir().join(&name);
+        self.store.inner.snapshots.make_space(head.size_bytes).await.map_err(disk_failure)?;
 
         // The name is unique because two leaders may briefly send at the same time.
         let temporary =
@@ -210,13 +210,7 @@ async fn receive(
     hash: [u8; 32],
     path: &Path,
 ) -> Result<(), Status> {
-    let disk = |error: std::io::Error| {
-        tracing::warn!(%error, "could not store the leader's snapshot, so this server cannot catch up");
-        Status::resource_exhausted(format!("could not keep the snapshot: {error}"))
-    };
-    require_space(path.parent().unwrap_or(path), size_bytes).map_err(disk)?;
-
-    let mut file = tokio::fs::File::create(temporary).await.map_err(disk)?;
+    let mut file = tokio::fs::File::create(temporary).await.map_err(disk_failure)?;
     let (mut hasher, mut written, mut data) = (blake3::Hasher::new(), 0u64, first);
     loop {
         written += data.len() as u64;
@@ -224,7 +218,7 @@ async fn receive(
             return Err(malformed("the snapshot is longer than was announced"));
         }
         hasher.update(&data);
-        file.write_all(&data).await.map_err(disk)?;
+        file.write_all(&data).await.map_err(disk_failure)?;
         match chunks.message().await? {
             Some(chunk) => data = chunk.data,
             None => break,
@@ -235,10 +229,15 @@ async fn receive(
         return Err(malformed("the snapshot is not the one that was announced"));
     }
     // Only `flush` reports a failure of the last write.
-    file.flush().await.map_err(disk)?;
-    file.sync_all().await.map_err(disk)?;
+    file.flush().await.map_err(disk_failure)?;
+    file.sync_all().await.map_err(disk_failure)?;
 
     let from = temporary.to_path_buf();
     let to = path.to_path_buf();
-    background::blocking(move || durable::rename(from, to), std::io::Error::other).await.map_err(disk)
+    background::blocking(move || durable::rename(from, to), std::io::Error::other).await.map_err(disk_failure)
+}
+
+fn disk_failure(error: std::io::Error) -> Status {
+    tracing::warn!(%error, "could not store the leader's snapshot, so this server cannot catch up");
+    Status::resource_exhausted(format!("could not keep the snapshot: {error}"))
 }

@@ -26,6 +26,8 @@ const AMPLE_BYTES: u64 = 1 << 30;
 pub(super) struct Snapshots {
     dir: PathBuf,
     segment_bytes: u64,
+    /// How much the log grows from one snapshot to the next.
+    log_growth_bytes: u64,
     queue: Queue,
     kept: Mutex<Vec<(SnapshotMeta, SnapshotFile)>>,
     /// Whether the older snapshot was ever given up for space, which lets the log start at a single one.
@@ -42,6 +44,7 @@ impl Snapshots {
         Self {
             dir: config.dir.join("snapshots"),
             segment_bytes: config.segment_bytes,
+            log_growth_bytes: config.snapshot_every_bytes.saturating_add(2 * config.segment_bytes),
             queue,
             kept: Mutex::new(kept),
             was_trimmed: AtomicBool::new(false),
@@ -80,15 +83,18 @@ impl Snapshots {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                 if !self.is_postponed.swap(true, Relaxed) {
                     tracing::warn!(%error, "the disk is too full for a Raft snapshot: free some space");
+                    self.trim().await?;
                 }
             }
-            written => self.adopt(meta, written?).await?,
+            written => {
+                self.adopt(meta, written?).await?;
+                // The log grew during the wait, and may fill the disk before the next snapshot.
+                if was_postponed && require_space(&self.dir, self.log_growth_bytes).is_err() {
+                    self.trim().await?;
+                }
+            }
         }
 
-        // The first failure makes space for the retry, and its success frees the log that grew meanwhile.
-        if self.is_postponed() != was_postponed {
-            self.trim().await?;
-        }
         Ok(self.newest())
     }
 
@@ -99,6 +105,17 @@ impl Snapshots {
             return Err(io::Error::other("the store is closed"));
         }
         self.adopt(meta, file).await
+    }
+
+    /// Makes space for a snapshot from the leader, or fails with `StorageFull`.
+    pub async fn make_space(&self, size_bytes: u64) -> io::Result<()> {
+        if require_space(&self.dir, size_bytes).is_err() {
+            let is_closed = self.is_closed.lock().await;
+            if !*is_closed {
+                self.trim().await?;
+            }
+        }
+        require_space(&self.dir, size_bytes)
     }
 
     /// Waits for the change in progress, and prevents later ones.
@@ -147,7 +164,7 @@ impl Snapshots {
 }
 
 /// Fails with `StorageFull` if the disk of `dir` is known to have less than `needed_bytes` free.
-pub(super) fn require_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
+fn require_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
     // Some file systems report no size.
     let Some(disk) = nix::sys::statvfs::statvfs(dir).ok().filter(|disk| disk.blocks() > 0) else {
         return Ok(());

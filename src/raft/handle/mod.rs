@@ -133,6 +133,7 @@ pub(super) struct Inner {
     /// Whether this leader is setting cluster time back.
     is_rewinding: AtomicBool,
     pub(super) hub: Hub,
+    pub(super) snapshots: Arc<Snapshots>,
     leadership: watch::Receiver<Leadership>,
     disk: Weak<dyn Disk>,
     /// Taken by `shutdown`.
@@ -146,7 +147,6 @@ struct Open {
 
 /// The files and lock of a running store, in drop order.
 pub(super) struct StoreResources {
-    pub snapshots: Arc<Snapshots>,
     pub queue: Queue,
     /// Resolves when the disk's files are closed.
     pub released: oneshot::Receiver<()>,
@@ -165,6 +165,7 @@ impl Handle {
         raft: Engine,
         setting: Setting,
         hub: Hub,
+        snapshots: Arc<Snapshots>,
         too_much: Arc<Notify>,
         disk: Weak<dyn Disk>,
         held: StoreResources,
@@ -172,8 +173,7 @@ impl Handle {
         let (sender, leadership) = watch::channel(Leadership::default());
         let (leader_sender, leader) = watch::channel(None);
         let notifiers = Notifiers { leadership: sender, leader: leader_sender };
-        let snapshots = held.snapshots.clone();
-        let maintenance_task = tokio::spawn(take_care(raft.clone(), snapshots, too_much, notifiers));
+        let maintenance_task = tokio::spawn(take_care(raft.clone(), snapshots.clone(), too_much, notifiers));
         let open = Mutex::new(Some(Open { held, maintenance_task }));
         let broken = Arc::new(Notify::new());
         let agreed = Mutex::default();
@@ -197,6 +197,7 @@ impl Handle {
             leader,
             last_wait_timed_out: AtomicBool::new(false),
             hub,
+            snapshots,
             leadership,
             disk,
             open,
@@ -499,7 +500,7 @@ impl Handle {
         // A task that panicked was reported when it did; there is nothing left to stop.
         let _ = self.inner.raft.shutdown().await;
         self.inner.hub.close();
-        open.held.snapshots.close().await;
+        self.inner.snapshots.close().await;
         if let Err(e) = open.held.queue.close().await {
             tracing::error!(error = %e, "the store was not closed cleanly");
         }

@@ -146,7 +146,7 @@ async fn delete_app(store: &Handle, name: &str) {
 }
 
 /// Replaces both retained snapshots, and checks that the log then gives its space back.
-async fn compact(store: &Handle) {
+pub(super) async fn compact(store: &Handle) {
     store_snapshot(store).await;
     store_snapshot(store).await;
     until("the log is purged", || store.metrics().log_bytes <= 2 << 20).await;

@@ -1,7 +1,7 @@
 //! Three servers in one process, over TLS on loopback: replication, forwarding, the loss of a
 //! leader, a late joiner that gets a snapshot.
 
-use super::full::{leave_free, on_small_disk};
+use super::full::{compact, leave_free, on_small_disk};
 use super::support::*;
 use crate::types::{Vote, vote_to_wire};
 use crate::{Config, Handle, Member, Service, network, open};
@@ -258,27 +258,28 @@ async fn late_joiner_catches_up_by_snapshot_during_writes() {
 }
 
 #[test]
-fn received_snapshot_that_does_not_fit_is_refused() {
+fn received_snapshot_that_does_not_fit_is_refused_and_the_older_one_is_deleted() {
     on_small_disk(async |at: &Path| {
         let authority = Authority::generate(7, clock::now()).unwrap();
         let one = start(&authority, at, 1, "127.0.0.1:0").await;
         let two = start(&authority, at, 2, "127.0.0.1:0").await;
+        compact(&one.store).await;
         leave_free(at, 100_000);
 
         let data = vec![1; 200_000];
         let head = v1::SnapshotHead {
-            to: 2,
-            vote: Some(vote_to_wire(&Vote::new_committed(1, 1))),
+            to: 1,
+            vote: Some(vote_to_wire(&Vote::new_committed(9, 2))),
             size_bytes: 200_000,
             hash: blake3::hash(&data).as_bytes().to_vec().into(),
             ..Default::default()
         };
         let chunk = v1::SnapshotChunk { head: Some(head), data: data.into() };
-        let channel = network::channel(one.store.dialer().unwrap(), &two.member()).unwrap();
+        let channel = network::channel(two.store.dialer().unwrap(), &one.member()).unwrap();
         let refused = network::client(channel).snapshot(tokio_stream::once(chunk)).await.unwrap_err();
 
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused}");
-        assert_eq!(std::fs::read_dir(at.join("2/snapshots")).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(at.join("1/snapshots")).unwrap().count(), 1);
         two.kill().await;
         one.kill().await;
     });

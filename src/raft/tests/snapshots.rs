@@ -1,9 +1,11 @@
-//! A snapshot is built in the background, while the leader sends another or the store shuts down.
+//! A snapshot is built in the background, while the leader sends another, the store shuts down or the disk
+//! fills.
 
 use super::super::open::{Parts, open_store};
 use super::super::snapshot::{self, Applied, SnapshotFile};
 use super::super::types::{LeaderId, LogId, SnapshotMeta};
 use super::super::{Config, open};
+use super::full::{leave_free, on_small_disk};
 use super::support::{deploy, until};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
@@ -11,13 +13,17 @@ use openraft::vote::RaftLeaderId;
 use std::path::Path;
 
 fn new_store(dir: &Path) -> Parts {
-    let config = Config::new(dir);
+    let config = Config { segment_bytes: 1 << 20, snapshot_every_bytes: 1 << 20, ..Config::new(dir) };
     open_store(&config).and_then(|store| store.into_parts(&config)).expect("a new store")
+}
+
+fn state_at(index: u64) -> Applied {
+    Applied { last: Some(LogId::new(LeaderId::new(1, 1), index)), ..Applied::default() }
 }
 
 /// Leaves a snapshot in the directory, as a finished transfer does.
 fn receive(dir: &Path, index: u64) -> (SnapshotMeta, SnapshotFile) {
-    let applied = Applied { last: Some(LogId::new(LeaderId::new(1, 1), index)), ..Applied::default() };
+    let applied = state_at(index);
     (applied.meta(), snapshot::write(&dir.join("snapshots"), &applied).expect("written"))
 }
 
@@ -83,4 +89,37 @@ async fn shutdown_waits_for_the_snapshot_in_progress() {
     store.shutdown().await;
 
     assert_eq!(open_store(&Config::new(dir.path())).expect("reopened").recovered.snapshots.len(), 1);
+}
+
+#[test]
+fn retry_with_ample_space_keeps_two_snapshots() {
+    on_small_disk(async |at: &Path| {
+        let store = new_store(at);
+        store.snapshots.build(state_at(100)).await.expect("built");
+        leave_free(at, 0);
+        store.snapshots.build(state_at(200)).await.expect("postponed");
+        assert!(store.snapshots.is_postponed());
+
+        std::fs::remove_file(at.join("filler")).unwrap();
+        store.snapshots.build(state_at(200)).await.expect("built");
+
+        assert_eq!(files(at).len(), 2);
+        assert_eq!(store.snapshots.purge_up_to().map(|id| id.index), Some(100));
+    });
+}
+
+#[test]
+fn full_disk_keeps_the_older_snapshot_if_the_newest_is_damaged() {
+    on_small_disk(async |at: &Path| {
+        let store = new_store(at);
+        store.snapshots.build(state_at(100)).await.expect("built");
+        let (_, newest) = store.snapshots.build(state_at(200)).await.unwrap().expect("built");
+        std::fs::write(newest.path, "damaged").unwrap();
+        leave_free(at, 0);
+
+        store.snapshots.build(state_at(300)).await.expect("postponed");
+
+        assert_eq!(files(at).len(), 2);
+        assert_eq!(store.snapshots.purge_up_to().map(|id| id.index), Some(100));
+    });
 }
