@@ -22,6 +22,7 @@ mod on_first_use;
 mod peer;
 mod public;
 mod quorum;
+mod registration;
 mod schema;
 mod sensitive;
 mod settings;
@@ -77,9 +78,7 @@ use nodectl_model::cluster::services::Service;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{Accepted, Caller, Dialer};
 use nodectl_proto::policy::PUBLIC_SERVICES;
-use nodectl_proto::{DESCRIPTORS, v1};
 use nodectl_raft::View;
-use on_first_use::OnFirstUse;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
@@ -267,124 +266,13 @@ pub fn supervised_routes(
 
     api.spawn_loops(tasks);
 
-    let routes = services(&api, deps_host);
+    let routes = registration::server_services(&api, deps_host);
     let routes = public::distribution::with_registry(routes, api.clone());
     let routes = public::git::with_git(routes, api.clone(), tasks);
     let routes = http::with_binary(routes, api.clone());
     let routes = http::with_web(routes, api.clone());
     let authorizer = api.authorizer();
     Ok((public::cluster::metrics::with_page(routes, api), authorizer))
-}
-
-/// The gRPC services of a server. `deps_host` is limited to this node.
-fn services(api: &Api, deps_host: Arc<dyn Host>) -> Routes {
-    let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
-    let database_members = peer::database_members::DatabaseMembers::server(deps_host.clone());
-    let node_drills = peer::drills::NodeDrills::server(deps_host.clone());
-
-    macro_rules! bounded {
-        ($server:ty) => {
-            <$server>::new(api.clone())
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX)
-        };
-    }
-    let bounded_machine =
-        v1::machine_server::MachineServer::new(Machine { host: deps_host, tasks: api.node_tasks.clone() })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let health = tonic_health::pb::health_server::HealthServer::new(api.clone());
-    let mut routes = Routes::builder();
-    routes
-        .add_service(
-            bounded!(v1::apps_server::AppsServer<Api>)
-                .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
-        )
-        .add_service(
-            bounded!(v1::waits_server::WaitsServer<Api>)
-                .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
-        )
-        .add_service(bounded!(v1::edits_server::EditsServer<Api>))
-        .add_service(bounded!(v1::database_archives_server::DatabaseArchivesServer<Api>))
-        .add_service(bounded!(v1::databases_server::DatabasesServer<Api>))
-        .add_service(bounded!(v1::database_admin_server::DatabaseAdminServer<Api>))
-        .add_service(bounded!(v1::operations_server::OperationsServer<Api>))
-        .add_service(bounded!(v1::node_maintenance_server::NodeMaintenanceServer<Api>))
-        .add_service(bounded!(v1::project_backup_lifecycle_server::ProjectBackupLifecycleServer<Api>))
-        .add_service(bounded!(v1::project_backups_server::ProjectBackupsServer<Api>))
-        .add_service(bounded!(v1::project_passwords_server::ProjectPasswordsServer<Api>))
-        .add_service(bounded!(v1::project_records_server::ProjectRecordsServer<Api>))
-        .add_service(bounded!(v1::project_rollouts_server::ProjectRolloutsServer<Api>))
-        .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
-        .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
-        .add_service(bounded!(v1::logs_server::LogsServer<Api>))
-        .add_service(peer::logs::NodeLogs::server(api.host.log_archive(), Some(api.clone())))
-        .add_service(bounded!(v1::images_server::ImagesServer<Api>))
-        .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
-        .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
-        .add_service(bounded!(v1::disks_server::DisksServer<Api>))
-        .add_service(peer::disks::NodeDisks::server(api.host.clone(), Some(api.clone())))
-        .add_service(bounded!(v1::cluster_server::ClusterServer<Api>))
-        .add_service(bounded!(v1::events_server::EventsServer<Api>))
-        .add_service(bounded!(v1::tokens_server::TokensServer<Api>))
-        .add_service(bounded!(v1::volumes_server::VolumesServer<Api>))
-        .add_service(bounded!(v1::secrets_server::SecretsServer<Api>))
-        .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
-        .add_service(bounded!(v1::addresses_server::AddressesServer<Api>))
-        .add_service(peer::addresses::NodeAddresses::server(api.host.clone()))
-        .add_service(bounded!(v1::outside_server::OutsideServer<Api>))
-        .add_service(bounded!(v1::dns_server::DnsServer<Api>))
-        .add_service(bounded!(v1::edges_server::EdgesServer<Api>))
-        .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
-        .add_service(bounded!(v1::repositories_server::RepositoriesServer<Api>))
-        .add_service(bounded!(v1::templates_server::TemplatesServer<Api>))
-        .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
-        .add_service(bounded!(v1::config_server::ConfigServer<Api>))
-        .add_service(bounded!(v1::access_server::AccessServer<Api>))
-        .add_service(bounded!(v1::standbys_server::StandbysServer<Api>))
-        .add_service(bounded!(v1::keys_server::KeysServer<Api>))
-        .add_service(bounded!(v1::login_keys_server::LoginKeysServer<Api>))
-        .add_service(
-            bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
-        )
-        .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
-        .add_service(bounded!(v1::subnets_server::SubnetsServer<Api>))
-        .add_service(bounded!(v1::unreadable_records_server::UnreadableRecordsServer<Api>))
-        .add_service(bounded!(v1::priorities_server::PrioritiesServer<Api>))
-        .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
-        .add_service(bounded!(v1::volume_lifecycle_server::VolumeLifecycleServer<Api>))
-        .add_service(bounded!(v1::backup_sources_server::BackupSourcesServer<Api>))
-        .add_service(bounded!(v1::backups_server::BackupsServer<Api>))
-        .add_service(bounded!(v1::join_preview_server::JoinPreviewServer<Api>))
-        .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
-        .add_service(bounded!(v1::stacks_server::StacksServer<Api>))
-        .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
-        .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
-        .add_service(bounded!(v1::job_control_server::JobControlServer<Api>))
-        .add_service(bounded!(v1::database_roles_server::DatabaseRolesServer<Api>))
-        .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
-        .add_service(bounded!(v1::drills_server::DrillsServer<Api>))
-        .add_service(node_drills)
-        .add_service(database_members)
-        .add_service(bounded!(v1::usage_server::UsageServer<Api>))
-        .add_service(bounded!(v1::history_server::HistoryServer<Api>))
-        .add_service(bounded!(v1::server_history_server::ServerHistoryServer<Api>))
-        .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
-        .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
-        .add_service(bounded!(v1::self_service_server::SelfServiceServer<Api>))
-        .add_service(bounded!(v1::sign_in_server::SignInServer<Api>))
-        .add_service(bounded!(v1::audit_server::AuditServer<Api>))
-        .add_service(bounded!(v1::audit_chain_server::AuditChainServer<Api>))
-        .add_service(bounded!(v1::network_server::NetworkServer<Api>))
-        .add_service(bounded!(v1::dependencies_server::DependenciesServer<Api>))
-        .add_service(bounded_machine)
-        .add_service(health)
-        .add_service(backup_jobs)
-        .add_service(OnFirstUse::new(|| reflection().build_v1().expect("the build checked the descriptors")))
-        .add_service(OnFirstUse::new(|| {
-            reflection().build_v1alpha().expect("the build checked the descriptors")
-        }));
-    routes.routes()
 }
 
 /// The Machine service alone.
@@ -395,32 +283,8 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 /// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
 #[doc(hidden)]
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
-    let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
-    let database_members = peer::database_members::DatabaseMembers::server(host.clone());
-    let node_drills = peer::drills::NodeDrills::server(host.clone());
-    let disks = peer::disks::NodeDisks::server(host.clone(), None);
-    let addresses = peer::addresses::NodeAddresses::server(host.clone());
-    let logs = peer::logs::NodeLogs::server(host.log_archive(), None);
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
-    let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let mut routes = Routes::builder();
-    routes.add_service(logs).add_service(addresses);
-    routes.add_service(database_members).add_service(disks);
-    routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
-    routes.routes()
-}
-
-/// Builds reflection for the public services, omitting the node-to-node ones.
-fn reflection() -> tonic_reflection::server::Builder<'static> {
-    let mut builder = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-    for service in PUBLIC_SERVICES {
-        builder = builder.with_service_name(*service);
-    }
-    builder
+    registration::node_services(Machine { host, tasks }, None).routes()
 }
 
 /// A listener on which the API is served.

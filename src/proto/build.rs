@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+#[path = "build/defaults.rs"]
+mod defaults;
 #[path = "build/methods.rs"]
 mod methods;
 #[path = "build/policy.rs"]
@@ -45,13 +47,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     builder.compile_fds(descriptors.clone())?;
 
-    // Sends the unary methods through `unary.rs`.
     let mut code = std::fs::read_to_string(out.join("nodectl.v1.rs"))?;
     let mut messages = BTreeSet::new();
     for service in descriptors.file.iter().flat_map(|file| &file.service) {
-        for method in service.method.iter().filter(|one| !one.client_streaming() && !one.server_streaming()) {
+        for method in &service.method {
             let path = format!("\"/nodectl.v1.{}/{}\"", service.name(), method.name());
             let unexpected = || format!("tonic generated unexpected code for {path}");
+            defaults::add(&mut code, service.name(), method).ok_or_else(unexpected)?;
+            if method.client_streaming() || method.server_streaming() {
+                continue;
+            }
+
+            // Sends the unary methods through `unary.rs`.
             rewrite_client(&mut code, &path).ok_or_else(unexpected)?;
             rewrite_server(&mut code, &path, service.name()).ok_or_else(unexpected)?;
 

@@ -264,7 +264,11 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     let call = client.streaming(request, path, codec);
     match tokio::time::timeout(Duration::from_secs(5), call).await {
         Ok(Ok(_)) | Err(_) => Code::Ok,
-        Ok(Err(status)) => status.code(),
+        Ok(Err(status)) => {
+            // The traits' default bodies keep the compiler from noticing a forgotten handler.
+            assert!(!status.message().contains("has no handler for"), "{status}");
+            status.code()
+        }
     }
 }
 
@@ -330,6 +334,17 @@ async fn access_table_is_enforced_for_every_method_and_caller() {
         }
     }
     assert!(tried > 200, "{tried}");
+}
+
+#[tokio::test]
+async fn method_without_a_handler_is_unimplemented() {
+    use v1::tokens_server::Tokens;
+    struct Empty;
+    impl Tokens for Empty {}
+
+    let status = Empty.list(tonic::Request::new(Default::default())).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unimplemented);
+    assert_eq!(status.message(), "this server has no handler for Tokens/List");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Generates the constants of `rpc.rs`: a module for each service, and a constant for each method.
+//! Generates a part of `rpc.rs`: a module for each service, a constant for each method, and `for_each_service!`.
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
@@ -18,7 +18,22 @@ pub fn generate(descriptors: &FileDescriptorSet) -> String {
         }
         code += "}\n";
     }
-    code
+    code + &service_macro(descriptors)
+}
+
+fn service_macro(descriptors: &FileDescriptorSet) -> String {
+    let mut calls = String::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        let name = service.name();
+        calls += &format!("$callback!({name}, $crate::v1::{}_server::{name}Server<_>);\n", snake_case(name));
+    }
+
+    format!(
+        "/// Calls the macro `callback` with the name and the server type of each service.
+         #[doc(hidden)]
+         #[macro_export]
+         macro_rules! for_each_service {{ ($callback:ident) => {{ {calls} }} }}\n"
+    )
 }
 
 fn message_type(name: &str, is_stream: bool) -> String {
