@@ -13,12 +13,13 @@ test-long filter="":
     tools/build-released --all
     {{cargo_test}} --no-fail-fast --lib --test cluster -- --ignored --skip child_process {{filter}}
 
-# The second tier: the parts that this commit has not passed, or those in `parts`. All of them take many hours.
+# The second tier: `gate`, `next`, `all`, or the names of parts. All of them take many hours.
 test-full *parts="all":
     PROPTEST_RNG_SEED={{seed}} .ci/second-tier {{parts}}
 
-# Tags this commit as a release, if it has passed the whole second tier.
+# Tags this commit as a release, if it has passed the gate.
 tag version:
+    @test -z "$(git status --porcelain)" || { echo "commit all changes first, including .ci/results.txt" >&2; exit 1; }
     .ci/second-tier status
     git tag --annotate --message "nodectl {{version}}" v{{version}}
 
