@@ -39,3 +39,9 @@ mod release_0_4 {
 mod release_0_5 {
     mod api;
 }
+
+#[rustfmt::skip]
+#[path = "fixtures/release-0.6"]
+mod release_0_6 {
+    mod api;
+}

@@ -140,6 +140,7 @@ mod tests {
     const RELEASE_0_3: &[u8] = include_bytes!("../../tests/fixtures/release-0.3/descriptors.bin");
     const RELEASE_0_4: &[u8] = include_bytes!("../../tests/fixtures/release-0.4/descriptors.bin");
     const RELEASE_0_5: &[u8] = include_bytes!("../../tests/fixtures/release-0.5/descriptors.bin");
+    const RELEASE_0_6: &[u8] = include_bytes!("../../tests/fixtures/release-0.6/descriptors.bin");
 
     fn schema(descriptors: &[u8]) -> Schema {
         Schema::new(&FileDescriptorSet::decode(descriptors).unwrap())
@@ -177,7 +178,8 @@ mod tests {
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_2), 2), [""; 0]);
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_3), 3), [""; 0]);
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_4), 4), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_5), 5), [""; 0], "needs `// since level 6`");
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_5), 5), [""; 0]);
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_6), 6), [""; 0], "needs `// since level 7`");
     }
 
     #[test]

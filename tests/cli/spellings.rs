@@ -52,7 +52,7 @@ fn help_fits_one_screen_and_leads_to_the_other_commands() {
 
 #[test]
 fn every_released_command_works_and_is_documented_under_its_visible_spelling() {
-    let flags = ["0.1", "0.2", "0.3", "0.4", "0.5"]
+    let flags = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6"]
         .map(|version| read(&format!("tests/fixtures/release-{version}/flags.txt")));
     let lines = flags.iter().flat_map(|flags| flags.lines());
     let commands: BTreeSet<&str> =

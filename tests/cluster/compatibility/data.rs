@@ -1,8 +1,8 @@
 //! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
-use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5};
+use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6};
 use nodectl::controller::history;
-use nodectl::model::command::Command;
+use nodectl::model::command::{Action, Command};
 use nodectl::proto::v1;
 use nodectl::{api, backup, pki, raft, vault};
 use prost::Message;
@@ -41,7 +41,7 @@ fn last_command(release: Release) -> Command {
 fn every_command_decodes_and_encodes_to_the_same_bytes() {
     let mut kinds = HashSet::new();
     // The number of kinds up to and including each release.
-    for (release, kind_count) in [(V0_1, 36), (V0_2, 44), (V0_3, 47), (V0_4, 48), (V0_5, 49)] {
+    for (release, kind_count) in [(V0_1, 36), (V0_2, 44), (V0_3, 47), (V0_4, 48), (V0_5, 49), (V0_6, 50)] {
         let bytes = fs::read(release.fixture("commands.bin")).unwrap();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -59,12 +59,12 @@ fn every_command_decodes_and_encodes_to_the_same_bytes() {
 
 #[test]
 fn the_wal_replays_to_the_state_in_the_backup() {
-    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4)] {
+    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4), (V0_6, 3)] {
         let directory = unpack(release);
         let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
 
         let mut expected = backed_up(directory.path()).state;
-        if (2..=4).contains(&release.feature_level) {
+        if matches!(release.feature_level, 2..=4 | 6) {
             // The log has one more command: the audit entry of the backup itself. 0.5 was killed before that.
             let _ = expected.apply(expected.index + 1, &last_command(release));
         }
@@ -119,6 +119,19 @@ fn the_history_of_0_5_keeps_its_requests_and_events() {
         assert_eq!(excerpt.total().restarts, 1, "{resolution:?}");
         assert!(format!("{:?}", excerpt.entries).contains("SIGKILL"), "{:?}", excerpt.entries);
     }
+}
+
+#[test]
+fn the_operation_of_0_6_holds_its_suspended_app() {
+    let directory = unpack(V0_6);
+    let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+    let app = state.apps.keys().find(|key| key.app.as_str() == "notes-store").unwrap();
+
+    let start = Action::SetStopped { app: app.clone(), stopped: false };
+    let refusal = state.check_holds(&start, &Default::default()).unwrap_err().to_string();
+
+    assert!(refusal.contains("operation b2c69d0be026 (project-backup of notes)"), "{refusal}");
+    assert_eq!(state.kept_places(app).len(), 1);
 }
 
 /// The fixtures' images are for amd64.
@@ -203,7 +216,7 @@ mod running {
             let worker = start(&directory.path().join("worker"));
             wait_for("the new feature level", SOON, || {
                 let events = server.ok(&["events", "-A"]);
-                events.contains("feature level raised to 6").then_some(()).ok_or(events)
+                events.contains("feature level raised to 7").then_some(()).ok_or(events)
             });
 
             assert_features_of_0_2_are_intact(&server);
@@ -273,9 +286,7 @@ mod running {
     fn nodes_of_0_5_finish_their_running_restore_and_keep_the_project_and_the_standby() {
         on_own_network(|| {
             let directory = unpack(V0_5);
-            // The state has the absolute path of the backup store.
-            let mnt = Disk::at(Path::new("/mnt"), 1 << 20);
-            std::os::unix::fs::symlink(directory.path().join("store"), mnt.path().join("store")).unwrap();
+            let _store = mount_store(directory.path());
             let operation = fs::read_to_string(directory.path().join("operation")).unwrap();
 
             let server = start(&directory.path().join("server"));
@@ -297,6 +308,58 @@ mod running {
             });
             assert_keeps_json_output(V0_5, &server);
         });
+    }
+
+    #[test]
+    fn nodes_of_0_6_resume_their_suspended_app_and_keep_the_subnets_and_the_outside_service() {
+        on_own_network(|| {
+            let directory = unpack(V0_6);
+            let _store = mount_store(directory.path());
+            let server = start(&directory.path().join("server"));
+            assert!(!is_level_raised(&server));
+            let worker = start(&directory.path().join("worker"));
+            wait_for_new_level(&server);
+
+            server.ok(&["operation", "watch", "b2c69d0be026"]);
+            let note = directory.path().join("note");
+            server.ok(&["cp", "notes-store:/notes/note", note.to_str().unwrap()]);
+            assert_eq!(fs::read_to_string(note).unwrap(), "before the backup\n");
+
+            let subnets = server.json(&["cluster", "subnet", "ls"]);
+            assert_eq!(subnets["pools"], serde_json::json!(["10.64.0.0/16"]));
+            assert_eq!(subnets["subnets"]["server"], "10.64.0.0/22");
+            assert_eq!(subnets["subnets"]["worker"], "10.64.4.0/22");
+            wait_for_body("legacy.test", "ok\n");
+            assert_database_is_intact(&server, &worker);
+            assert_keeps_json_output(V0_6, &server);
+        });
+    }
+
+    #[test]
+    fn trial_directory_of_0_6_serves_its_site() {
+        on_own_network(|| {
+            let directory = unpack(V0_6);
+            let mut node = Node::stopped();
+            fs::rename(directory.path().join("trial"), &node.data).unwrap();
+
+            node.start_by(&["dev", "--trial", "--http", HTTP, "--https", "off"]);
+
+            wait_for_body("site.localhost", "trial page\n");
+        });
+    }
+
+    fn wait_for_body(host: &str, expected: &str) {
+        wait_for(host, SOON, || match get(host, "/") {
+            Ok(response) if response.body_text() == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+
+    /// Puts the fixture's backup store at the absolute path that its state has.
+    fn mount_store(fixture: &Path) -> Disk {
+        let mnt = Disk::at(Path::new("/mnt"), 1 << 20);
+        std::os::unix::fs::symlink(fixture.join("store"), mnt.path().join("store")).unwrap();
+        mnt
     }
 
     /// The moment that the standby of `db` holds.

@@ -20,7 +20,8 @@ const V0_2: Release = Release { version: "0.2", feature_level: 2 };
 const V0_3: Release = Release { version: "0.3", feature_level: 3 };
 const V0_4: Release = Release { version: "0.4", feature_level: 4 };
 const V0_5: Release = Release { version: "0.5", feature_level: 5 };
-const RELEASES: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
+const V0_6: Release = Release { version: "0.6", feature_level: 6 };
+const RELEASES: [Release; 6] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6];
 
 impl Release {
     fn fixture(self, name: &str) -> PathBuf {

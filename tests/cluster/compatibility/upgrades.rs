@@ -163,7 +163,7 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
 
 /// `.ci/run` builds only the newest release, and runs its test last. The others are in the second tier.
 mod from_release {
-    use super::super::{Release, V0_1, V0_2, V0_3, V0_4, V0_5};
+    use super::super::{Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6};
     use super::*;
 
     #[test]
@@ -204,8 +204,14 @@ mod from_release {
 
     #[test]
     #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
+    fn servers_and_a_worker_upgrade_from_0_5_by_restart_and_by_its_command() {
         upgrade_by_restart_and_by_command(V0_5);
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
+        upgrade_by_restart_and_by_command(V0_6);
     }
 
     #[test]
