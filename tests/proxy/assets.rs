@@ -17,8 +17,8 @@ async fn release(name: &'static str, otherwise: &'static str) -> SocketAddr {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let head =
-                if read_until(&mut stream, "\r\n\r\n").await.contains(name) { "200 OK" } else { otherwise };
+            let Some(request) = read_request(&mut stream).await else { continue };
+            let head = if request.contains(name) { "200 OK" } else { otherwise };
             let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: 4\r\n\r\n{name}");
             stream.write_all(response.as_bytes()).await.unwrap();
         }

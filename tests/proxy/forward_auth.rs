@@ -20,7 +20,8 @@ pub async fn authenticator() -> SocketAddr {
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let head = read_until(&mut stream, "\r\n\r\n").await.to_lowercase();
+            let Some(head) = read_request(&mut stream).await else { continue };
+            let head = head.to_lowercase();
             let status = match head.split("session=").nth(1).and_then(|rest| rest.lines().next()) {
                 Some("ann") => {
                     "202 Accepted\r\nRemote-User: ann\r\nX-Id: 7\r\nX-Other: 1\r\nSet-Cookie: s=new"

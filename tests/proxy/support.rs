@@ -372,6 +372,15 @@ pub async fn get(address: SocketAddr, host: &str, path: &str) -> String {
     raw(address, format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).await
 }
 
+/// Reads the head of a request, as a server does. Returns `None` if the connection closes before its first byte,
+/// which happens when an instance's gate closes while the proxy connects.
+pub async fn read_request(stream: &mut TcpStream) -> Option<String> {
+    match stream.peek(&mut [0]).await {
+        Ok(0) | Err(_) => None,
+        Ok(_) => Some(read_until(stream, "\r\n\r\n").await),
+    }
+}
+
 /// Reads until the text ends so.
 pub async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = Vec::new();
