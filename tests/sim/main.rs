@@ -13,7 +13,7 @@
 //! A run is a function of its seed. To look at one:
 //! `NODECTL_SIM_SEED=42 cargo test --test sim -- --nocapture` prints every event;
 //! `NODECTL_SIM_SEEDS=5000 cargo test --test sim` runs that many. A seed that has failed goes
-//! into `seeds.txt`: those run first, always. Read `world.rs` first.
+//! into `seeds.txt`: CI runs those too. Read `world.rs` first.
 
 mod choosing;
 mod container;
@@ -36,14 +36,13 @@ mod scenarios;
 mod server;
 mod setup;
 mod standbys;
+mod sweep;
 mod trace;
 mod traffic;
 mod world;
 
-use coverage::Coverage;
 use run::{Failure, Report, run};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
 /// The seed count at which every event of [`coverage::MUST_HAPPEN`] must have occurred.
 const COVERING_SEEDS: u64 = 200;
@@ -53,9 +52,16 @@ const CI_DIVISOR: u64 = 6;
 const QUICK_SEEDS: u64 = 2;
 
 fn seed_count(covering: u64) -> u64 {
-    let in_ci = covering.div_ceil(CI_DIVISOR).max(QUICK_SEEDS);
-    let default = if std::env::var_os("NODECTL_TESTS").is_some() { in_ci } else { QUICK_SEEDS };
+    let default = if runs_all_tests() { ci_seed_count(covering) } else { QUICK_SEEDS };
     number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(default)
+}
+
+fn ci_seed_count(covering: u64) -> u64 {
+    covering.div_ceil(CI_DIVISOR).max(QUICK_SEEDS)
+}
+
+fn runs_all_tests() -> bool {
+    std::env::var_os("NODECTL_TESTS").is_some()
 }
 
 fn kept_seeds() -> Vec<u64> {
@@ -109,41 +115,13 @@ fn every_seed_keeps_the_invariants_and_converges() {
         return;
     }
 
-    let count = seed_count(COVERING_SEEDS);
     let first = number_from_environment("NODECTL_SIM_FIRST").unwrap_or(1);
-    let begun = Instant::now();
-    let mut coverage = Coverage::default();
-
-    let mut events = 0;
-    let mut failed = Vec::new();
-    let seeds: Vec<u64> = kept_seeds().into_iter().chain(first..first + count).collect();
-    for (seed, result) in run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => {
-                coverage.merge(&report.coverage);
-                events += report.events;
-            }
-            Err(failure) => {
-                println!("seed {seed}, {} ms: {}: {}", failure.at_ms, failure.invariant, failure.message);
-                failed.push((seed, failure));
-            }
-        }
-    }
-
-    println!("{count} seeds, {events} events in {:.1} s", begun.elapsed().as_secs_f64());
-    for (what, times) in &coverage.counts {
-        println!("{times:>8} {what}");
-    }
-
-    // Fewer seeds may miss something.
-    if first == 1 && count >= COVERING_SEEDS {
-        let missing: Vec<_> =
-            coverage::MUST_HAPPEN.iter().filter(|what| !coverage.counts.contains_key(*what)).collect();
-        assert!(missing.is_empty(), "never happened: {missing:#?}");
-    }
-
-    if let Some((seed, failure)) = failed.first() {
-        let trace = run(*seed, true).err().map(|failure| failure.trace).unwrap_or_default();
-        panic!("{trace}\n{} of the seeds failed, the first: {}", failed.len(), tell(*seed, failure));
-    }
+    let sweep = sweep::Sweep {
+        first_seeds: &[first],
+        covering_count: COVERING_SEEDS,
+        pinned_seeds: &kept_seeds(),
+        has_large_worlds: true,
+        events: if first == 1 { &coverage::MUST_HAPPEN } else { &[] },
+    };
+    sweep.check();
 }

@@ -4,11 +4,11 @@
 //!
 //! These runs have seeds of their own, so that the other seeds keep their histories.
 
-use crate::coverage::Coverage;
 use crate::invariants::Invariant;
 use crate::log::ReplyTo;
 use crate::operator::{app_key, process};
 use crate::run::{Failure, fails, step};
+use crate::sweep::Sweep;
 use crate::world::World;
 use nodectl::model::app::DeploymentStatus;
 use nodectl::model::command::Action;
@@ -306,34 +306,21 @@ impl Outage<'_> {
 
 #[test]
 fn changes_finish_while_a_minority_stays_down() {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    let seeds = SEEDS.into_iter().flat_map(|seeds| seeds.take(count as usize));
-    // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = seeds.filter(|seed| seed % 50 != 49).collect();
-
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for (seed, result) in crate::run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for event in [
-        "a node stayed down",
-        "a zone stayed down",
-        "a bad release was deployed in an outage",
-        "a rollout was aborted in an outage",
-        "a release was rolled back in an outage",
-        "an app was scaled in an outage",
-    ] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(event), "never happened: {event}");
-    }
+    let sweep = Sweep {
+        first_seeds: &SEEDS.map(|seeds| seeds.start),
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: false,
+        events: &[
+            "a node stayed down",
+            "a zone stayed down",
+            "a bad release was deployed in an outage",
+            "a rollout was aborted in an outage",
+            "a release was rolled back in an outage",
+            "an app was scaled in an outage",
+        ],
+    };
+    sweep.check();
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Runs in which the servers probe nodes that are down, and stateless instances leave those that are gone at
 //! once. They have seeds of their own, so that the other seeds keep their histories.
 
-use crate::coverage::Coverage;
 use crate::log::ReplyTo;
+use crate::sweep::Sweep;
 use crate::world::World;
 use nodectl::model::cluster::Maintenance;
 use nodectl::model::cluster::absence::Contact;
@@ -56,24 +56,12 @@ impl World {
 
 #[test]
 fn early_replacement_keeps_every_invariant() {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = SEEDS.take(count as usize).filter(|seed| seed % 50 != 49).collect();
-
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for (seed, result) in crate::run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for event in ["a node was declared gone", "a down node still accepted connections"] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(event), "never happened: {event}");
-    }
+    let sweep = Sweep {
+        first_seeds: &[SEEDS.start],
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: false,
+        events: &["a node was declared gone", "a down node still accepted connections"],
+    };
+    sweep.check();
 }

@@ -2,8 +2,7 @@
 //! They have seeds of their own, so that the other seeds keep their histories.
 
 use crate::container::Behaviour;
-use crate::coverage::Coverage;
-use crate::run::run;
+use crate::sweep::Sweep;
 use crate::world::{Key, ProcessEvent, World};
 use nodectl::agent::track::Seen;
 use nodectl::model::app::uptest::UptestResult;
@@ -49,22 +48,12 @@ impl World {
 
 #[test]
 fn bad_nodes_and_uptests_keep_the_invariants_and_converge() {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for seed in FIRST_SEED..FIRST_SEED + count {
-        match run(seed, false) {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-
-    for what in ["uptests passed", "an uptest failed", "an instance was evicted", "a node was quarantined"] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
-    }
+    let sweep = Sweep {
+        first_seeds: &[FIRST_SEED],
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: true,
+        events: &["uptests passed", "an uptest failed", "an instance was evicted", "a node was quarantined"],
+    };
+    sweep.check();
 }

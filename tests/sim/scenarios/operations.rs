@@ -1,12 +1,12 @@
 //! Runs at feature level 6 in which the leader drives operations and standbys. Beside the world's usual apps and
 //! faults, a second user starts operations, and disturbs them with commands, cordons, quotas and full disks.
 
-use crate::coverage::Coverage;
 use crate::operations::apps::{DATABASE, ORPHAN, SERVICES, SHOP, WIKI};
 use crate::operations::commands::Command;
 use crate::operations::plans::Kind;
 use crate::operations::{Cluster, Fault, Operations};
 use crate::operator::app_key;
+use crate::sweep::Sweep;
 use crate::world::{World, WorldEvent};
 use nodectl::model::ClusterState;
 use nodectl::model::app::standby::Phase;
@@ -186,36 +186,24 @@ impl Cluster for World {
 
 #[test]
 fn operations_keep_the_invariants_and_converge() {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = SEEDS.take(count as usize).filter(|seed| seed % 50 != 49).collect();
-
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for (seed, result) in crate::run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for what in [
-        "project-rollout",
-        "project-backup",
-        "project-restore",
-        "database-upgrade",
-        "database-restore",
-        "database-password",
-        "node-reboot",
-        "node-leave",
-        "volume-move",
-        "undone",
-        "a standby took over",
-    ] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
-    }
+    let sweep = Sweep {
+        first_seeds: &[SEEDS.start],
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: false,
+        events: &[
+            "project-rollout",
+            "project-backup",
+            "project-restore",
+            "database-upgrade",
+            "database-restore",
+            "database-password",
+            "node-reboot",
+            "node-leave",
+            "volume-move",
+            "undone",
+            "a standby took over",
+        ],
+    };
+    sweep.check();
 }

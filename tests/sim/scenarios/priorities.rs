@@ -1,8 +1,8 @@
 //! Runs in which processes have priorities and scaling schedules, on top of volumes. They have seeds of their
 //! own, so that the other seeds keep their histories.
 
-use crate::coverage::Coverage;
 use crate::operator::process;
+use crate::sweep::Sweep;
 use crate::world::World;
 use nodectl::model::app::ProcessSpec;
 use nodectl::model::app::schedule::{Period, Times, Window};
@@ -50,24 +50,12 @@ impl World {
 
 #[test]
 fn priorities_and_schedules_keep_the_invariants_and_converge() {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = (FIRST_SEED..FIRST_SEED + count).filter(|seed| seed % 50 != 49).collect();
-
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for (seed, result) in crate::run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for what in ["an instance was preempted", "a scaling window was open"] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
-    }
+    let sweep = Sweep {
+        first_seeds: &[FIRST_SEED],
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: false,
+        events: &["an instance was preempted", "a scaling window was open"],
+    };
+    sweep.check();
 }

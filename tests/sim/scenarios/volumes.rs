@@ -2,9 +2,9 @@
 //! between processes and nodes, releases are rolled back, and nodes are removed. They have seeds of their
 //! own, so that the other seeds keep their histories.
 
-use crate::coverage::Coverage;
 use crate::log::ReplyTo;
 use crate::operator::process;
+use crate::sweep::Sweep;
 use crate::world::World;
 use nodectl::model::app::placement::{Extent, Placement};
 use nodectl::model::app::volume::{Mount, Source, VolumeRecord};
@@ -174,29 +174,17 @@ fn shared_volumes_keep_the_invariants_and_converge() {
 }
 
 fn check_seeds(first: u64) {
-    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
-        return;
-    }
-    let count = crate::seed_count(DEFAULT_SEEDS);
-    // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = (first..first + count).filter(|seed| seed % 50 != 49).collect();
-
-    let mut coverage = Coverage::default();
-    let mut failed = Vec::new();
-    for (seed, result) in crate::run_in_parallel(&seeds) {
-        match result {
-            Ok(report) => coverage.merge(&report.coverage),
-            Err(failure) => failed.push(crate::tell(seed, &failure)),
-        }
-    }
-
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for what in [
-        "a volume passed to another process",
-        "an instance was kept for lack of a place",
-        "a node was removed",
-        "a volume was stranded",
-    ] {
-        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
-    }
+    let sweep = Sweep {
+        first_seeds: &[first],
+        covering_count: DEFAULT_SEEDS,
+        pinned_seeds: &[],
+        has_large_worlds: false,
+        events: &[
+            "a volume passed to another process",
+            "an instance was kept for lack of a place",
+            "a node was removed",
+            "a volume was stranded",
+        ],
+    };
+    sweep.check();
 }
