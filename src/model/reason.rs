@@ -8,6 +8,10 @@ use std::fmt;
 /// Precedes the last part of a finished deployment's message, which names the instances that could not start.
 pub const SHORTFALL_SEPARATOR: &str = "; warning: ";
 
+/// Precedes the log lines at the end of a deployment's message.
+#[doc(hidden)]
+pub const LOG_SEPARATOR: &str = "; its last lines:\n";
+
 /// Precedes the app's open ports, in the message of a health check that found its own port closed.
 #[doc(hidden)]
 pub const LISTENERS_SEPARATOR: &str = ", but the app listens on ";

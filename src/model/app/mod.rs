@@ -498,6 +498,9 @@ pub struct Deployment {
     pub watch: Duration,
     /// Of a rollback: the number of the config change that restored the app's variables.
     pub config_change: Option<u64>,
+    /// The variables whose change started it. A failed rollout undoes that change.
+    #[doc(hidden)]
+    pub changed_variables: BTreeSet<String>,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,
     pub finished_at: Option<Timestamp>,

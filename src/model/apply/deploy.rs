@@ -10,7 +10,7 @@ use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
 use crate::instance::Desired;
 use crate::planted::{Bug, is_planted};
-use crate::reason::Reason;
+use crate::reason::{LOG_SEPARATOR, Reason};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -29,6 +29,7 @@ struct Start {
     has_served: bool,
     watch: Duration,
     config_change: Option<u64>,
+    changed_variables: BTreeSet<String>,
 }
 
 impl ClusterState {
@@ -110,7 +111,9 @@ impl ClusterState {
         let message = format!("v{number} ({image_name}) is being deployed");
         let stays_stopped = app.stopped && spec.basis.as_ref().is_some_and(|basis| basis.keeps_stopped);
         let watch = if stays_stopped { Duration::ZERO } else { self.watch_for(&app, number, spec) };
-        let deployment = self.begin(fx, app, number, spec, message, Start { watch, ..Start::default() });
+        let changed_variables = self.variables_to_undo(fx, &app, spec);
+        let start = Start { watch, changed_variables, ..Start::default() };
+        let deployment = self.begin(fx, app, number, spec, message, start);
         if stays_stopped {
             self.end_stopped(fx, key, deployment);
         }
@@ -225,7 +228,7 @@ impl ClusterState {
         }
 
         // It is not watched: a revert would return to the release that the user wants to leave.
-        let start = Start { has_served, config_change, watch: Duration::ZERO };
+        let start = Start { has_served, config_change, ..Start::default() };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }
@@ -333,6 +336,7 @@ impl ClusterState {
             promoted: start.has_served,
             watch: start.watch,
             config_change: start.config_change,
+            changed_variables: start.changed_variables,
             shared: self.shared_before(&app),
             started_at: at,
             deadline_at: at.saturating_add(spec.deploy.deadline),
@@ -401,13 +405,19 @@ impl ClusterState {
 
         let split = self.split_again(&deployment, fx.command.at).filter(|_| status != DeploymentStatus::Done);
         let is_back = matches!(status, DeploymentStatus::Reverted | DeploymentStatus::Cancelled);
-        let message = match &split {
+        let mut message = match &split {
             None if is_back && !deployment.shared.is_empty() => format!(
                 "{message} (requests were divided before: `nodectl traffic -a {key} {}` does so again)",
                 spelled(&deployment.shared)
             ),
             _ => message,
         };
+        if status == DeploymentStatus::Reverted
+            && let Some(names) = self.undo_changed_variables(fx, &deployment)
+        {
+            let end = message.find(LOG_SEPARATOR).unwrap_or(message.len());
+            message.insert_str(end, &format!("; the change of {} was undone", names.join(", ")));
+        }
         deployment.message = message.clone();
         deployment.modified = fx.index;
 

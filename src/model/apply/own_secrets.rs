@@ -168,7 +168,7 @@ impl ClusterState {
 }
 
 /// The secrets that the release took from the app's own config.
-fn own_secrets(spec: &AppSpec) -> BTreeMap<String, SecretRef> {
+pub(super) fn own_secrets(spec: &AppSpec) -> BTreeMap<String, SecretRef> {
     let own = spec.secrets.iter().filter(|(name, _)| spec.origin(name) == Origin::App);
     own.map(|(name, secret)| (name.clone(), secret.clone())).collect()
 }

@@ -2,14 +2,16 @@
 //! would bring back the values that were rolled back.
 
 use super::Effects;
+use super::own_secrets::own_secrets;
 use crate::app::config::{ConfigKey, Origin};
 use crate::app::secret::SecretRef;
 use crate::app::{App, AppSpec, Deployment, Release};
-use crate::cluster::features::{LEVEL_3, LEVEL_4};
+use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7};
 use crate::command::Reply;
 use crate::ids::AppKey;
+use crate::instance::Desired;
 use crate::state::ClusterState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of no config change, for a rollback that restored secrets but no other variables.
 const ONLY_SECRETS: u64 = 0;
@@ -61,6 +63,77 @@ impl ClusterState {
 
         self.give_secrets(fx, &app.key, &secrets);
         change.or((!secrets.is_empty()).then_some(ONLY_SECRETS))
+    }
+
+    /// The variables that the command of a deploy has changed, with those of a rollout that it supersedes. Empty if
+    /// the app does not work now: its owner may be adding the missing variables one by one.
+    pub(super) fn variables_to_undo(&self, fx: &Effects<'_>, app: &App, spec: &AppSpec) -> BTreeSet<String> {
+        let is_derived = spec.basis.as_ref().is_some_and(|basis| !basis.is_manifest);
+        let applies = self.feature_level >= LEVEL_7 && is_derived && self.has_working_release(app);
+        let record = self.config(&ConfigKey::of_app(&app.key));
+        let Some(record) = record.filter(|record| applies && record.modified == fx.index) else {
+            return BTreeSet::new();
+        };
+
+        let changes = record.history.iter().filter(|change| change.at == fx.command.at);
+        let superseded = app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id)));
+        let earlier = superseded.into_iter().flat_map(|deployment| &deployment.changed_variables);
+        changes.flat_map(|change| change.changes.keys()).chain(earlier).cloned().collect()
+    }
+
+    /// Whether a release serves, and none of its processes has only crashed instances.
+    fn has_working_release(&self, app: &App) -> bool {
+        let mut works = BTreeMap::new();
+        for instance in self.instances_of(&app.key) {
+            if Some(instance.release) == app.serving && instance.desired == Desired::Run {
+                let seen = &instance.observed;
+                *works.entry(&instance.process).or_insert(false) |= seen.ready || seen.failures == 0;
+            }
+        }
+        app.serving.is_some() && works.into_values().all(|works| works)
+    }
+
+    /// Resets the `changed_variables` of a failed rollout, except those that were changed again, and returns their
+    /// names. As in the watch, variables that came with a new image are kept.
+    pub(super) fn undo_changed_variables(
+        &mut self,
+        fx: &mut Effects<'_>,
+        deployment: &Deployment,
+    ) -> Option<Vec<String>> {
+        let key = ConfigKey::of_app(&deployment.app);
+        let record = self.config(&key)?;
+        let failed = self.release(&deployment.app, deployment.release)?;
+        let previous =
+            self.release(&deployment.app, deployment.previous?).filter(|it| it.image == failed.image)?;
+        let previous = self.with_later_secrets(previous);
+
+        let failed_values = own_variables(&failed.spec);
+        let failed_secrets = own_secrets(&failed.spec);
+        let previous_values = own_variables(&previous);
+        let previous_secrets = own_secrets(&previous);
+
+        let mut values = BTreeMap::new();
+        let mut secrets = WantedSecrets::new();
+        for name in &deployment.changed_variables {
+            let present = (record.values.get(name), record.secrets.get(name));
+            let wanted = (previous_values.get(name), previous_secrets.get(name));
+            if present == wanted || present != (failed_values.get(name), failed_secrets.get(name)) {
+                continue;
+            }
+            if let Some(secret) = previous_secrets.get(name) {
+                secrets.insert(name.clone(), Some(secret.clone()));
+            } else {
+                values.insert(name.clone(), previous_values.get(name).cloned());
+            }
+        }
+
+        let names: Vec<String> = values.keys().chain(secrets.keys()).cloned().collect();
+        // A config that would become too large stays as it is.
+        if names.is_empty() || self.set_config(fx, &key, &values).is_err() {
+            return None;
+        }
+        self.give_secrets(fx, &deployment.app, &secrets);
+        Some(names)
     }
 
     /// Unsets the secrets that are `None` in `wanted`.

@@ -494,6 +494,7 @@ impl From<&Deployment> for v1::Deployment {
             promoted: deployment.promoted,
             shared: weights_to_wire(&deployment.shared),
             watch_ms: millis(deployment.watch),
+            changed_variables: deployment.changed_variables.iter().cloned().collect(),
             config_change: deployment.config_change,
         }
     }
@@ -526,6 +527,7 @@ impl TryFrom<v1::Deployment> for Deployment {
             promoted: deployment.promoted,
             shared: weights_from_wire(deployment.shared),
             watch: Duration::from_millis(deployment.watch_ms),
+            changed_variables: deployment.changed_variables.into_iter().collect(),
             config_change: deployment.config_change,
         })
     }

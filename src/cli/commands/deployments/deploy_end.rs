@@ -4,7 +4,7 @@ use super::deploy_watch::Rollout;
 use crate::failure::Failure;
 use crate::output::escapes::harmless;
 use crate::output::{Out, Tone, plain, states};
-use nodectl_model::reason::{Reason, SHORTFALL_SEPARATOR};
+use nodectl_model::reason::{LOG_SEPARATOR, Reason, SHORTFALL_SEPARATOR};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
@@ -126,8 +126,6 @@ fn failure(
     is_whole: bool,
     before: &str,
 ) -> Failure {
-    /// The separator that a node writes between the reason and the instance's last log lines.
-    const LAST_LINES: &str = "; its last lines:\n";
     /// Log lines that fit on a small screen together with the reason.
     const SHOWN: usize = 12;
 
@@ -151,7 +149,7 @@ fn failure(
         String::new()
     } else {
         // Strip the log lines from the message; the hint lists them.
-        let (message, _) = deployment.message.split_once(LAST_LINES).unwrap_or((&deployment.message, ""));
+        let (message, _) = deployment.message.split_once(LOG_SEPARATOR).unwrap_or((&deployment.message, ""));
         let message = if log_tail.is_empty() { &deployment.message } else { message };
         format!(": {}", plain(message))
     };

@@ -411,6 +411,7 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 shared,
                 watch,
                 config_change,
+                changed_variables: ["POOL".to_owned()].into(),
             }
         })
 }

@@ -66,6 +66,36 @@ impl Shop {
         self.settle();
     }
 
+    /// Commits a change together with its release, as `config set` does.
+    fn change_variable(&mut self, name: &str, value: &str) {
+        self.world.advance(Duration::from_secs(1));
+        let before = self.world.state.clone();
+        self.set(name, value);
+        let spec = self.spec();
+
+        let base = before.base_release(before.app(&key("shop")).unwrap()).unwrap();
+        let deploy = Action::Deploy {
+            app: key("shop"),
+            image: base.image.clone(),
+            image_name: base.image_name.clone(),
+            hash: format!("{spec:?}"),
+            spec: AppSpec { basis: before.basis_of(base), ..spec }.into(),
+            force: true,
+            reset_scale: false,
+            reads: Default::default(),
+        };
+        let values = [(name.to_owned(), Some(value.to_owned()))].into();
+        let change = Action::SetConfig { key: ConfigKey::of_app(&key("shop")), values };
+        self.world.state = before;
+        self.act(Action::Transaction { reads: Default::default(), steps: vec![change, deploy] });
+    }
+
+    /// Lets the rollout miss its deadline.
+    fn fail_rollout(&mut self) {
+        self.world.advance(Duration::from_secs(301));
+        assert_eq!(self.serving(), 1);
+    }
+
     fn roll_back(&mut self, number: u64) {
         self.act(Action::Rollback { app: key("shop"), release: ReleaseNumber(number), force: true });
     }
@@ -253,4 +283,27 @@ fn failures_of_a_node_are_no_crash_loop() {
     shop.crash_loop(&shop.running(2), 3, &Exit::Code(1));
     shop.act(Action::SetNodeStatus { node: NodeId(1), status: NodeStatus::Down });
     assert_eq!(shop.serving(), 2);
+}
+
+#[test]
+fn failed_rollout_undoes_only_the_changes_that_started_it() {
+    for (level, expected) in [(6, "AGAIN=2 MODE=bad POOL=ten SAVED=1"), (7, "AGAIN=2 MODE=good SAVED=1")] {
+        let mut shop = Shop::at_level(level, "");
+        shop.set("SAVED", "1");
+        for (name, value) in [("MODE", "bad"), ("POOL", "ten"), ("AGAIN", "1")] {
+            shop.change_variable(name, value);
+        }
+        shop.set("AGAIN", "2");
+        shop.fail_rollout();
+        assert_eq!(shop.config(), expected);
+    }
+}
+
+#[test]
+fn variable_stays_if_the_app_was_down_before_its_change() {
+    let mut shop = Shop::at_level(7, "");
+    shop.crash_loop(&shop.running(1), 1, &Exit::Code(1));
+    shop.change_variable("FIRST", "1");
+    shop.fail_rollout();
+    assert_eq!(shop.config(), "FIRST=1 MODE=good");
 }
