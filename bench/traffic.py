@@ -94,7 +94,7 @@ with stage(3) as nodes:
     time.sleep(1)
     began = time.monotonic()
     try:
-        deploy(nodes, "third", '[deploy]\nstrategy = "canary"\ncanary = { weight = 10, for = "5s", min_requests = 100 }\n', FAILS)
+        deploy(nodes, "third", 'health = { tcp = true }\n[deploy]\nstrategy = "canary"\ncanary = { weight = 10, for = "5s", min_requests = 100 }\n', FAILS)
         sys.exit("a release that answers 500 was taken")
     except Failed as why:
         took = time.monotonic() - began

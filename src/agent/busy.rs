@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The proxy's timeout for a route that sets none.
-const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// An endless stream must not block the only worker, or hide a deadlock, for ever.
 const LONG_CHECKS_MAX: u32 = 10;
 
@@ -41,17 +41,7 @@ impl Traffic {
         containers: Arc<C>,
     ) -> Option<Self> {
         let spec = assignment.process().filter(|spec| !spec.is_database_server())?;
-        let process = &assignment.instance.process;
-        let routes: Vec<_> =
-            assignment.release.spec.routes.iter().filter(|route| route.process == *process).collect();
-
-        let mut timeouts: Vec<_> = routes.iter().map(|route| route.options.timeout_ms).collect();
-        // Other paths arrive through the app's default host.
-        if routes.iter().all(|route| route.path != "/") {
-            timeouts.push(None);
-        }
-        let request_timeout =
-            timeouts.into_iter().map(|ms| ms.map_or(DEFAULT_REQUEST_TIMEOUT, Duration::from_millis)).max()?;
+        let request_timeout = request_timeout(assignment);
 
         let instance = assignment.instance.id;
         let has_http_check =
@@ -65,6 +55,22 @@ impl Traffic {
         let has_requests = Box::new(move || Arc::clone(&sources).has_requests().boxed());
         Some(Self { instance, request_timeout, has_requests, has_streamed })
     }
+}
+
+/// The longest timeout of the process's routes.
+pub(crate) fn request_timeout(assignment: &Assignment) -> Duration {
+    let process = &assignment.instance.process;
+    let routes: Vec<_> =
+        assignment.release.spec.routes.iter().filter(|route| route.process == *process).collect();
+
+    let mut timeouts: Vec<_> = routes.iter().map(|route| route.options.timeout_ms).collect();
+    // Other paths arrive through the app's default host.
+    if routes.iter().all(|route| route.path != "/") {
+        timeouts.push(None);
+    }
+    let longest =
+        timeouts.into_iter().map(|ms| ms.map_or(DEFAULT_REQUEST_TIMEOUT, Duration::from_millis)).max();
+    longest.unwrap_or(DEFAULT_REQUEST_TIMEOUT)
 }
 
 /// Whether the process has a port that is not only a TCP service.

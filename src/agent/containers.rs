@@ -31,6 +31,7 @@ pub use uptests::OnFailure;
 use super::leases::{Confirmed, Leases};
 use super::{Adopted, Answer, Containers, Ended};
 use nodectl_base::telemetry::figures;
+use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeKey;
@@ -48,6 +49,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -109,6 +111,7 @@ struct WatchedContainer {
     removed: watch::Receiver<bool>,
     link: member::Link,
     listeners: Arc<listeners::Listeners>,
+    has_answered: Arc<AtomicBool>,
     /// The failure of its `pre_stop` command, once that has run.
     pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
 }
@@ -290,6 +293,7 @@ impl Host {
             removed,
             link: Arc::default(),
             listeners: Arc::default(),
+            has_answered: Arc::default(),
             pre_stop: Arc::default(),
         };
         self.running.lock().expect("no panic while it is held").insert(key, watched);
@@ -565,6 +569,24 @@ impl Containers for Host {
         health: &Health,
     ) -> Answer {
         self.run_probe(instance, attempt, address, health).await
+    }
+
+    async fn request_page(
+        &self,
+        instance: InstanceId,
+        attempt: u32,
+        address: SocketAddr,
+        page: &FrontPage,
+    ) -> PageOutcome {
+        // The address of an attempt that has ended may belong to another container.
+        let Some(watched) = self.get(instance, attempt) else { return PageOutcome::Closed };
+        let outcome = crate::front_page::request::send(address, page).await;
+        watched.has_answered.fetch_or(matches!(outcome, PageOutcome::Status(_)), Ordering::Relaxed);
+        outcome
+    }
+
+    fn has_answered(&self, instance: InstanceId, attempt: u32) -> bool {
+        self.get(instance, attempt).is_some_and(|watched| watched.has_answered.load(Ordering::Relaxed))
     }
 
     async fn connections(&self, instance: InstanceId, attempt: u32) -> Vec<Incoming> {

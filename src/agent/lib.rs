@@ -12,6 +12,7 @@ mod busy;
 mod check;
 pub mod containers;
 pub mod engine;
+mod front_page;
 pub mod leases;
 pub mod probe;
 #[doc(hidden)]
@@ -31,12 +32,14 @@ pub mod volumes;
 pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
+use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Health, StopPolicy};
 use nodectl_model::command::Report;
 use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
+use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -99,6 +102,22 @@ pub trait Containers: Send + Sync + 'static {
         address: Option<SocketAddr>,
         health: &Health,
     ) -> impl Future<Output = Answer> + Send;
+    /// Sends the attempt a visitor's `GET /`. The caller sets the deadline.
+    #[doc(hidden)]
+    fn request_page(
+        &self,
+        _instance: InstanceId,
+        _attempt: u32,
+        _address: SocketAddr,
+        _page: &FrontPage,
+    ) -> impl Future<Output = PageOutcome> + Send {
+        std::future::ready(PageOutcome::Closed)
+    }
+    /// Whether [`Self::request_page`] has had an HTTP response from the attempt.
+    #[doc(hidden)]
+    fn has_answered(&self, _instance: InstanceId, _attempt: u32) -> bool {
+        false
+    }
     /// The TCP connections that the attempt serves; empty if they cannot be listed.
     #[doc(hidden)]
     fn connections(
@@ -147,6 +166,15 @@ pub trait Gate: Send + Sync + 'static {
         _attempt: u32,
     ) -> impl Future<Output = Option<bool>> + Send {
         std::future::ready(Some(false))
+    }
+    /// `None` if the attempt has sent a response since its last request.
+    #[doc(hidden)]
+    fn unanswered(
+        &self,
+        _instance: InstanceId,
+        _attempt: u32,
+    ) -> impl Future<Output = Option<Unanswered>> + Send {
+        std::future::ready(None)
     }
     /// Whether the attempt has sent part of a long response within `period`.
     #[doc(hidden)]

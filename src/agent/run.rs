@@ -3,6 +3,8 @@
 
 use super::busy::Traffic;
 use super::engine::{Effect, Engine, Memory, Moment};
+use super::front_page::hang::{HangCheck, RestartTurns};
+use super::front_page::readiness;
 use super::leases::Confirmed;
 use super::probe::{self, Probe};
 use super::reporter::{Reporter, Sightings};
@@ -67,6 +69,8 @@ struct Loop<C, G> {
     is_forgetful: bool,
     reporter: Reporter,
     probes: HashMap<InstanceId, AbortOnDropHandle<()>>,
+    assignments: watch::Receiver<Assignments>,
+    restart_turns: Arc<RestartTurns>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
     /// Written before `Seen::Stopped` is sent, and reported with it.
     pre_stop_failures: Arc<Mutex<HashMap<InstanceId, String>>>,
@@ -102,6 +106,8 @@ pub fn spawn<C: Containers, G: Gate>(
         is_forgetful: false,
         reporter: reporter.clone(),
         probes: HashMap::new(),
+        assignments: assignments.clone(),
+        restart_turns: Arc::default(),
         seen: seen_tx,
         pre_stop_failures: Arc::default(),
     };
@@ -283,16 +289,30 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         }
     }
 
-    fn start_probe(&mut self, probe: Probe) {
+    fn start_probe(&mut self, mut probe: Probe) {
         let (instance, attempt) = (probe.instance, probe.attempt);
         let seen = self.seen.clone();
         let report = move |event| seen.send((instance, attempt, event)).is_ok();
-        let traffic = self
-            .engine
-            .assignment(instance)
-            .and_then(|it| Traffic::of(it, attempt, self.gate.clone(), self.containers.clone()));
-        let task =
-            background::spawn(probe::run_with_traffic(self.containers.clone(), probe, traffic, report));
+        let Some(assignment) = self.engine.assignment(instance) else { return };
+        let containers = self.containers.clone();
+        let traffic = Traffic::of(assignment, attempt, self.gate.clone(), containers.clone());
+        let awaited_page = assignment.instance.awaited_page.clone().filter(|_| !probe.proved);
+        let withdrawn = readiness::until_withdrawn(self.assignments.clone(), instance);
+        let hang_check = HangCheck::of(assignment, &probe, self.gate.clone(), containers.clone());
+        let turns = self.restart_turns.clone();
+
+        let task = background::spawn(async move {
+            if let Some(page) = awaited_page {
+                Box::pin(readiness::wait(&containers, &probe, &page, withdrawn, &report)).await;
+                probe.proved = true;
+            }
+            let hangs = async {
+                if let Some(check) = hang_check {
+                    report(Seen::Lives(check.until_hung(&turns).await));
+                }
+            };
+            tokio::join!(probe::run_with_traffic(containers, probe, traffic, &report), hangs);
+        });
         self.probes.insert(instance, AbortOnDropHandle::new(task));
     }
 

@@ -1,5 +1,6 @@
 //! Scenario tests of the agent: assignments and events in, actions out.
 
+mod front_page;
 mod health;
 mod once;
 mod restarts;
@@ -61,6 +62,7 @@ impl Story {
             created_at: Timestamp::default(),
             cause: Cause { index: 1, reason: "test".into() },
             superseded: false,
+            awaited_page: None,
             observed: Observed::default(),
             modified: 1,
         };

@@ -78,6 +78,6 @@ impl Api {
             return self.propose_all(transaction.steps).await;
         }
         let Some(last) = transaction.steps.pop() else { return Ok(()) };
-        self.store.propose(&self.by(), transaction.into_action(last)).await.map(drop)
+        self.propose_with_baselines(transaction.into_action(last)).await.map(drop)
     }
 }

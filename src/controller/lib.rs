@@ -19,6 +19,8 @@ pub mod addresses;
 #[doc(hidden)]
 pub mod alert;
 #[doc(hidden)]
+pub mod answers;
+#[doc(hidden)]
 pub mod archive;
 #[doc(hidden)]
 pub mod autoscale;

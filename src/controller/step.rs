@@ -176,6 +176,7 @@ fn app_of(state: &ClusterState, change: &Change) -> Option<AppKey> {
         | ChangeKind::EndDeployment { app, .. }
         | ChangeKind::Advance { app, .. }
         | ChangeKind::Judged { app, .. }
+        | ChangeKind::Warn { app, .. }
         | ChangeKind::ShareRequests { app }
         | ChangeKind::OpenPeriods { app, .. }
         | ChangeKind::ForgetApp { app } => Some(app.clone()),

@@ -448,6 +448,15 @@ pub enum ChangeKind {
         /// Boxed, since it is much larger than any other change.
         judgement: Box<Judgement>,
     },
+    /// Records a problem that does not fail a deployment.
+    #[doc(hidden)]
+    Warn {
+        app: AppKey,
+        deployment: DeploymentId,
+        warning: String,
+        /// The process whose baseline no longer applies.
+        waived: Option<ProcessName>,
+    },
     /// Makes the app's desired traffic split live.
     ShareRequests {
         app: AppKey,

@@ -23,6 +23,9 @@ pub struct Instance {
     pub cause: Cause,
     /// `restart shop/web.3`: to be replaced by a fresh instance.
     pub superseded: bool,
+    /// The page that it must serve before it first becomes ready.
+    #[doc(hidden)]
+    pub awaited_page: Option<crate::app::front_page::FrontPage>,
     pub observed: Observed,
     /// Log index of the last change of the desired part.
     pub modified: u64,
@@ -100,6 +103,13 @@ impl Observed {
     #[doc(hidden)]
     pub fn is_busy(&self) -> bool {
         self.phase == Phase::Running && !self.ready && crate::reason::Reason::Busy.is_in(&self.message)
+    }
+
+    /// Whether it accepts connections, and is unready only because its first response is outstanding.
+    pub fn is_loading(&self) -> bool {
+        self.phase == Phase::Starting
+            && crate::reason::Reason::PageStarting.is_in(&self.message)
+            && self.message.ends_with(&crate::app::front_page::PageOutcome::Silent.to_string())
     }
 
     /// Whether it [has exited](Self::has_exited) because its work is done.

@@ -33,6 +33,12 @@ pub fn port_advice(message: &str, process: &str) -> Option<String> {
     ))
 }
 
+/// Whether an instance's message says that it listens, but does not serve its front page yet.
+#[doc(hidden)]
+pub fn awaits_page(message: &str) -> bool {
+    Reason::PageStarting.is_in(message) || Reason::PageFails.is_in(message)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// A change was not rolled out to a stopped app.
@@ -51,6 +57,18 @@ pub enum Reason {
     Superseded,
     /// A manifest has a key that the parser does not know.
     UnknownKey,
+    /// A new instance listens, and its front page is silent or unavailable.
+    #[doc(hidden)]
+    PageStarting,
+    /// A new instance's front page answers with an error.
+    #[doc(hidden)]
+    PageFails,
+    /// A watched release is reverted for its responses.
+    #[doc(hidden)]
+    RequestsFail,
+    /// An instance accepts connections, but answers nothing.
+    #[doc(hidden)]
+    Hung,
 }
 
 impl Reason {
@@ -71,6 +89,10 @@ impl Reason {
             Reason::OutOfMemory => "out of memory",
             Reason::Superseded => "superseded",
             Reason::UnknownKey => "unknown key",
+            Reason::PageStarting => "still starting",
+            Reason::PageFails => "its front page fails",
+            Reason::RequestsFail => "its requests failed after its rollout",
+            Reason::Hung => "not responding",
         }
     }
 }

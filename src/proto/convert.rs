@@ -14,6 +14,7 @@ mod config;
 mod database;
 mod edit;
 mod event;
+mod front_page;
 mod instance;
 mod keys;
 #[doc(hidden)]

@@ -51,6 +51,8 @@ pub use placement::in_place::RECREATE_ADVICE;
 pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
+#[doc(hidden)]
+pub use rollout::verdict::{on_node, quote_log};
 pub use work_queue::WorkQueue;
 
 #[doc(hidden)]

@@ -2,13 +2,36 @@
 
 use super::{Host, with_secrets};
 use crate::redact::hide;
-use crate::{Answer, check};
+use crate::{Answer, Containers, check};
+use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply, REQUEST_TIMEOUT};
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
 use nodectl_runtime::{ExecSpec, State};
 use std::net::SocketAddr;
+use std::time::Duration;
+
+/// An app may log an error just after its response.
+const LOG_DELAY: Duration = Duration::from_millis(200);
 
 impl Host {
+    /// Requests the page once, for a server. `None` if the instance does not run.
+    #[doc(hidden)]
+    pub async fn sample_page(&self, assignment: &Assignment, page: &FrontPage) -> Option<PageReply> {
+        let instance = assignment.instance.id;
+        let container = self.running(instance)?;
+        let address = SocketAddr::new(container.address()?, assignment.process()?.port?);
+        let request = self.request_page(instance, container.attempt(), address, page);
+        let outcome = tokio::time::timeout(REQUEST_TIMEOUT, request).await.unwrap_or(PageOutcome::Silent);
+
+        let mut log_tail = Vec::new();
+        if outcome.is_error() {
+            tokio::time::sleep(LOG_DELAY).await;
+            log_tail = self.last_words_of(&container);
+        }
+        Some(PageReply { outcome, log_tail })
+    }
+
     pub(super) async fn run_probe(
         &self,
         instance: InstanceId,

@@ -175,6 +175,7 @@ impl Run {
             created_at: Timestamp::from_unix_ms(task.created_at_ms),
             cause: Cause { index: 0, reason: String::new() },
             superseded: false,
+            awaited_page: None,
             observed: Observed::default(),
             modified: 0,
         };

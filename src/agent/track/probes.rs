@@ -4,7 +4,7 @@ use super::super::Answer;
 use super::{SAID_FOR, State, Track, Uptests};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::reason::{LISTENERS_SEPARATOR, Reason};
+use nodectl_model::reason::{LISTENERS_SEPARATOR, Reason, awaits_page};
 use nodectl_model::time::Timestamp;
 
 /// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
@@ -60,7 +60,10 @@ impl Track {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);
         // The user is waiting to learn of a wrong port.
         let is_urgent = reason.contains(LISTENERS_SEPARATOR) && !self.message.contains(LISTENERS_SEPARATOR);
-        if self.message != reason && (self.message.is_empty() || is_urgent || !is_fresh) {
+        let has_begun_to_listen = awaits_page(reason) && !awaits_page(&self.message);
+        if self.message != reason
+            && (self.message.is_empty() || is_urgent || has_begun_to_listen || !is_fresh)
+        {
             reason.clone_into(&mut self.message);
             self.said_at = Some(now);
         }
@@ -108,7 +111,8 @@ impl Track {
 
         if !self.proved {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
-            if waited >= process.health.grace {
+            // The leader ends the wait for a page, because only it can ask the old release.
+            if waited >= process.health.grace && !awaits_page(&reason) {
                 let reason =
                     format!("{} {} s: {reason}", Reason::NotHealthyInTime, process.health.grace.as_secs());
                 self.kill(reason);
@@ -139,6 +143,13 @@ impl Track {
     }
 
     pub(super) fn lives(&mut self, answer: Answer, process: Option<&ProcessSpec>) {
+        if let Answer::Failed(reason) = &answer
+            && Reason::Hung.is_in(reason)
+            && self.state == State::Up
+        {
+            return self.kill(reason.clone());
+        }
+
         let Some(liveness) = process.and_then(|process| process.liveness.as_ref()) else { return };
         let (Answer::Unwell(reason) | Answer::Failed(reason)) = answer else {
             self.dead = 0;

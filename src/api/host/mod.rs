@@ -10,6 +10,7 @@ pub use nodectl_controller::fault::HostError;
 
 use bytes::Bytes;
 use nodectl_model::address::{NodeReply, NodeRequest};
+use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
@@ -206,6 +207,12 @@ pub trait Host: Send + Sync + 'static {
     #[doc(hidden)]
     async fn measure_disk(&self, _node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
         Err(HostError::Unable("this host cannot measure its disk".into()))
+    }
+
+    /// Sends `GET /` to an instance.
+    #[doc(hidden)]
+    async fn request_page(&self, _instance: InstanceId, _page: &FrontPage) -> Result<PageReply, HostError> {
+        Err(HostError::Unable("this host cannot request pages".into()))
     }
 
     /// Runs all uptests of an instance. Dropping the future ends them.

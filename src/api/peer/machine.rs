@@ -10,6 +10,7 @@ use crate::stream::Reply;
 use crate::{Fault, MESSAGE_BYTES_MAX, exec};
 use futures_util::StreamExt;
 use nodectl_base::background;
+use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::absence::Contact;
@@ -107,6 +108,16 @@ impl v1::machine_server::Machine for Machine {
         let contact = probe::contact(&addresses, timeout).await;
         let (is_open, is_closed) = (contact == Contact::Accepted, contact == Contact::Failed);
         Ok(Response::new(v1::ProbePortReply { is_open, is_closed }))
+    }
+
+    async fn request_page(
+        &self,
+        request: Request<v1::PageRequest>,
+    ) -> Result<Response<v1::PageReply>, Status> {
+        let v1::PageRequest { instance, page } = request.into_inner();
+        let page = FrontPage::from(page.ok_or_else(|| Fault::Invalid("the request names no page".into()))?);
+        let reply = self.host.request_page(InstanceId(instance), &page).await.map_err(Fault::from)?;
+        Ok(Response::new(reply.into()))
     }
 
     async fn run_uptests(
@@ -289,6 +300,15 @@ impl Remote {
         let required = Some(v1::VolumeUsage { bytes: required.bytes, files: required.files });
         let request = v1::VolumeUsageRequest { volume: Some(volume.into()), required };
         self.within(self.client.clone().volume_usage(request)).await.map(drop)
+    }
+
+    /// The caller sets the deadline.
+    #[doc(hidden)]
+    pub async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
+        let request = v1::PageRequest { instance: instance.0, page: Some(page.into()) };
+        let reply = self.client.clone().request_page(request).await;
+        let reply = reply.map_err(|status| self.to_host_error(&status))?.into_inner();
+        PageReply::try_from(reply).map_err(|error| HostError::Unable(error.to_string()))
     }
 
     /// Takes as long as the tests do, so the caller sets the deadline.

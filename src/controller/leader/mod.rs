@@ -8,6 +8,7 @@ mod supervise;
 mod tests;
 
 use crate::addresses::{self, Hosts};
+use crate::answers::{self, Pages};
 use crate::archive::Archiver;
 use crate::backups::Backups;
 use crate::counts::Ledger;
@@ -27,7 +28,7 @@ use crate::vault::Vault;
 use crate::volume_sizes::{self, VolumeMeter};
 use crate::{acme, alert, autoscale, dns, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3, LEVEL_5};
+use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3, LEVEL_5, LEVEL_7};
 use nodectl_raft::Handle;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -220,6 +221,13 @@ pub fn spawn_repository_loop<F>(
 {
     let leader = LeaderWatch::of_store(store).at_level(LEVEL_3);
     spawn_while_leader(tasks, "repositories", Policy::Essential, leader, start);
+}
+
+/// Starts the loop that judges new releases by their responses.
+pub fn spawn_answer_loop(tasks: &mut Tasks, store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: History) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_7);
+    let start = move |term| answers::run(store.clone(), pages.clone(), usage.clone(), term);
+    spawn_while_leader(tasks, "release answers", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that repeats uptests.

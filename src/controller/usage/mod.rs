@@ -13,6 +13,7 @@ mod canaries;
 mod counts;
 mod current;
 mod instances;
+mod outcomes;
 mod series;
 #[cfg(test)]
 mod tests;
@@ -71,6 +72,7 @@ struct Samples {
     apps: BTreeMap<AppKey, Series>,
     warm_ups: WarmUps,
     canaries: canaries::Windows,
+    outcomes: outcomes::Outcomes,
 }
 
 /// Requests through all nodes.
@@ -108,6 +110,8 @@ impl History {
             if let Some((key, release, counts)) = read_traffic(state, traffic) {
                 if let Some(release) = release {
                     samples.canaries.add(state, &key.app, release, &counts);
+                    let now = samples.now;
+                    samples.outcomes.add(&key.app, release, now, &counts);
                     *attempts.entry(key.clone()).or_default() += u64::from(counts.arrivals);
                 }
                 samples.apps.entry(key.app).or_default().add(tick, key.process, release, &counts);
@@ -142,6 +146,12 @@ impl History {
     pub fn requests(&self, app: &AppKey, window: Duration) -> Option<RequestTotals> {
         let samples = self.lock();
         Some(samples.apps.get(app)?.requests_since(samples.first_step(window)))
+    }
+
+    /// The apps whose watched release fails its requests, although the previous one did not.
+    pub(crate) fn regressions(&self, state: &ClusterState) -> Vec<(AppKey, RequestTotals)> {
+        let samples = self.lock();
+        samples.outcomes.regressions(state, samples.now)
     }
 
     /// An app's points in the last `window`, each the average of `merged` steps.
@@ -227,6 +237,7 @@ impl Samples {
     fn close_step(&mut self, state: &ClusterState, step: u32) {
         let length = self.clock.saturating_sub(std::mem::replace(&mut self.step_began, self.clock));
         self.canaries.forget_ended(state);
+        self.outcomes.compact(state, self.now);
         self.nodes.retain(|id, _| state.nodes.contains_key(id));
         self.apps.retain(|key, _| state.apps.contains_key(key));
         if !self.has_any_proxy() || length.is_zero() {

@@ -240,6 +240,9 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
         Check::Command { command } => format!("command {}", command.join(" ")),
     };
     put("health", asked(&health.check));
+    if health.only_connects {
+        put("health.tcp", "true".into());
+    }
     put("health.interval", time(health.interval));
     put("health.timeout", time(health.timeout));
     put("health.unhealthy", health.unhealthy.to_string());

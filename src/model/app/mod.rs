@@ -18,6 +18,8 @@ pub mod drill;
 pub mod edit;
 #[doc(hidden)]
 pub mod files;
+#[doc(hidden)]
+pub mod front_page;
 pub mod job;
 #[doc(hidden)]
 pub mod membership;
@@ -167,6 +169,9 @@ pub struct AppSpec {
     /// Only in a deploy command, never in a release: set if the spec is derived from a release.
     #[doc(hidden)]
     pub basis: Option<edit::Basis>,
+    /// Only in a deploy command, never in a release: the baselines of its deployment.
+    #[doc(hidden)]
+    pub baselines: front_page::Baselines,
     /// Empty before feature level 4.
     #[doc(hidden)]
     pub metadata: Arc<edit::Metadata>,
@@ -315,6 +320,9 @@ pub struct Health {
     /// The wait before each check until the first success. `None` checks at once, and often.
     #[doc(hidden)]
     pub start_interval: Option<Duration>,
+    /// The manifest has `tcp = true`, which turns off the requests of the default check.
+    #[doc(hidden)]
+    pub only_connects: bool,
 }
 
 impl Default for Health {
@@ -328,6 +336,7 @@ impl Default for Health {
             healthy: 1,
             grace: Duration::from_secs(30),
             start_interval: None,
+            only_connects: false,
         }
     }
 }
@@ -501,6 +510,11 @@ pub struct Deployment {
     /// The variables whose change started it. A failed rollout undoes that change.
     #[doc(hidden)]
     pub changed_variables: BTreeSet<String>,
+    #[doc(hidden)]
+    pub baselines: front_page::Baselines,
+    /// A problem that has not failed it, or empty.
+    #[doc(hidden)]
+    pub warning: String,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,
     pub finished_at: Option<Timestamp>,

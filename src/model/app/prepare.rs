@@ -3,7 +3,7 @@
 use super::AppSpec;
 use super::variants::{Platforms, without_cpu_variant};
 use crate::ClusterState;
-use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6};
+use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7};
 use crate::cluster::node::NodeStatus;
 use crate::command::{ImageRecord, Rejection};
 use crate::ids::{AppKey, AppName, TenantName};
@@ -17,6 +17,10 @@ pub fn complete(state: &ClusterState, spec: &mut AppSpec, record: &ImageRecord) 
         // An older server would drop the mark from its copy of the release.
         let processes = spec.processes.values_mut();
         processes.for_each(|process| process.placement.pins_default_reschedule = false);
+    }
+    if state.feature_level < LEVEL_7 {
+        // Older versions accept `tcp = true`, but cannot store it.
+        spec.processes.values_mut().for_each(|process| process.health.only_connects = false);
     }
     spec.provenance.clone_from(&record.provenance);
     if spec.routes.iter().any(|route| route.options.ask.is_some()) {

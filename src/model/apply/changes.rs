@@ -62,6 +62,7 @@ impl ClusterState {
                     created_at: fx.command.at,
                     cause: Cause { index: fx.index, reason: reason.clone() },
                     superseded: false,
+                    awaited_page: self.page_to_await(app, process, *release),
                     observed: Observed::default(),
                     modified: fx.index,
                 };
@@ -113,6 +114,9 @@ impl ClusterState {
             ChangeKind::Advance { app, deployment, stage } => self.advance(fx, app, *deployment, *stage),
             ChangeKind::Judged { app, deployment, judgement } => {
                 self.note_judgement(fx, app, *deployment, judgement);
+            }
+            ChangeKind::Warn { app, deployment, warning, waived } => {
+                self.record_warning(fx, app, *deployment, warning, waived.as_ref());
             }
             ChangeKind::ShareRequests { app } => self.share_requests(fx, app),
         }
@@ -262,6 +266,9 @@ impl ClusterState {
 
         let mut instance = Instance::clone(&old);
         instance.observed = seen.clone();
+        if seen.ready {
+            instance.awaited_page = None;
+        }
         if seen.phase == Phase::Backoff && old.observed.phase != Phase::Backoff {
             self.extend_watch(fx, &instance);
         }

@@ -337,6 +337,8 @@ impl ClusterState {
             watch: start.watch,
             config_change: start.config_change,
             changed_variables: start.changed_variables,
+            baselines: spec.baselines.clone(),
+            warning: String::new(),
             shared: self.shared_before(&app),
             started_at: at,
             deadline_at: at.saturating_add(spec.deploy.deadline),
@@ -351,6 +353,7 @@ impl ClusterState {
             None => self.stage_after_command(&deployment, spec),
         };
         deployment.enter(&mut app, spec, stage, at);
+        self.withdraw_pages(fx, &deployment);
         self.deployments.insert((key.clone(), id), Arc::new(deployment));
         app.deployment = Some(id);
         app.target = Some(number);
@@ -448,6 +451,9 @@ impl ClusterState {
             DeploymentStatus::Running => "running",
         };
         let text = format!("deployment of v{} {verdict}: {message}", deployment.release);
+        if status == DeploymentStatus::Done {
+            self.withdraw_pages(fx, &deployment);
+        }
         if status != DeploymentStatus::Done && deployment.stage != Stage::Rollout {
             self.take_back(fx, &deployment);
         }
@@ -516,8 +522,13 @@ impl ClusterState {
 }
 
 fn without_command_fields(spec: &Arc<AppSpec>) -> Arc<AppSpec> {
-    if spec.takes_routes_from.is_empty() && spec.basis.is_none() {
+    if spec.takes_routes_from.is_empty() && spec.basis.is_none() && spec.baselines.is_empty() {
         return spec.clone();
     }
-    Arc::new(AppSpec { takes_routes_from: Vec::new(), basis: None, ..AppSpec::clone(spec) })
+    Arc::new(AppSpec {
+        takes_routes_from: Vec::new(),
+        basis: None,
+        baselines: Default::default(),
+        ..AppSpec::clone(spec)
+    })
 }

@@ -6,6 +6,7 @@
 
 mod autoscale;
 mod backups;
+mod baselines;
 pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;

@@ -1,5 +1,6 @@
 //! The watch after a rollout: for a while, a deployment that is done can still be reverted. The scheduler
-//! detects the crash loop (`rollout/watch.rs`); this module has the watch's duration and the revert.
+//! detects the crash loop (`rollout/watch.rs`), and `controller::answers` failing requests. This module has
+//! the watch's duration and the revert.
 //!
 //! As with a failed rollout, the revert starts no deployment. So no release command runs, and the
 //! previous release is not watched in turn.
@@ -11,6 +12,7 @@ use crate::cluster::features::LEVEL_3;
 use crate::event::EventKind;
 use crate::ids::{AppKey, ReleaseNumber};
 use crate::instance::Instance;
+use crate::reason::Reason;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -93,7 +95,11 @@ impl ClusterState {
 
         let notes = self.revert_config(fx, &deployment).unwrap_or_default();
         deployment.status = DeploymentStatus::Reverted;
-        deployment.message = format!("it crashed repeatedly after its rollout{notes}: {reason}");
+        deployment.message = match reason.split_once(": ").filter(|_| Reason::RequestsFail.is_in(reason)) {
+            Some((summary, details)) => format!("{summary}{notes}: {details}"),
+            None => format!("it crashed repeatedly after its rollout{notes}: {reason}"),
+        };
+        deployment.warning.clear();
         deployment.modified = fx.index;
 
         let text = format!("deployment of v{} reverted: {}", deployment.release, deployment.message);

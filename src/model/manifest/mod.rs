@@ -7,4 +7,5 @@ mod parser;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use parser::resolve::protocol_of;
 pub use parser::*;

@@ -378,10 +378,14 @@ fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName, shares: &
     // A request is better off waiting at a busy instance than failing. Postgres members are routed by role.
     let uses_busy =
         !instances().any(|i| i.is_ready() && has_traffic(i.release)) && state.postgres(key).is_none();
+    // So it is at one that is loading, if the old release had to stop first: the proxy's own queue is short.
+    let uses_loading = uses_busy && !instances().any(|i| i.desired == Desired::Run && i.observed.is_busy());
 
     let mut standing = Standing::default();
     for instance in instances() {
-        let is_last_resort = uses_busy && instance.desired == Desired::Run && instance.observed.is_busy();
+        let is_last_resort = instance.desired == Desired::Run
+            && ((uses_busy && instance.observed.is_busy())
+                || (uses_loading && instance.observed.is_loading()));
         match instance.observed.address {
             Some(address) if instance.is_ready() || is_last_resort => {
                 standing.addresses.push(address);

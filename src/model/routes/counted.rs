@@ -18,6 +18,15 @@ pub const LATE_AFTER: Duration = Duration::from_secs(5);
 /// Counters by app and release, summed over all processes.
 pub type Sums = BTreeMap<(AppKey, ReleaseNumber), Counted>;
 
+/// An instance that has sent no response since its last request. The times are on a clock of the proxy's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct Unanswered {
+    pub requested_at_us: u64,
+    /// 0 if this proxy has had no response from it.
+    pub responded_at_us: u64,
+}
+
 /// Request counts and outcomes. All but `waiting` only increase during a proxy's lifetime.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {

@@ -5,18 +5,36 @@ use crate::run::Context;
 use nodectl_agent::Gate;
 use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::routes::RoutingTable;
+use nodectl_model::routes::counted::Unanswered;
 use nodectl_proxy::{EndlessStreams, Supervisor};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+
+/// All instances share one query of the proxy for this long.
+const UNANSWERED_FRESH: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+struct UnansweredCache {
+    read_at: Option<Instant>,
+    attempts: BTreeMap<(InstanceId, u32), Unanswered>,
+}
 
 pub(crate) struct ProxyGate {
     proxy: Arc<Supervisor>,
     direct: Option<Arc<DirectPaths>>,
+    /// Locked during a query, so that other callers wait for its result.
+    unanswered: Mutex<UnansweredCache>,
 }
 
 impl ProxyGate {
     pub fn new(context: &Context) -> Self {
-        Self { proxy: context.supervisor.clone(), direct: context.direct.clone() }
+        Self {
+            proxy: context.supervisor.clone(),
+            direct: context.direct.clone(),
+            unanswered: Mutex::default(),
+        }
     }
 
     async fn close_with(&self, instance: InstanceId, attempt: u32, drain: Duration, streams: EndlessStreams) {
@@ -62,6 +80,16 @@ impl Gate for ProxyGate {
     async fn has_requests(&self, instance: InstanceId, attempt: u32) -> Option<bool> {
         let stats = self.proxy.stats().await.ok()?;
         Some(stats.instances.get(&(instance, attempt))?.in_flight > 0)
+    }
+
+    async fn unanswered(&self, instance: InstanceId, attempt: u32) -> Option<Unanswered> {
+        let mut cache = self.unanswered.lock().await;
+        if cache.read_at.is_none_or(|at| at.elapsed() >= UNANSWERED_FRESH) {
+            // Without a proxy, no request waits.
+            cache.attempts = self.proxy.unanswered().await.unwrap_or_default().into_iter().collect();
+            cache.read_at = Some(Instant::now());
+        }
+        cache.attempts.get(&(instance, attempt)).copied()
     }
 
     async fn has_streamed(&self, instance: InstanceId, attempt: u32, period: Duration) -> bool {

@@ -9,6 +9,7 @@ use nodectl_api::{
     Progress, Remote, Secured, VolumeUsage,
 };
 use nodectl_model::address::{NodeReply, NodeRequest};
+use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::NodeStatus;
@@ -298,6 +299,13 @@ impl Host for ClusterHost {
         request: nodectl_proto::v1::NodeDrillRequest,
     ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
         self.here.run_drill(request).await
+    }
+
+    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
+        match self.elsewhere(instance) {
+            Some(node) => self.remote(node).request_page(instance, page).await,
+            None => self.here.request_page(instance, page).await,
+        }
     }
 
     async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {

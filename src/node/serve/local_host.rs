@@ -12,6 +12,7 @@ use nodectl_api::{
 use nodectl_base::background;
 use nodectl_images::Limits;
 use nodectl_model::address::{NodeReply, NodeRequest};
+use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
@@ -377,6 +378,12 @@ impl Host for LocalHost {
         request: nodectl_proto::v1::NodeDrillRequest,
     ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
         self.drills.run(self, request).await
+    }
+
+    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
+        let stopped = || HostError::Unable("the instance is not running".into());
+        let assignment = self.state_source.assignment(self.node, instance).ok_or_else(stopped)?;
+        self.containers.sample_page(&assignment, page).await.ok_or_else(stopped)
     }
 
     async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {

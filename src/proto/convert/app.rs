@@ -1,5 +1,6 @@
 //! Protobuf conversions for apps, releases, process specifications and deployments.
 
+use super::front_page::{baselines_from_wire, baselines_to_wire};
 use super::secret::{refs_from_wire, refs_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};
 use super::{
@@ -156,6 +157,7 @@ impl From<&AppSpec> for v1::AppSpec {
             alerts: spec.alerts.as_ref().map(Into::into),
             network: (spec.network != Default::default()).then(|| (&spec.network).into()),
             takes_routes_from: spec.takes_routes_from.iter().map(ToString::to_string).collect(),
+            baselines: baselines_to_wire(&spec.baselines),
             basis: spec.basis.as_ref().map(Into::into),
             metadata: (*spec.metadata != Default::default()).then(|| (&*spec.metadata).into()),
         }
@@ -201,6 +203,7 @@ impl TryFrom<v1::AppSpec> for AppSpec {
             alerts,
             network,
             takes_routes_from,
+            baselines: baselines_from_wire(spec.baselines)?,
             basis: spec.basis.map(TryInto::try_into).transpose().within("basis")?,
             metadata: std::sync::Arc::new(spec.metadata.map(Into::into).unwrap_or_default()),
         })
@@ -318,6 +321,7 @@ impl From<&Health> for v1::Health {
             healthy: health.healthy,
             grace_ms: millis(health.grace),
             start_interval_ms: health.start_interval.map(millis),
+            only_connects: health.only_connects,
         }
     }
 }
@@ -341,6 +345,7 @@ impl TryFrom<v1::Health> for Health {
             healthy: health.healthy,
             grace: Duration::from_millis(health.grace_ms),
             start_interval: health.start_interval_ms.map(Duration::from_millis),
+            only_connects: health.only_connects,
         })
     }
 }
@@ -495,6 +500,8 @@ impl From<&Deployment> for v1::Deployment {
             shared: weights_to_wire(&deployment.shared),
             watch_ms: millis(deployment.watch),
             changed_variables: deployment.changed_variables.iter().cloned().collect(),
+            baselines: baselines_to_wire(&deployment.baselines),
+            warning: deployment.warning.clone(),
             config_change: deployment.config_change,
         }
     }
@@ -528,6 +535,8 @@ impl TryFrom<v1::Deployment> for Deployment {
             shared: weights_from_wire(deployment.shared),
             watch: Duration::from_millis(deployment.watch_ms),
             changed_variables: deployment.changed_variables.into_iter().collect(),
+            baselines: baselines_from_wire(deployment.baselines)?,
+            warning: deployment.warning,
             config_change: deployment.config_change,
         })
     }

@@ -509,6 +509,12 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
             deployment: deployment.0,
             judgement: Some(judgement.as_ref().into()),
         }),
+        ChangeKind::Warn { app, deployment, warning, waived } => Kind::Warn(v1::DeploymentWarning {
+            app: Some(app.into()),
+            deployment: deployment.0,
+            warning: warning.clone(),
+            waived: waived.as_ref().map(ToString::to_string),
+        }),
         ChangeKind::ShareRequests { app } => Kind::ShareRequests(v1::ShareRequests { app: Some(app.into()) }),
     }
 }
@@ -550,6 +556,12 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             app: required(j.app, "judged.app")?,
             deployment: DeploymentId(j.deployment),
             judgement: Box::new(required(j.judgement, "judged.judgement")?),
+        },
+        Kind::Warn(w) => ChangeKind::Warn {
+            app: required(w.app, "warn.app")?,
+            deployment: DeploymentId(w.deployment),
+            warning: w.warning,
+            waived: w.waived.map(|process| name(ProcessName::new(&process), "warn.waived")).transpose()?,
         },
         Kind::ShareRequests(s) => ChangeKind::ShareRequests { app: required(s.app, "share_requests.app")? },
     })

@@ -19,6 +19,7 @@ impl From<&Instance> for v1::Instance {
             created_at_ms: ms(instance.created_at),
             cause: Some(v1::Cause { index: instance.cause.index, reason: instance.cause.reason.clone() }),
             superseded: instance.superseded,
+            awaited_page: instance.awaited_page.as_ref().map(Into::into),
             observed: Some((&instance.observed).into()),
             modified: instance.modified,
         }
@@ -41,6 +42,7 @@ impl TryFrom<v1::Instance> for Instance {
             created_at: timestamp(instance.created_at_ms),
             cause: Cause { index: cause.index, reason: cause.reason },
             superseded: instance.superseded,
+            awaited_page: instance.awaited_page.map(Into::into),
             observed: required(instance.observed, "observed")?,
             modified: instance.modified,
         })

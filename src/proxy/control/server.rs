@@ -258,6 +258,7 @@ impl Control {
             wire::Body::AskStats(query) => {
                 let mut stats = self.stats(query).await;
                 stats.long_responses = crate::long_responses::report();
+                stats.unanswered = crate::upstream::load::unanswered();
                 Some(wire::Body::Stats(stats))
             }
             wire::Body::AccessQuery(query) => Some(wire::Body::AccessPage(self.access_log(&query).await)),

@@ -406,6 +406,7 @@ pub async fn send_local(
         return Err(Failure::NotSent(Problem::NothingReady));
     }
     count(&backend.requests, 1);
+    backend.load.record_local_request();
 
     let timeout = request.timeout(worker);
     let sent = in_time(pin!(connection.send(request)), timeout, request.upload.as_deref()).await;
@@ -413,6 +414,7 @@ pub async fn send_local(
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(head)) => {
             backend.answered();
+            backend.load.record_local_response();
             return Ok(UpstreamResponse::new(
                 Response::from_parts(head, Source::Here(connection)),
                 lease,

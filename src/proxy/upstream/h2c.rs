@@ -145,6 +145,7 @@ pub async fn attempt(
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             backend.answered();
+            backend.load.record_local_response();
             connection.has_answered.set(true);
             return Ok(UpstreamResponse::new(
                 response.map(|body| Source::Multiplexed { body, _connection: connection }),

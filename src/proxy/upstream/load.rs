@@ -3,6 +3,7 @@
 //! All workers share them. With counts of its own, each worker would take a busy instance for an idle one.
 
 use super::backend::Key;
+use crate::control::wire;
 use crate::tick;
 use nodectl_model::ids::NodeId;
 use std::collections::BTreeMap;
@@ -47,6 +48,9 @@ pub struct Load {
     request_us: AtomicU64,
     /// The time of the last response, or of a later request to the idle backend.
     progress_at_us: AtomicU64,
+    /// The times of a local backend's last HTTP request and response, including those of peers; 0 before the first.
+    requested_at_us: AtomicU64,
+    responded_at_us: AtomicU64,
 }
 
 /// One unit of a [`Load`], counted until it is dropped.
@@ -68,6 +72,21 @@ pub fn now_us() -> u64 {
     tick::now().saturating_duration_since(*EPOCH).as_micros() as u64
 }
 
+/// The local backends that have sent no response since their last request. The agent finds hung instances by them.
+pub fn unanswered() -> Vec<wire::Unanswered> {
+    let loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
+    let all = loads.iter().filter_map(|((instance, attempt), load)| {
+        let load = load.upgrade()?;
+        Some(wire::Unanswered {
+            instance: instance.0,
+            attempt: *attempt,
+            requested_at_us: load.requested_at_us.load(Relaxed),
+            responded_at_us: load.responded_at_us.load(Relaxed),
+        })
+    });
+    all.filter(|it| it.requested_at_us > it.responded_at_us).collect()
+}
+
 impl Load {
     pub fn of(backend: Key) -> Arc<Self> {
         find_or_insert(&LOADS, backend)
@@ -79,6 +98,14 @@ impl Load {
             self.progress_at_us.store(now_us, Relaxed);
         }
         Counted { load: Arc::clone(self), work, ahead, began_us: now_us }
+    }
+
+    pub fn record_local_request(&self) {
+        self.requested_at_us.store(now_us().max(1), Relaxed);
+    }
+
+    pub fn record_local_response(&self) {
+        self.responded_at_us.store(now_us().max(1), Relaxed);
     }
 
     /// Orders the backends of one zone. Idle streams weigh little, or an instance without any would get every request.

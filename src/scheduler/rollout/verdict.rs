@@ -11,12 +11,12 @@ use crate::context::Context;
 use crate::placement::pool::Pool;
 use crate::placement::refusal::Refusal;
 use nodectl_model::ClusterState;
-use nodectl_model::app::uptest;
 use nodectl_model::app::{Check, Deployment, DeploymentStatus};
+use nodectl_model::app::{front_page, uptest};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
-use nodectl_model::reason::{Reason, port_advice};
+use nodectl_model::reason::{LOG_SEPARATOR, Reason, awaits_page, port_advice};
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
@@ -216,6 +216,13 @@ fn command_line(state: &ClusterState, instance: &Instance) -> String {
 
 /// A troubleshooting question for the app's developer, based on its health check.
 fn to_check(state: &ClusterState, instance: &Instance) -> String {
+    if awaits_page(&instance.observed.message) {
+        return format!(
+            ", but the previous release served that page; {}",
+            front_page::advice(&instance.process)
+        );
+    }
+
     let release = state.release(&instance.app, instance.release);
     let Some(process) = release.and_then(|release| release.spec.processes.get(&instance.process)) else {
         return String::new();
@@ -237,7 +244,7 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
 }
 
 /// `web.1 on node-1`.
-pub(crate) fn on_node(state: &ClusterState, instance: &Instance) -> String {
+pub fn on_node(state: &ClusterState, instance: &Instance) -> String {
     let node =
         state.nodes.get(&instance.node).map_or_else(|| instance.node.to_string(), |n| n.name.to_string());
     format!("{}.{} on {node}", instance.process, instance.slot)
@@ -256,13 +263,20 @@ fn times(count: u32) -> String {
 
 pub(crate) fn last_lines(instance: &Instance) -> String {
     let tail = &instance.observed.log_tail;
+    if tail.is_empty() && instance.observed.phase == Phase::Backoff {
+        return "; it wrote nothing to its log".into();
+    }
+    quote_log(tail)
+}
+
+/// The last lines of a log, as the end of a deployment's message.
+pub fn quote_log(tail: &[String]) -> String {
     if tail.is_empty() {
-        let ended = instance.observed.phase == Phase::Backoff;
-        return if ended { "; it wrote nothing to its log".into() } else { String::new() };
+        return String::new();
     }
     let lines = &tail[tail.len().saturating_sub(LINES_TOLD)..];
     let cut: Vec<String> = lines.iter().map(|line| line.chars().take(LINE_CHARACTERS).collect()).collect();
-    format!("; its last lines:\n{}", cut.join("\n"))
+    format!("{LOG_SEPARATOR}{}", cut.join("\n"))
 }
 
 /// Describes the first thing blocking a rollout, with the refusal if that is a placement. With `is_over`,

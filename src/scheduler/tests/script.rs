@@ -338,6 +338,7 @@ impl Script {
             }
             ChangeKind::ForgetApp { app } => format!("forget app {app}"),
             ChangeKind::Advance { app, stage, .. } => format!("advance {app} to {stage:?}"),
+            ChangeKind::Warn { app, warning, .. } => format!("warning for {app}: {warning}"),
             ChangeKind::Judged { app, judgement, .. } => format!("judged {app}: {}", judgement.reason),
             ChangeKind::ShareRequests { app } => format!("share the requests of {app}"),
         }

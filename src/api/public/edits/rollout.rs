@@ -118,7 +118,7 @@ impl Api {
             if image != base.image {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }
-            match self.store.propose(&self.by(), transaction.into_action(action.clone())).await {
+            match self.propose_with_baselines(transaction.into_action(action.clone())).await {
                 Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
                     "{}: it runs v{release} after `nodectl start {key}`",
                     Reason::AppStopped

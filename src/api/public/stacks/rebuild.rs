@@ -209,7 +209,7 @@ impl Api {
                 Box::pin(self.prefetch_for_rollout(&state, key, &record.digest, &spec)).await?;
             }
 
-            match self.store.propose(&self.by(), action.clone()).await {
+            match self.propose_with_baselines(action.clone()).await {
                 Ok(Applied::Deployed { release, deployment, reused }) => {
                     self.move_build_names(&state, &base, &record).await;
                     let rollout = v1::RollStarted {

@@ -250,7 +250,7 @@ impl Api {
                 Err(what) => return Ok(what),
             };
 
-            match self.store.propose(&self.by(), next.action.clone()).await {
+            match self.propose_with_baselines(next.action.clone()).await {
                 Ok(Reply::Deployed { release, deployment, reused }) => {
                     let spec = &next.current.spec;
                     let inside = state.app(key).map(|app| show::tcp_names(app, spec)).unwrap_or_default();

@@ -170,6 +170,9 @@ impl Progress {
                 if let Some(deployment) = view.state.deployments.get(&(this.key.clone(), this.id)) {
                     progress.command_output = this.api.command_output(&view.state, deployment).await;
                     progress.file_conflicts = this.api.file_conflicts(&view.state, deployment).await;
+                    if let Some(warning) = this.api.first_page_warning(&view.state, deployment).await {
+                        progress.deployment.get_or_insert_default().warning = warning;
+                    }
                 }
             }
             let next = (!progress.over).then_some(this);

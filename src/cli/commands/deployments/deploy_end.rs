@@ -3,7 +3,7 @@
 use super::deploy_watch::Rollout;
 use crate::failure::Failure;
 use crate::output::escapes::harmless;
-use crate::output::{Out, Tone, plain, states};
+use crate::output::{Out, Tone, plain, say, states};
 use nodectl_model::reason::{LOG_SEPARATOR, Reason, SHORTFALL_SEPARATOR};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
@@ -105,6 +105,15 @@ pub fn finish(
     out.next(format!("nodectl logs -f {}", rollout.app));
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the deployment's warning, with its log lines.
+pub fn show_warning(rollout: &Rollout, deployment: &Deployment) {
+    let (warning, log) = deployment.warning.split_once(LOG_SEPARATOR).unwrap_or((&deployment.warning, ""));
+    say(Tone::Warn, &format!("warning: {} v{}: {}", rollout.app, rollout.release, plain(warning)));
+    for line in log.lines() {
+        say(Tone::Plain, &format!("  | {}", plain(line)));
+    }
 }
 
 /// Returns the instance of the new release that best shows why it failed.

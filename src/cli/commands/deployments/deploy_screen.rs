@@ -213,6 +213,9 @@ fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
             let exit = states::exit_text(exit?);
             Some(format!("  {name} on {place} {exit} (attempt {})", seen.attempt))
         }
+        Phase::Starting if nodectl_model::reason::awaits_page(&seen.message) => {
+            Some(format!("  {name} on {place}: {}", seen.message))
+        }
         _ => wrong_port(instance).map(|warning| format!("  {warning}")),
     }
 }

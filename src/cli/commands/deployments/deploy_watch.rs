@@ -1,7 +1,7 @@
 //! Follows a rollout across reconnects, printing progress (`deploy_screen.rs`) or NDJSON, then the
 //! result (`deploy_end.rs`). Disconnecting does not stop the rollout.
 
-use super::deploy_end::{PreviousInstances, finish};
+use super::deploy_end::{PreviousInstances, finish, show_warning};
 use super::deploy_screen::{Screen, zones};
 use crate::client::Client;
 use crate::client::follow::{self, Backoff};
@@ -169,6 +169,10 @@ impl<'a> Watch<'a> {
                 for conflict in &progress.file_conflicts {
                     self.screen.clear();
                     say(Tone::Warn, &format!("warning: conflict in {}: {conflict}", self.rollout.app));
+                }
+                if let Some(deployment) = progress.deployment.as_ref().filter(|it| !it.warning.is_empty()) {
+                    self.screen.clear();
+                    show_warning(self.rollout, deployment);
                 }
                 return Ok(Some(progress));
             }

@@ -107,7 +107,7 @@ fn write_checks(process: &ProcessSpec, table: &mut Table) {
 fn check(health: &Health, usual: &Health) -> Table {
     let mut table = Table::default();
     match &health.check {
-        Check::Tcp => {}
+        Check::Tcp => table.put_unless("tcp", health.only_connects, false),
         Check::Http { path } => table.put("http", path.as_str()),
         Check::Command { command } => table.put("command", Value::texts(command)),
     }

@@ -50,6 +50,8 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
             _ => {
                 if let Some(health) = field.section(format!("{location} health"), example) {
                     (spec.health, checks_port) = read_health(&health, &HEALTH_KEYS, Health::default());
+                    // A check of another port needs no mark, and so keeps its release's hash.
+                    spec.health.only_connects = checks_port == Some("tcp");
                 }
             }
         }

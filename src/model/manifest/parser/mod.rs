@@ -266,6 +266,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         alerts: alert::read(top),
         network,
         takes_routes_from: Vec::new(),
+        baselines: Default::default(),
         basis: None,
         metadata: Default::default(),
     };

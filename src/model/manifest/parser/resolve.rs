@@ -226,7 +226,7 @@ fn advice(spec: &AppSpec, image: &ImageFacts) -> Vec<String> {
     notes
 }
 
-fn protocol_of(port: u16) -> Option<&'static str> {
+pub(crate) fn protocol_of(port: u16) -> Option<&'static str> {
     OTHER_PROTOCOLS.iter().find(|(known, _)| *known == port).map(|(_, protocol)| *protocol)
 }
 

@@ -115,7 +115,7 @@ fn each_key_maps_to_its_spec_field() {
             "[process.web]\nhealth = { http = \"/healthz?deep=1\" }",
             web(|p| p.health.check = Check::Http { path: "/healthz?deep=1".into() }),
         ),
-        ("[process.web]\nhealth = { tcp = true }", base()),
+        ("[process.web]\nhealth = { tcp = true }", web(|p| p.health.only_connects = true)),
         (
             "[process.web]\nhealth = { command = [\"/check\"] }",
             web(|p| p.health.check = Check::Command { command: strings(&["/check"]) }),

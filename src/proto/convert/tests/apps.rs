@@ -40,6 +40,7 @@ pub(super) fn health() -> impl Strategy<Value = Health> {
             healthy,
             grace,
             start_interval: None,
+            only_connects: false,
         },
     )
 }
@@ -301,6 +302,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             alerts: None,
             network: Default::default(),
             takes_routes_from: Vec::new(),
+            baselines: Default::default(),
             basis: None,
             metadata: Default::default(),
         })
@@ -412,6 +414,12 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 watch,
                 config_change,
                 changed_variables: ["POOL".to_owned()].into(),
+                baselines: [(
+                    ProcessName::new("web").unwrap(),
+                    nodectl_model::app::front_page::FrontPage { host: "shop.test".into(), is_https: true },
+                )]
+                .into(),
+                warning: "it fails".into(),
             }
         })
 }

@@ -19,6 +19,7 @@ use crate::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, ServiceBackl
 use nodectl_model::ids::{InstanceId, ProcessKey, ViewVersion};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::counted::Sums;
+use nodectl_model::routes::counted::Unanswered;
 use nodectl_pki::Credentials;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -269,6 +270,18 @@ impl Supervisor {
         Ok(responses.iter().any(|it| {
             it.instance == instance.0 && it.attempt == attempt && Duration::from_millis(it.idle_ms) < period
         }))
+    }
+
+    /// Lists the local attempts that have sent no response since their last request.
+    ///
+    /// # Errors
+    /// As [`Self::stats`].
+    #[doc(hidden)]
+    pub async fn unanswered(&self) -> Result<Vec<((InstanceId, u32), Unanswered)>, Error> {
+        let entry = |wire::Unanswered { instance, attempt, requested_at_us, responded_at_us }| {
+            ((InstanceId(instance), attempt), Unanswered { requested_at_us, responded_at_us })
+        };
+        Ok(self.wire_stats(true).await?.unanswered.into_iter().map(entry).collect())
     }
 
     async fn wire_stats(&self, omits_services: bool) -> Result<wire::Stats, Error> {

@@ -281,6 +281,21 @@ pub struct Stats {
     pub long_responses: Vec<LongResponse>,
     #[prost(message, repeated, tag = "830")]
     pub ledgers: Vec<LedgerReport>,
+    #[prost(message, repeated, tag = "970")]
+    pub unanswered: Vec<Unanswered>,
+}
+
+/// `routes::counted::Unanswered` of one instance.
+#[derive(Clone, PartialEq, Message)]
+pub struct Unanswered {
+    #[prost(uint64, tag = "1")]
+    pub instance: u64,
+    #[prost(uint32, tag = "2")]
+    pub attempt: u32,
+    #[prost(uint64, tag = "3")]
+    pub requested_at_us: u64,
+    #[prost(uint64, tag = "4")]
+    pub responded_at_us: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -119,6 +119,7 @@ impl Spec {
             alerts: None,
             network: Default::default(),
             takes_routes_from: Vec::new(),
+            baselines: Default::default(),
             basis: None,
             metadata: Default::default(),
         }

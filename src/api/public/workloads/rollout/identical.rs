@@ -17,7 +17,7 @@ impl Api {
         action: &Action,
         next: Option<Action>,
     ) -> Result<Reply, StoreError> {
-        match self.store.propose(&self.by(), action.clone().followed_by(next)).await {
+        match self.propose_with_baselines(action.clone().followed_by(next)).await {
             Err(refusal @ StoreError::Rejected(Rejection::Conflict(_))) => {
                 same_deployment(&self.store.shared_view().state, action).ok_or(refusal)
             }

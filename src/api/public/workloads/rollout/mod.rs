@@ -1,5 +1,6 @@
 //! The inputs and checks of a deploy or rollback.
 
+mod baselines;
 pub(super) mod batch;
 pub(super) mod deploy_source;
 pub(super) mod identical;

@@ -1,0 +1,170 @@
+//! The request of the default health check: a visitor's `GET /`. Start at [`FrontPage::of`].
+//!
+//! Nothing says that `/` must work, so a release is only compared with the one that it replaces. A process has a
+//! *baseline* if the old release served the page just before the deploy. See docs/design/0009.
+
+use super::{AppSpec, Check};
+use crate::ClusterState;
+use crate::ids::{AppKey, ProcessName};
+use crate::manifest::protocol_of;
+use crate::project::routing::rules;
+use crate::routes::Rule;
+use crate::routes::options::{Protocol, TlsMode};
+use crate::tenant::hosts::LOCALHOST;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// The limit of a request that a server makes. A slower page gives no baseline.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// For each process with a baseline, the page that its new instances must serve.
+pub type Baselines = BTreeMap<ProcessName, FrontPage>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FrontPage {
+    pub host: String,
+    pub is_https: bool,
+}
+
+/// The end of one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageOutcome {
+    Status(u16),
+    /// The app sent something other than an HTTP/1 response.
+    NotHttp,
+    /// The connection was refused, or closed without a byte.
+    Closed,
+    Silent,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageReply {
+    pub outcome: PageOutcome,
+    /// The instance's last log lines, if the outcome is an error.
+    pub log_tail: Vec<String>,
+}
+
+impl FrontPage {
+    /// The page of a process. `None` if the process has a check of its own, or if no anonymous visitor can send it
+    /// this request. [`ClusterState::front_page`] also knows the cluster's domain.
+    pub fn of(key: &AppKey, spec: &AppSpec, name: &ProcessName) -> Option<Self> {
+        Self::with_domain(key, spec, name, Vec::new())
+    }
+
+    fn with_domain(key: &AppKey, spec: &AppSpec, name: &ProcessName, domain: Vec<Rule>) -> Option<Self> {
+        let process = spec.processes.get(name)?;
+        let port = process.port?;
+        let health = &process.health;
+        let has_own_check =
+            health.check != Check::Tcp || health.only_connects || health.target.port.is_some();
+        let is_tcp = protocol_of(port).is_some()
+            || spec.tcp.iter().any(|it| it.process == *name && it.target_port.is_none_or(|it| it == port));
+        let is_routed = spec.routes.iter().any(|route| route.process == *name);
+        if has_own_check || (is_tcp && !is_routed) || process.is_database_server() {
+            return None;
+        }
+
+        // Frameworks reject hosts that they do not serve, so the most public one comes first.
+        let mut hosts: Vec<_> = spec.routes.iter().filter_map(|route| route.host.clone()).map(Some).collect();
+        hosts.sort_by_key(|host| host.as_ref().is_some_and(|host| host.starts_with('*')));
+        hosts.extend(domain.first().map(|rule| rule.host.clone()));
+        hosts.extend([Some(key.default_host(LOCALHOST)), None]);
+
+        let rules = [rules(key, spec), domain].concat();
+        hosts.into_iter().find_map(|host| {
+            let mut of_root = rules.iter().filter(|rule| rule.host == host && rule.path == "/");
+            let rule =
+                of_root.find(|rule| !rule.options.has_conditions() || rule.options.restricts_access())?;
+            (rule.to.process == *name && forwards_unchanged(rule, port)).then(|| Self {
+                host: host.as_deref().unwrap_or(LOCALHOST).replace('*', "health"),
+                is_https: rule.options.tls != TlsMode::Off,
+            })
+        })
+    }
+}
+
+/// Whether the rule passes everybody's request to `port`, as it is and over HTTP/1.
+fn forwards_unchanged(rule: &Rule, port: u16) -> bool {
+    let options = &rule.options;
+    !options.restricts_access()
+        && options.redirect.is_none()
+        && options.maintenance.is_none()
+        && options.rewrite.is_none()
+        && options.request_headers.is_empty()
+        && options.protocol != Protocol::H2c
+        && options.target_port.is_none_or(|target| target == port)
+}
+
+impl ClusterState {
+    #[doc(hidden)]
+    pub fn front_page(&self, key: &AppKey, spec: &AppSpec, process: &ProcessName) -> Option<FrontPage> {
+        FrontPage::with_domain(key, spec, process, self.domain_rules(key, spec))
+    }
+}
+
+impl PageOutcome {
+    pub fn serves(self) -> bool {
+        matches!(self, Self::Status(..500))
+    }
+
+    /// Whether the page has certainly failed. Silence may only be load, and other bytes may be gRPC.
+    pub fn is_error(self) -> bool {
+        matches!(self, Self::Status(500..) | Self::Closed)
+    }
+
+    /// Whether it is usual for a server that listens before its app has loaded.
+    pub fn is_starting(self) -> bool {
+        matches!(self, Self::Status(502..=504) | Self::Closed | Self::Silent)
+    }
+}
+
+impl fmt::Display for PageOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) => write!(f, "GET / answered {status}"),
+            Self::NotHttp => f.write_str("GET / got a response that is not HTTP/1"),
+            Self::Closed => f.write_str("GET / was closed without a response"),
+            Self::Silent => f.write_str("GET / has no response"),
+        }
+    }
+}
+
+/// Names the setting that turns the requests off.
+pub fn advice(process: &ProcessName) -> String {
+    format!("if that is intended, set health = {{ tcp = true }} in [process.{process}]")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{AppName, TenantName};
+
+    #[test]
+    fn page_is_requested_only_where_an_anonymous_visitor_can() {
+        let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        let web = ProcessName::new("web").unwrap();
+        let local = Some(("shop.localhost", false));
+        for (port, rest, expected) in [
+            (80, "", local),
+            (80, "health = { grace = '2m' }", local),
+            (80, "health = { tcp = true }", None),
+            (80, "health = { port = 81 }", None),
+            (80, "health = '/up'", None),
+            (6379, "", None),
+            (80, "public = false", None),
+            (80, "[[tcp]]\nprocess = 'web'\nport = 7000", None),
+            (80, "[[route]]\nhost = 'a.example.com'\ntls = 'auto'", Some(("a.example.com", true))),
+            (80, "[[route]]\nhost = '*.a.test'", Some(("health.a.test", false))),
+            (80, "[[route]]\nhost = 'a.test'\npath = '/api'", local),
+            (80, "[[route]]\nhost = 'a.test'\nredirect = 'https://b.test/'", local),
+            (80, "[[route]]\nhost = 'a.test'\nallow = ['10.0.0.0/8']", None),
+            (80, "[[route]]\nallow = ['10.0.0.0/8']", None),
+            (80, "[[route]]\nhost = 'a.test'\nprotocol = 'h2c'", None),
+        ] {
+            let text = format!("app = 'shop'\n[process.web]\nport = {port}\n{rest}");
+            let page = FrontPage::of(&key, &crate::manifest::parse("f", &text).unwrap().spec, &web);
+            assert_eq!(page.as_ref().map(|page| (page.host.as_str(), page.is_https)), expected, "{text}");
+        }
+    }
+}

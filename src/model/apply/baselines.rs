@@ -1,0 +1,69 @@
+//! Passes a deployment's baselines to its instances, and withdraws them. See `app/front_page.rs`.
+//!
+//! The instances of a failed deployment keep their page, so that they get no traffic while they still run.
+
+use super::Effects;
+use crate::app::Deployment;
+use crate::app::front_page::FrontPage;
+use crate::event::EventKind;
+use crate::ids::{AppKey, DeploymentId, ProcessName, ReleaseNumber};
+use crate::instance::Instance;
+use crate::state::ClusterState;
+use std::sync::Arc;
+
+impl ClusterState {
+    /// The page that a new instance must serve.
+    pub(super) fn page_to_await(
+        &self,
+        key: &AppKey,
+        process: &ProcessName,
+        release: ReleaseNumber,
+    ) -> Option<FrontPage> {
+        let deployment = self.deployments.get(&(key.clone(), self.app(key)?.deployment?))?;
+        deployment.baselines.get(process).filter(|_| deployment.release == release).cloned()
+    }
+
+    /// Ends the wait of the release's instances, unless the deployment runs and has a baseline for them.
+    pub(super) fn withdraw_pages(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
+        let is_withdrawn = |instance: &&Arc<Instance>| {
+            instance.release == deployment.release
+                && instance.awaited_page.is_some()
+                && (deployment.status.is_over() || !deployment.baselines.contains_key(&instance.process))
+        };
+        let instances: Vec<_> = self.instances_of(&deployment.app).filter(is_withdrawn).cloned().collect();
+        for instance in instances {
+            self.touch_instance(fx, &instance);
+            self.put_instance(Instance {
+                awaited_page: None,
+                modified: fx.index,
+                ..Instance::clone(&instance)
+            });
+        }
+    }
+
+    pub(super) fn record_warning(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        id: DeploymentId,
+        warning: &str,
+        waived: Option<&ProcessName>,
+    ) {
+        let Some(old) = self.deployments.get(&(key.clone(), id)) else {
+            fx.refused += 1;
+            return;
+        };
+
+        let mut deployment =
+            Deployment { warning: warning.to_owned(), modified: fx.index, ..Deployment::clone(old) };
+        if let Some(process) = waived {
+            deployment.baselines.remove(process);
+            self.withdraw_pages(fx, &deployment);
+        }
+
+        let text = format!("warning for v{}: {warning}", deployment.release);
+        fx.event(EventKind::DeploymentAdvanced, Some(key), key.to_string(), text);
+        fx.touch(key);
+        self.deployments.insert((key.clone(), id), Arc::new(deployment));
+    }
+}
