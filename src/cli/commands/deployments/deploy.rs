@@ -5,6 +5,7 @@ use super::deploy_plan;
 use super::deploy_request::request_of;
 use super::deploy_watch::{self, Rollout};
 use crate::client::{Client, request, request_within};
+use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
 use crate::commands::routing::reachability::{self, Site};
 use crate::failure::{Failure, from_status};
@@ -94,6 +95,9 @@ pub struct DeployArguments {
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
+    /// Also wait for the watch after the rollout, and fail if it reverts the release
+    #[arg(long, conflicts_with = "detach")]
+    pub wait_for_watch: bool,
     /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
@@ -110,6 +114,17 @@ impl DeployArguments {
         let what = SourceArguments { dir: Some(dir), ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
     }
+
+    fn check_project_flags(&self) -> anyhow::Result<()> {
+        if self.wait_for_watch {
+            return Err(Failure::new(
+                "--wait-for-watch applies to one app, not to a Compose project or a template",
+            )
+            .hint("deploy without it, and check `nodectl status` after the watch")
+            .into());
+        }
+        Ok(())
+    }
 }
 
 /// With `leaves_on_interrupt`, Ctrl-C stops following the rollout and leaves it running; otherwise the caller
@@ -121,6 +136,7 @@ pub async fn run(
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
+        args.check_project_flags()?;
         let DeployArguments { yes, force, detach, remove_orphans, .. } = args;
         let message = v1::DeployProjectRequest { yes, force, detach, remove_orphans, ..message };
         return Box::pin(projects::template::deploy(&out, message, &client))
@@ -129,6 +145,7 @@ pub async fn run(
     }
     let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
     if let Some(source) = selected.source.take() {
+        args.check_project_flags()?;
         return Box::pin(projects::deploy::run(source, selected.request.take(), args, client)).await;
     }
 
@@ -166,9 +183,13 @@ pub async fn run(
     // The plan's notes were already shown. New notes come from concurrent changes.
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     let sites = reply.urls.iter().filter_map(|url| Site::of_url(url)).collect();
-    let code =
+    let code = if args.wait_for_watch {
+        show_started(&out, &reply, &new_notes, "deploying")?;
+        Box::pin(deploy_watch::follow_through_watch(&out, &client, &rollout_of(reply))).await?
+    } else {
         follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt)
-            .await?;
+            .await?
+    };
 
     // A server that deploys a push would see no firewall, and must not connect to hosts that a tenant chose.
     if plan.compared_with.is_none() && code == ExitCode::SUCCESS && !args.detach && client.is_far()? {
@@ -215,13 +236,7 @@ pub(crate) async fn follow_started(
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
     show_started(out, &reply, notes, operation)?;
-    let rollout = Rollout {
-        app: reply.app,
-        release: reply.release,
-        deployment: reply.deployment,
-        urls: reply.urls,
-        inside: reply.inside,
-    };
+    let rollout = rollout_of(reply);
     if detach {
         return show_detached(out, &rollout);
     }

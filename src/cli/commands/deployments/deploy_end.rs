@@ -73,6 +73,13 @@ pub fn finish(
         .unwrap_or_default();
     let is_whole = !progress.command_output.is_empty();
     let log_tail = if is_whole { progress.command_output.clone() } else { log_tail };
+    // After a revert by the watch, only the message may still have the lines.
+    let log_tail = match deployment.message.split_once(LOG_SEPARATOR) {
+        Some((_, lines)) if log_tail.is_empty() || Reason::RequestsFail.is_in(&deployment.message) => {
+            lines.lines().map(str::to_owned).collect()
+        }
+        _ => log_tail,
+    };
     if out.is_json() {
         let serving = if done { Some(deployment.release) } else { deployment.previous };
         let status = states::deployment_status(deployment.status);
@@ -169,8 +176,9 @@ fn failure(
         log_tail
             .iter()
             .for_each(|line| hint.push_str(&format!("  | {}\n", harmless(line.as_bytes(), false))));
-    } else if let (Some(instance), false) = (instance, log_tail.is_empty()) {
-        hint.push_str(&format!("the last lines of {}:\n", states::instance_label(instance)));
+    } else if !log_tail.is_empty() {
+        let source = instance.map_or_else(|| format!("v{}", deployment.release), states::instance_label);
+        hint.push_str(&format!("the last lines of {source}:\n"));
         for line in log_tail.iter().skip(log_tail.len().saturating_sub(SHOWN)) {
             hint.push_str(&format!("  | {}\n", plain(line)));
         }

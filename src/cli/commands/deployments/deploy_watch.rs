@@ -3,14 +3,15 @@
 
 use super::deploy_end::{PreviousInstances, finish, show_warning};
 use super::deploy_screen::{Screen, zones};
-use crate::client::Client;
 use crate::client::follow::{self, Backoff};
+use crate::client::{Client, request};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
+use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::Status;
 
 pub struct Rollout {
@@ -27,6 +28,11 @@ pub const INTERRUPTED: u8 = 130;
 
 /// After this long without progress, the reason for the wait is printed; shorter waits are normal.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The time between two queries during the watch, for which the API has no stream.
+const WATCH_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after the watch for which a lost node is still tried.
+const WATCH_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Follows the rollout until it ends or, with `leaves_on_interrupt`, until Ctrl-C.
 pub async fn follow(
@@ -59,6 +65,16 @@ pub async fn follow(
             Ok(ExitCode::from(INTERRUPTED))
         }
     }
+}
+
+/// Follows the rollout and the watch after it, so that a revert is a failure.
+pub async fn follow_through_watch(out: &Out, client: &Client, rollout: &Rollout) -> anyhow::Result<ExitCode> {
+    let mut watch = Watch::new(out, client, rollout, Screen::new(out));
+    let rolled_out = watch.until_over().await;
+    watch.screen.clear();
+
+    let progress = watch.until_unwatched(rolled_out?).await?;
+    finish(out, rollout, &progress, &watch.old)
 }
 
 /// The end of a rollout that [`follow_among_others`] has followed.
@@ -127,13 +143,7 @@ impl<'a> Watch<'a> {
             };
 
             if units::now_ms() > self.give_up_at_ms {
-                return Err(Failure::new(format!(
-                    "could not keep watching the rollout of {}: {}",
-                    self.rollout.app,
-                    follow::in_words(lost)
-                ))
-                .hint(format!("nodectl status {}", self.rollout.app))
-                .into());
+                return Err(self.give_up(lost));
             }
 
             self.screen.notice(follow::LOST);
@@ -141,13 +151,84 @@ impl<'a> Watch<'a> {
         }
     }
 
-    async fn once(&mut self) -> anyhow::Result<Option<DeploymentProgress>> {
-        let request = WatchDeploymentRequest {
+    /// Waits until the watch of a finished rollout has ended or reverted it, and returns its state then.
+    async fn until_unwatched(
+        &mut self,
+        mut progress: DeploymentProgress,
+    ) -> anyhow::Result<DeploymentProgress> {
+        let mut deployment = progress.deployment.clone().unwrap_or_default();
+        if deployment.status() != DeploymentStatus::Done || deployment.watch_ms == 0 {
+            return Ok(progress);
+        }
+        if !self.out.is_json() {
+            let watch = Span(Duration::from_millis(deployment.watch_ms));
+            self.out.note(format!("v{} is rolled out; watching it for {watch}", deployment.release));
+        }
+
+        // This machine's clock may differ from the cluster's, so only durations are compared.
+        let began = Instant::now();
+        let mut observed = Duration::ZERO;
+        while deployment.status() == DeploymentStatus::Done {
+            // A crash extends the watch, and a revert at its very end takes a moment to commit.
+            let length = Duration::from_millis(deployment.watch_ms) + WATCH_POLL_INTERVAL;
+            if observed >= length {
+                break;
+            }
+            tokio::time::sleep(WATCH_POLL_INTERVAL).await;
+
+            let asked_after = began.elapsed();
+            match self.query().await {
+                Ok(latest) => progress = latest,
+                Err(lost) if asked_after > length + WATCH_PATIENCE => return Err(self.give_up(lost)),
+                Err(lost) => {
+                    self.backoff.wait(lost).await?;
+                    continue;
+                }
+            }
+            self.backoff.succeeded();
+            observed = asked_after;
+
+            let latest = progress.deployment.clone().unwrap_or_default();
+            if !latest.warning.is_empty() && latest.warning != deployment.warning {
+                show_warning(self.rollout, &latest);
+            }
+            deployment = latest;
+        }
+
+        // The result must not announce a watch that is over.
+        progress.deployment.get_or_insert_default().watch_ms = 0;
+        Ok(progress)
+    }
+
+    /// The present state of a finished rollout. A server that lags first reports it as running.
+    async fn query(&self) -> anyhow::Result<DeploymentProgress> {
+        let mut stream =
+            self.client.apps().await?.watch_deployment(request(self.message())).await?.into_inner();
+        while let Some(progress) = stream.message().await? {
+            if progress.over {
+                return Ok(progress);
+            }
+        }
+        Err(Status::unavailable("the watch ended early").into())
+    }
+
+    fn give_up(&self, lost: anyhow::Error) -> anyhow::Error {
+        let app = &self.rollout.app;
+        Failure::new(format!("could not keep watching the rollout of {app}: {}", follow::in_words(lost)))
+            .hint(format!("nodectl status {app}"))
+            .into()
+    }
+
+    fn message(&self) -> WatchDeploymentRequest {
+        WatchDeploymentRequest {
             tenant: String::new(),
             app: self.rollout.app.clone(),
             deployment: self.rollout.deployment,
-        };
-        let mut stream = self.client.apps().await?.watch_deployment(request).await?.into_inner();
+        }
+    }
+
+    async fn once(&mut self) -> anyhow::Result<Option<DeploymentProgress>> {
+        let mut stream = self.client.apps().await?.watch_deployment(self.message()).await?.into_inner();
 
         let mut waiting_for = String::new();
         loop {

@@ -17,7 +17,7 @@ mod record;
 pub(crate) mod report;
 mod rollout;
 pub(crate) mod secrets;
-mod step;
+pub(crate) mod step;
 pub(crate) mod template;
 
 use super::deployments::deploy::SourceArguments;
