@@ -1,5 +1,6 @@
 //! Deploying, configuring, checking and scaling apps.
 
+mod answers;
 mod autoscale;
 mod bombs;
 mod deploys;

@@ -1,0 +1,119 @@
+//! Apps without a health check are judged by their responses.
+
+use crate::harness::{Node, get, on_own_network, text, wait_for};
+use crate::image;
+use crate::people::People;
+use crate::stage::with_nodes;
+use std::path::Path;
+use std::process::Output;
+
+/// Runs `$HANDLER`, which may read `$path` and `$count` and set `$status`, and responds with the release.
+const ANSWER: &str = r#"#!/bin/sh
+read -r method path rest || exit
+while read -r line && [ ${#line} -gt 1 ]; do :; done
+echo "$path" >>/tmp/requests
+count=$(busybox wc -l </tmp/requests) status=200
+eval "$HANDLER"
+printf "HTTP/1.1 $status X\r\nConnection: close\r\nContent-Length: 2\r\n\r\n$NODECTL_RELEASE"
+"#;
+const BROKEN: &str = "status=500; echo NameError >&2";
+
+fn archive(dir: &Path) -> String {
+    let command = ["nc", "-ll", "-p", "8080", "-e", "/bin/answer"];
+    let path = image::busybox_with_scripts(dir, "shop:1", &command, &[("bin/answer", ANSWER.to_owned())]);
+    path.display().to_string()
+}
+
+/// `rest` continues `[process.web]`.
+fn manifest(dir: &Path, handler: &str, rest: &str) -> String {
+    let path = dir.join("nodectl.toml");
+    let content = format!(
+        "app = 'shop'\nimage = 'shop:1'\n[env]\nHANDLER = '{handler}'\n[process.web]\nport = 8080\n{rest}"
+    );
+    std::fs::write(&path, content).expect("written");
+    path.display().to_string()
+}
+
+#[track_caller]
+fn assert_ends(output: &Output, code: i32, parts: &[&str]) {
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{printed}");
+    assert!(parts.iter().all(|part| printed.contains(part)), "{parts:?}: {printed}");
+}
+
+fn wait_until_served_by(release: &str, seconds: u64) {
+    wait_for(release, seconds, || {
+        let response = get("shop.localhost", "/").map_err(|error| error.to_string())?;
+        let is_served = response.status == 200 && response.body_text() == release;
+        is_served.then_some(()).ok_or_else(|| response.body_text())
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn broken_and_warming_releases_fail_no_request() {
+    with_nodes(3, |stage| {
+        let dir = tempfile::tempdir().expect("a directory");
+        stage.ok_at("node-1", &["image", "load", &archive(dir.path())]);
+        let deploy = |handler: &str| {
+            let file = manifest(dir.path(), handler, "count = 2\nhealth = { grace = '5s' }");
+            stage.at("node-2", &["deploy", "-f", &file])
+        };
+        assert_ends(&deploy(""), 0, &["v1 serves"]);
+        let visitors = People::start(1);
+        visitors.wait_for_more(5);
+
+        let refused = stage.at("node-3", &["config", "set", &format!("HANDLER={BROKEN}"), "-a", "shop"]);
+        assert_ends(
+            &refused,
+            1,
+            &["v1 untouched", "answered 500", "tcp = true", "HANDLER was undone", "| NameError"],
+        );
+        assert_ends(&deploy("[ $count -gt 2 ] || status=503"), 0, &["still starting", "v3 serves"]);
+
+        visitors.wait_for_more(5);
+        assert_eq!(visitors.stop().1, [""; 0]);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn watch_reverts_a_release_whose_requests_fail() {
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        let deploy = |handler: &str, rest: &str| {
+            node.run(&["deploy", "--wait-for-watch", "-f", &manifest(dir, handler, rest)])
+        };
+
+        assert_ends(&deploy(BROKEN, ""), 0, &["v1 serves", "listens, but GET / answered 500"]);
+        assert_ends(&deploy("", "[deploy]\nwatch = '1s'"), 0, &["watching it for 1s", "v2 serves"]);
+
+        let visitors = People::start(1);
+        let reverted = deploy(&format!("[ $count = 1 ] || {{ {BROKEN}; }}"), "");
+        visitors.stop();
+        assert_ends(&reverted, 1, &["its requests failed after its rollout", "| NameError"]);
+        wait_until_served_by("v2", 60);
+
+        assert_ends(&deploy(BROKEN, "health = { tcp = true }\n[deploy]\nwatch = '0s'"), 0, &["v4 serves"]);
+        assert!(node.ok(&["app", "export", "shop"]).contains("tcp = true"));
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn deadlocked_instance_is_restarted() {
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        let route = "[[route]]\nhost = 'shop.localhost'\ntimeout = '2s'";
+        node.ok(&["deploy", "-f", &manifest(dir, "[ -e /tmp/stuck ] && sleep 600", route)]);
+        wait_until_served_by("v1", 60);
+
+        node.ok(&["exec", "shop/web.1", "--", "sh", "-c", ": >/tmp/stuck"]);
+        wait_until_served_by("v1", 120);
+        assert!(node.ok(&["events"]).contains("it answered no request"));
+    });
+}
