@@ -4,63 +4,43 @@
 //! Start reading at [`Network`], which tracks attachments and orders the steps. The submodules:
 //!
 //! ```text
-//!  subnet   which addresses (pure)          inside   the container's end, in its namespace
-//!  host     one node's bridge and tables    coexistence  Docker's and the host's firewalls
-//!  links    rtnetlink: bridge, veth, …      rules    the firewall as a value (pure)
-//!  netlink  framing, for links and nft      rule     one rule's matches and verdict
-//!  records  state kept on kill -9           nft      tables of rules, as the kernel wants them
-//!  egress   limits on outside networks      watch    detects changes to the host's firewall
-//!  ipv6     outgoing IPv6                   isolation  the table that survives a flush
-//!  direct   paths that bypass the proxy     conntrack  lists and ends connections
-//!  cluster  the cluster's subnets           layout   the subnets of the bridge (pure)
-//!  remote   other nodes' subnets (pure)     reservations  stable addresses (pure)
+//!  host        one node's bridge and tables       container    the container's end, in its namespace
+//!  addressing  subnets and addresses              direct       paths that bypass the proxy
+//!  firewall    the node's own rules               coexistence  other firewalls and VPNs
+//!  sys         netlink: links, routes, nftables   floating     addresses that move between nodes
+//!  records     state kept on kill -9              simulation   several machines on one host
 //! ```
-//!
-//! `wires` and `slow` serve a different purpose: a private network between several machines simulated on one
-//! host.
 //!
 //! All state belongs to the network namespace in which [`Network::open`] was called. Work runs on short-lived
 //! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
 //! elsewhere may hold for a while.
 
-mod cluster;
+mod addressing;
 mod coexistence;
-mod conntrack;
+mod container;
 mod direct;
-pub(crate) mod docker_resolver;
-mod egress;
+mod firewall;
 #[doc(hidden)]
 pub mod floating;
-mod forwarding;
 mod host;
 #[doc(hidden)]
-pub mod incoming;
-mod inside;
-mod ipv6;
-mod isolation;
-mod layout;
-mod links;
-pub(crate) mod loopback;
-mod netlink;
-mod nft;
-mod on_link;
-#[doc(hidden)]
 pub mod private;
-mod public_udp;
 mod records;
-mod remote;
-mod reservations;
-mod routes;
-mod rule;
-mod rules;
-mod slow;
-mod source_filter;
-mod subnet;
-mod uninstall;
-mod watch;
-pub mod wires;
-
 mod shared;
+mod simulation;
+mod sys;
+mod uninstall;
+
+use addressing::{cluster, layout, reservations, subnet};
+#[doc(hidden)]
+pub use container::incoming;
+pub(crate) use container::{docker_resolver, loopback};
+use container::{inside, ipv6, on_link};
+use firewall::{egress, forwarding, isolation, public_udp, remote, rules, source_filter, watch};
+use simulation::slow;
+pub use simulation::wires;
+use sys::{conntrack, links, netlink, nft, routes, rule};
+
 #[cfg(test)]
 mod tests;
 

@@ -10,10 +10,10 @@ use std::thread;
 
 use nix::sched::{CloneFlags, setns};
 
-use super::links;
-use super::netlink::Socket;
-use super::routes::{self, Route};
-use super::subnet::{Subnet, mac_of};
+use crate::network::links;
+use crate::network::netlink::Socket;
+use crate::network::routes::{self, Route};
+use crate::network::subnet::{Subnet, mac_of};
 
 /// The network settings of one container.
 pub struct Plan {
@@ -52,7 +52,7 @@ impl Namespace {
 }
 
 /// The first two match Docker: ping and listening on port 80 need no capability.
-pub(super) const SETTINGS: [(&str, &str); 5] = [
+pub(in crate::network) const SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ping_group_range", "0 2147483647"),
     ("ipv4/ip_unprivileged_port_start", "0"),
     // Containers must not autoconfigure an IPv6 address; `ipv6` may give them one. `lo` keeps ::1.

@@ -10,8 +10,8 @@
 //! Each cable has one thread, which exits and deletes its patch when the cable is removed. `wires` sets up
 //! the relay.
 
-use super::links;
-use super::netlink::Socket;
+use crate::network::links;
+use crate::network::netlink::Socket;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use std::collections::VecDeque;

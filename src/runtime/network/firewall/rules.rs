@@ -15,18 +15,18 @@
 //! owner, so the `inet` table can trust source addresses. The bridge itself isolates the ports from each
 //! other (see `links::restrict_port`).
 
-use super::egress::{self, EgressLimits};
-use super::layout::Layout;
-use super::{ipv6, remote};
+use crate::network::egress::{self, EgressLimits};
+use crate::network::layout::Layout;
+use crate::network::{ipv6, remote};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
-use super::nft::{Base, Chain, Family, Hook, Set, Table};
-use super::rule::{
+use crate::network::nft::{Base, Chain, Family, Hook, Set, Table};
+use crate::network::rule::{
     ESTABLISHED, INVALID, Layer, RELATED, Rule, Side, interface_key, place_key, port_key, service_key,
 };
-use super::subnet::{Subnet, mac_of};
-use super::{Inside, Proto};
+use crate::network::subnet::{Subnet, mac_of};
+use crate::network::{Inside, Proto};
 use nodectl_model::routes::internal::range;
 use nodectl_model::routes::{clients, instances};
 
@@ -45,14 +45,14 @@ pub const MEMBER_LISTENERS: &str = "member_listeners";
 const LISTENERS: &str = "listeners";
 const WILDCARD_LISTENERS: &str = "wildcard_listeners";
 
-pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
-pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
+pub(in crate::network) const ETHERTYPE_IPV4: u16 = 0x0800;
+pub(in crate::network) const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERNET_SOURCE: (Layer, u32) = (Layer::Link, 6);
 const ARP_SENDER_MAC: (Layer, u32) = (Layer::Network, 8);
-pub(super) const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
-pub(super) const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
-pub(super) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
+pub(in crate::network) const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
+pub(in crate::network) const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
+pub(in crate::network) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
 const SOURCES: [(Layer, u32); 2] = [IPV4_SOURCE, ipv6::SOURCE];
 const DESTINATIONS: [(Layer, u32); 2] = [IPV4_DESTINATION, ipv6::DESTINATION];
 const ICMP: u8 = 1;
@@ -542,7 +542,7 @@ fn of_containers(facts: &Facts, rule: &Rule, ends: [(Layer, u32); 2], action: fn
     facts.layout.subnets().flat_map(both).map(action).collect()
 }
 
-pub(super) fn address_in(rule: Rule, (layer, offset): (Layer, u32), subnet: Subnet) -> Rule {
+pub(in crate::network) fn address_in(rule: Rule, (layer, offset): (Layer, u32), subnet: Subnet) -> Rule {
     rule.ipv4_only().masked_bytes_are(layer, offset, subnet.mask().octets(), subnet.base().octets())
 }
 

@@ -13,8 +13,8 @@ use nix::sys::socket::{
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
-use super::netlink::{find, frames};
-use super::nft::changes_rules;
+use crate::network::netlink::{find, frames};
+use crate::network::nft::changes_rules;
 
 /// NFNLGRP_NFTABLES, the seventh group.
 const GROUP_NFTABLES: u32 = 1 << 6;

@@ -2,11 +2,11 @@
 //! namespace, a link to each machine, partitions and slow links. Each machine has its own container
 //! network. The caller decides the topology.
 
-use super::inside::Namespace;
-use super::netlink::Socket;
-pub use super::slow::{Detour, Lag};
-use super::subnet::{Mac, mac_of};
-use super::{links, slow};
+use crate::network::inside::Namespace;
+use crate::network::netlink::Socket;
+pub use crate::network::slow::{Detour, Lag};
+use crate::network::subnet::{Mac, mac_of};
+use crate::network::{links, slow};
 use nix::sched::{CloneFlags, setns};
 use std::io;
 use std::net::Ipv4Addr;

@@ -2,7 +2,7 @@
 //!
 //! Programs such as Redis Cluster store their own and their peers' addresses with their data.
 
-use super::subnet::{Subnet, next_free};
+use crate::network::subnet::{Subnet, next_free};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -8,10 +8,10 @@
 //! The main tables cannot be owned: they would vanish with their last holder, and an older version could not
 //! write them after a rollback. For the same rollback, this table blocks only traffic that any version blocks.
 
-use super::netlink::Socket;
-use super::nft::{self, Set, Table};
-use super::records::Records;
 use crate::host::sys;
+use crate::network::netlink::Socket;
+use crate::network::nft::{self, Set, Table};
+use crate::network::records::Records;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::{fs, io};
 

@@ -4,10 +4,10 @@
 //! node process. A packet of a limited container costs one hash lookup for each prefix length,
 //! however many containers and networks there are. Other containers pay for one lookup.
 
-use super::nft::{Chain, Set};
-use super::rule::{ESTABLISHED, Rule};
-use super::rules::{IPV4_DESTINATION, IPV4_SOURCE};
-use super::{Proto, ipv6};
+use crate::network::nft::{Chain, Set};
+use crate::network::rule::{ESTABLISHED, Rule};
+use crate::network::rules::{IPV4_DESTINATION, IPV4_SOURCE};
+use crate::network::{Proto, ipv6};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,17 +24,17 @@ const ALLOWED: &str = "egress_allowed";
 const ADDRESS: u32 = 7;
 
 /// Sends the packets of limited containers through [`chain`].
-pub(super) fn jump() -> Rule {
+pub(in crate::network) fn jump() -> Rule {
     Rule::new().ipv4_only().address_in_set(IPV4_SOURCE, LIMITED).jump(CHAIN)
 }
 
 /// As [`jump`]. A limit lists only IPv4 networks, so the chain rejects these packets.
-pub(super) fn jump_ipv6() -> Rule {
+pub(in crate::network) fn jump_ipv6() -> Rule {
     Rule::new().ipv6_only().address_in_set(ipv6::embedded(ipv6::SOURCE), LIMITED).jump(CHAIN)
 }
 
 /// An allowed packet returns to the calling chain, so a limit never opens what that chain blocks.
-pub(super) fn chain() -> Chain {
+pub(in crate::network) fn chain() -> Chain {
     let allow = |prefix_len: u32| {
         let mask = u32::MAX.checked_shl(32 - prefix_len).unwrap_or(0).to_be_bytes();
         Rule::new().ipv4_only().network_in_set(IPV4_SOURCE, IPV4_DESTINATION, mask, ALLOWED).leave_chain()
@@ -46,7 +46,7 @@ pub(super) fn chain() -> Chain {
 }
 
 /// Without `limits`, the sets keep the elements that they have in the kernel.
-pub(super) fn sets(limits: Option<&EgressLimits>) -> [Set; 2] {
+pub(in crate::network) fn sets(limits: Option<&EgressLimits>) -> [Set; 2] {
     let limited = limits.map(|limits| limits.keys().map(|address| address.octets().to_vec()).collect());
     let allowed = limits.map(|limits| {
         let pairs =

@@ -4,7 +4,7 @@
 //! cluster assigns is *added*, and stays until it is replaced and its last container has gone. The upper bits of a
 //! slot number select the subnet, with 0 for the local one.
 
-use super::subnet::Subnet;
+use crate::network::subnet::Subnet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -2,8 +2,8 @@
 //!
 //! That takes the bridge family of nftables (`CONFIG_NF_TABLES_BRIDGE`), which WSL2's kernel lacks.
 
-use super::netlink::Socket;
-use super::nft::{self, Base, Chain, Family, Hook, Table};
+use crate::network::netlink::Socket;
+use crate::network::nft::{self, Base, Chain, Family, Hook, Table};
 use std::io;
 
 /// Whether the bridge drops frames whose source address is not their container's own.
@@ -34,6 +34,6 @@ impl SourceFilter {
 }
 
 /// Newer kernels refuse the table. Older ones accept it, and then find no type for its chain.
-pub(super) fn is_unsupported(error: &io::Error) -> bool {
+pub(in crate::network) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT))
 }

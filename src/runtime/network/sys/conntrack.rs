@@ -1,7 +1,7 @@
 //! Lists and deletes tracked IPv4 connections (linux/netfilter/nfnetlink_conntrack.h), and aborts their sockets
 //! (linux/inet_diag.h).
 
-use super::netlink::{Attributes, Message, Socket, find};
+use crate::network::netlink::{Attributes, Message, Socket, find};
 use std::io;
 use std::net::SocketAddrV4;
 

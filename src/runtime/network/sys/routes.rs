@@ -1,8 +1,8 @@
 //! Adds and removes IPv4 addresses and routes.
 
-use super::links::absent_is_fine;
-use super::netlink::{CREATE, Message, REPLACE, Socket};
-use super::subnet::Subnet;
+use crate::network::links::absent_is_fine;
+use crate::network::netlink::{CREATE, Message, REPLACE, Socket};
+use crate::network::subnet::Subnet;
 use netlink_packet_core::Emitable;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::route::{

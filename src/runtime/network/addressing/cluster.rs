@@ -1,9 +1,9 @@
 //! The subnets that a cluster assigns: lists the networks that they must avoid, and applies them.
 
-use super::host::{lock_namespace, netfilter, route};
-use super::subnet::Subnet;
-use super::{Error, Firewall, Network, Shared, conntrack, kernel, links};
 use crate::host::nameservers;
+use crate::network::host::{lock_namespace, netfilter, route};
+use crate::network::subnet::Subnet;
+use crate::network::{Error, Firewall, Network, Shared, conntrack, kernel, links};
 use ipnet::Ipv4Net;
 use nodectl_model::cluster::subnets::{conflicts, summarize, surroundings};
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
 //! Lists the TCP connections that a container serves, whichever path they took (linux/inet_diag.h).
 
-use super::inside::Namespace;
-use super::loopback::within;
-use super::netlink::{Message, Socket, find, u32_at};
+use crate::network::inside::Namespace;
+use crate::network::loopback::within;
+use crate::network::netlink::{Message, Socket, find, u32_at};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};

@@ -8,9 +8,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use super::netlink::{Attributes, CREATE, EXCLUSIVE, Message, REPLACE, Socket, find, text, u32_at};
-pub use super::routes::{add_address, add_default_route};
-use super::subnet::{Mac, Subnet};
+use crate::network::netlink::{Attributes, CREATE, EXCLUSIVE, Message, REPLACE, Socket, find, text, u32_at};
+pub use crate::network::routes::{add_address, add_default_route};
+use crate::network::subnet::{Mac, Subnet};
 
 const NEW_LINK: u16 = 16;
 const DELETE_LINK: u16 = 17;
@@ -324,7 +324,7 @@ pub fn host_ipv6_addresses(socket: &mut Socket) -> io::Result<BTreeSet<Ipv6Addr>
             socket.get(Message::new(GET_LINK, 0, &link_header(0, u32::from_ne_bytes(*index), 0, 0)))?;
         if link
             .and_then(|link| parse_link(&link))
-            .is_some_and(|it| !super::rules::is_container_bridge(&it.name))
+            .is_some_and(|it| !crate::network::rules::is_container_bridge(&it.name))
         {
             let local = find(attributes, 2).or_else(|| find(attributes, 1));
             addresses.extend(
@@ -382,7 +382,7 @@ pub fn uplinks(socket: &mut Socket) -> io::Result<Vec<Link>> {
             parse_link(&socket.get(Message::new(GET_LINK, 0, &link_header(0, index, 0, 0))).ok()??)
         },
     );
-    Ok(uplinks.filter(|link| !super::rules::is_container_bridge(&link.name)).collect())
+    Ok(uplinks.filter(|link| !crate::network::rules::is_container_bridge(&link.name)).collect())
 }
 
 /// The IPv4 addresses at which other machines may reach this host. Those of container bridges are left out,
@@ -394,8 +394,8 @@ pub fn host_addresses(socket: &mut Socket) -> io::Result<BTreeSet<Ipv4Addr>> {
     let found = socket.dump(Message::new(GET_ADDRESS, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0]))?;
     let addresses = found.iter().filter_map(|payload| {
         let attributes = payload.get(8..)?;
-        let is_bridge =
-            find(attributes, LABEL).is_some_and(|label| super::rules::is_container_bridge(&text(label)));
+        let is_bridge = find(attributes, LABEL)
+            .is_some_and(|label| crate::network::rules::is_container_bridge(&text(label)));
         ipv4(find(attributes, LOCAL)?).filter(|_| !is_bridge)
     });
     Ok(addresses.filter(|address| !address.is_loopback() && !address.is_link_local()).collect())

@@ -1,12 +1,12 @@
 //! Gives containers a route to each added subnet of their bridge. The direct path passes frames unchanged, so they
 //! must have the callee's MAC and not the gateway's.
 
-use super::layout::Layout;
-use super::loopback::within;
-use super::netlink::Socket;
-use super::routes::{self, Route};
-use super::subnet::Subnet;
-use super::{Namespaces, links};
+use crate::network::layout::Layout;
+use crate::network::loopback::within;
+use crate::network::netlink::Socket;
+use crate::network::routes::{self, Route};
+use crate::network::subnet::Subnet;
+use crate::network::{Namespaces, links};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;

@@ -6,16 +6,16 @@
 //! A container gets routes only to the networks that the host has routes to. Its `connect` then fails at once for
 //! any other, whereas the host's ICMP error would take effect only after a second.
 
-use super::host::Host;
-use super::inside::{Namespace, write_setting};
-use super::links::Ipv6Prefix;
-use super::loopback::within;
-use super::netlink::Socket;
-use super::nft::Set;
-use super::records::Records;
-use super::rule::{Layer, Rule};
-use super::subnet::{Subnet, mac_of};
-use super::{Namespaces, links};
+use crate::network::host::Host;
+use crate::network::inside::{Namespace, write_setting};
+use crate::network::links::Ipv6Prefix;
+use crate::network::loopback::within;
+use crate::network::netlink::Socket;
+use crate::network::nft::Set;
+use crate::network::records::Records;
+use crate::network::rule::{Layer, Rule};
+use crate::network::subnet::{Subnet, mac_of};
+use crate::network::{Namespaces, links};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -108,7 +108,7 @@ pub fn blocked_destinations() -> Vec<Rule> {
 
     let mut rules = Vec::from(METADATA.map(|address| to(&address.octets()).reject()));
     rules.push(Rule::new().ipv6_only().ipv6_address_in_set(DESTINATION, MEMBERS).reject());
-    rules.push(to(&NAT64).address_in_set(embedded(DESTINATION), super::rules::MEMBERS).reject());
+    rules.push(to(&NAT64).address_in_set(embedded(DESTINATION), crate::network::rules::MEMBERS).reject());
     rules
 }
 

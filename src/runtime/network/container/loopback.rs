@@ -1,8 +1,8 @@
 //! Networks of containers that have only a loopback interface. Each function blocks briefly.
 
-use super::inside::{Namespace, SETTINGS, write_setting};
-use super::links;
-use super::netlink::Socket;
+use crate::network::inside::{Namespace, SETTINGS, write_setting};
+use crate::network::links;
+use crate::network::netlink::Socket;
 use nix::sched::{CloneFlags, setns};
 use std::io;
 use tokio::net::TcpSocket;
@@ -29,7 +29,7 @@ pub(crate) fn socket(pid: i32, start_time: u64) -> io::Result<TcpSocket> {
 }
 
 /// Runs `work` on a new thread, because `setns` changes the thread permanently.
-pub(super) fn within<T: Send>(
+pub(in crate::network) fn within<T: Send>(
     namespace: &Namespace,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {

@@ -3,10 +3,10 @@
 //! TCP is redirected to the proxy. Whatever reaches the forward chain instead is rejected, so that it cannot leave by
 //! the uplink. Only a connection's first packet is looked up, once for each prefix length.
 
-use super::nft::{Chain, Set};
-use super::rule::{NEW, Rule};
-use super::rules::IPV4_DESTINATION;
-use super::subnet::Subnet;
+use crate::network::nft::{Chain, Set};
+use crate::network::rule::{NEW, Rule};
+use crate::network::rules::IPV4_DESTINATION;
+use crate::network::subnet::Subnet;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 

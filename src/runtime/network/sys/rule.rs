@@ -1,8 +1,8 @@
 //! Encodes one nftables rule, its matches and then its action, as kernel expressions
 //! (linux/netfilter/nf_tables.h). `rules` defines the rules.
 
-use super::netlink::Attributes;
-use super::nft::LIST_ELEMENT;
+use crate::network::netlink::Attributes;
+use crate::network::nft::LIST_ELEMENT;
 
 const META_PROTOCOL: u32 = 1;
 const META_INTERFACE_INDEX_IN: u32 = 4;
@@ -52,7 +52,7 @@ pub const NEW: u32 = 8;
 
 /// One rule: matches that must all hold, then an action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rule(pub(super) Attributes);
+pub struct Rule(pub(in crate::network) Attributes);
 
 impl Rule {
     pub fn new() -> Rule {

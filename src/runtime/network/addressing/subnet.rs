@@ -113,8 +113,8 @@ pub fn choose(remembered: Option<Subnet>, in_use: &[Subnet]) -> Option<Subnet> {
 }
 
 /// The subnet that the operator chose, if it is usable.
-pub fn configured(text: &str, in_use: &[Subnet]) -> Result<Subnet, super::Error> {
-    let refuse = |problem: String| super::Error::BadSubnet { subnet: text.to_owned(), problem };
+pub fn configured(text: &str, in_use: &[Subnet]) -> Result<Subnet, crate::network::Error> {
+    let refuse = |problem: String| crate::network::Error::BadSubnet { subnet: text.to_owned(), problem };
     let is_usable = |subnet: &Subnet| {
         let base = subnet.base();
         (16..=28).contains(&subnet.prefix_len)

@@ -3,11 +3,11 @@
 //! The rules are in the container's own namespace, and end with it. They make it track connections, so only members
 //! of a project get them.
 
-use super::inside::{Namespace, write_setting};
-use super::loopback::within;
-use super::netlink::Socket;
-use super::nft::{self, Base, Chain, Family, Hook, Table};
-use super::rule::{Layer, Rule};
+use crate::network::inside::{Namespace, write_setting};
+use crate::network::loopback::within;
+use crate::network::netlink::Socket;
+use crate::network::nft::{self, Base, Chain, Family, Hook, Table};
+use crate::network::rule::{Layer, Rule};
 use std::io;
 use std::net::Ipv4Addr;
 

@@ -4,14 +4,14 @@
 //! ones, such as Docker's bridges, are not affected. The table is shared by all nodes of a host and
 //! stays for as long as forwarding does.
 
-use super::inside::write_setting;
-use super::links::{self, Link};
-use super::netlink::Socket;
-use super::nft::{self, Base, Chain, Family, Hook, Set, Table};
-use super::records::Records;
-use super::rule::{Rule, Side, interface_key};
-use super::rules::is_container_bridge;
-use super::{Error, Warning, kernel};
+use crate::network::inside::write_setting;
+use crate::network::links::{self, Link};
+use crate::network::netlink::Socket;
+use crate::network::nft::{self, Base, Chain, Family, Hook, Set, Table};
+use crate::network::records::Records;
+use crate::network::rule::{Rule, Side, interface_key};
+use crate::network::rules::is_container_bridge;
+use crate::network::{Error, Warning, kernel};
 use serde::{Deserialize, Serialize};
 use std::{fs, io};
 

@@ -1,11 +1,11 @@
 //! Public UDP ports: DNAT from every IPv4 address of the host to a container. The table outlives the node process.
 
-use super::conntrack::{self, Flow};
-use super::host::Host;
-use super::netlink::Socket;
-use super::nft::{self, Base, Batch, Chain, Elements, Family, Hook, Map};
-use super::rule::{Layer, Rule, Side, place_key};
-use super::{Proto, Warning, links};
+use crate::network::conntrack::{self, Flow};
+use crate::network::host::Host;
+use crate::network::netlink::Socket;
+use crate::network::nft::{self, Base, Batch, Chain, Elements, Family, Hook, Map};
+use crate::network::rule::{Layer, Rule, Side, place_key};
+use crate::network::{Proto, Warning, links};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::{fs, io};

@@ -9,8 +9,8 @@ pub use batch::{Batch, Elements, Map};
 use std::io;
 use std::net::Ipv4Addr;
 
-use super::netlink::{self, APPEND, Attributes, CREATE, Message, Socket, find, text};
-use super::rule::Rule;
+use crate::network::netlink::{self, APPEND, Attributes, CREATE, Message, Socket, find, text};
+use crate::network::rule::Rule;
 
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;

@@ -1,0 +1,4 @@
+//! A private network between several machines that are simulated on one host.
+
+pub(super) mod slow;
+pub mod wires;
