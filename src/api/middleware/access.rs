@@ -259,9 +259,7 @@ impl Gate {
 /// Lets a login follow the cluster to other machines.
 fn server_addresses(authorizer: &Authorizer) -> Option<http::HeaderValue> {
     let view = authorizer.store.shared_view();
-    let addresses: Vec<&str> =
-        view.state.servers().flat_map(|node| &node.addresses).map(String::as_str).collect();
-    http::HeaderValue::try_from(addresses.join(",")).ok()
+    http::HeaderValue::try_from(view.state.login_addresses().join(",")).ok()
 }
 
 /// The refusal of valid credentials that give no rights. The provider's users meet it at the end of each session.

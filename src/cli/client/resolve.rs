@@ -22,20 +22,31 @@ pub fn host_and_port(text: &str, default_port: u16) -> Option<(&str, u16)> {
 
 /// The first of the host's addresses that accepts connections, or else simply the first.
 pub fn server(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
-    // On its own thread, because callers may or may not be inside a runtime.
-    let resolve =
-        || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(look_up(host, port));
-    let resolved = std::thread::scope(|scope| scope.spawn(resolve).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let resolved = wait_for(async {
+        let found = names::resolve(host).await?;
+        choose(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()).await
+    });
     resolved.with_context(|| format!("could not resolve {host}"))
 }
 
-async fn look_up(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
-    let found = names::resolve(host).await?;
-    let addresses: Vec<SocketAddr> = found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-    for address in addresses.iter().filter(|_| addresses.len() > 1) {
-        if probe::is_open(&[address.to_string()], PROBE_TIMEOUT).await {
-            return Ok(*address);
+/// As [`server`], for a list of addresses.
+pub(crate) fn first_open(addresses: Vec<SocketAddr>) -> anyhow::Result<SocketAddr> {
+    wait_for(choose(addresses))
+}
+
+/// Uses its own thread, because callers may or may not be inside a runtime.
+fn wait_for(search: impl Future<Output = anyhow::Result<SocketAddr>> + Send) -> anyhow::Result<SocketAddr> {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(search);
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+async fn choose(addresses: Vec<SocketAddr>) -> anyhow::Result<SocketAddr> {
+    if addresses.len() > 1 {
+        for address in &addresses {
+            if probe::is_open(&[address.to_string()], PROBE_TIMEOUT).await {
+                return Ok(*address);
+            }
         }
     }
 

@@ -160,28 +160,27 @@ impl ProbeRound<'_> {
         if node.id == self.peers.node {
             return true;
         }
+        let addresses = node.mesh_addresses();
         if passes > PASSES_TO_RELAX && !passes.is_multiple_of(PASSES_TO_RELAX) {
-            return probe::is_open(&node.addresses, self.timeout).await;
+            return probe::is_open(&addresses, self.timeout).await;
         }
 
         let (handshake, is_open) =
-            tokio::join!(self.peers.dialer.check(node.id), probe::is_open(&node.addresses, self.timeout));
+            tokio::join!(self.peers.dialer.check(node.id), probe::is_open(&addresses, self.timeout));
         // A slow handshake on an open port only means that the node is busy.
         handshake.map_or_else(|error| error.kind() == std::io::ErrorKind::TimedOut && is_open, |()| true)
     }
 
     /// Whether `from` reaches the target's proxy port; `None` if `from` could not be asked.
     async fn probe<'n>(&self, from: &'n Node, target: &Node) -> Option<(&'n Node, bool)> {
+        let addresses = target.hop_addresses(self.store.shared_view().state.feature_level);
         if from.id == self.peers.node {
-            return Some((from, probe::is_open(&target.hops, self.timeout).await));
+            return Some((from, probe::is_open(&addresses, self.timeout).await));
         }
 
         let mut client = v1::machine_client::MachineClient::new(self.channel(from));
-        let request = v1::ProbePortRequest {
-            addresses: target.hops.clone(),
-            timeout_ms: self.timeout.as_millis() as u32,
-            repeats: false,
-        };
+        let request =
+            v1::ProbePortRequest { addresses, timeout_ms: self.timeout.as_millis() as u32, repeats: false };
         let reply = tokio::time::timeout(self.timeout * 2, client.probe_port(request)).await;
         Some((from, reply.ok()?.ok()?.into_inner().is_open))
     }

@@ -3,6 +3,8 @@
 
 #[doc(hidden)]
 pub mod absence;
+#[doc(hidden)]
+pub mod addresses;
 mod completed;
 pub mod condition;
 mod deciding_records;

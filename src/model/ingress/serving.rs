@@ -1,6 +1,7 @@
 //! The nodes to which DNS and outside load balancers should send clients, and the wait of one that leaves.
 
 use crate::ClusterState;
+use crate::cluster::addresses::is_private;
 use crate::cluster::node::{Node, NodeStatus};
 use crate::dns::{NOTIFY, PROVIDER};
 use crate::ids::NodeId;
@@ -93,13 +94,16 @@ impl ClusterState {
         self.serving_among(Node::is_public)
     }
 
-    /// The public addresses of every node that has some: those of its label, else its cluster address.
+    /// The addresses at which visitors reach each node: its public ones, else its cluster address.
     /// A private cluster address is left out if other nodes have global addresses.
     #[doc(hidden)]
     pub fn public_addresses(&self) -> BTreeMap<NodeId, Vec<IpAddr>> {
-        let of = |node: &Node| match node.labels.get(ADDRESS_LABEL) {
-            Some(label) => parse_addresses(label).unwrap_or_default(),
-            None => node.cluster_ip().into_iter().collect(),
+        let of = |node: &Node| {
+            let mut addresses = node.public_ips();
+            if addresses.is_empty() && !node.labels.contains_key(ADDRESS_LABEL) {
+                addresses.extend(node.cluster_ip());
+            }
+            addresses
         };
         let public = self.nodes.values().filter(|node| node.is_public());
         let mut all: Vec<(&Node, Vec<IpAddr>)> = public.map(|node| (&**node, of(node))).collect();
@@ -154,15 +158,5 @@ impl ClusterState {
             nodes.retain(|node| !node.draining);
         }
         nodes
-    }
-}
-
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            let is_shared = matches!(v4.octets(), [100, 64..=127, _, _]);
-            v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared
-        }
-        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
     }
 }

@@ -3,7 +3,6 @@
 
 use crate::ClusterState;
 use crate::cluster::node::Node;
-use crate::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Cloud metadata services (credentials, settings) outside the link-local range: Azure, Alibaba, Oracle.
@@ -87,9 +86,8 @@ fn has_address(node: &Node, ip: IpAddr) -> bool {
         IpAddr::V6(ip) => node.health.endpoints.ipv6_addresses.contains(&ip),
     };
     let mut advertised = node.addresses.iter().chain(&node.hops);
-    let label = node.labels.get(ADDRESS_LABEL);
 
     is_reported
         || advertised.any(|text| text.parse::<SocketAddr>().is_ok_and(|address| address.ip() == ip))
-        || label.is_some_and(|label| parse_addresses(label).is_ok_and(|public| public.contains(&ip)))
+        || node.labelled_ips().contains(&ip)
 }

@@ -41,6 +41,9 @@ impl Changed {
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
+        if old.feature_level != new.feature_level {
+            changed.nodes.extend(new.nodes.keys().copied());
+        }
 
         // An outside service loses a server whose address a node has gained.
         if !changed.nodes.is_empty() {
@@ -143,7 +146,7 @@ impl CommonTable {
         }
 
         for id in &changed.nodes {
-            match state.nodes.get(id).map(|node| peer(node)) {
+            match state.nodes.get(id).map(|node| peer(node, state.feature_level)) {
                 None => drop(self.nodes.remove(id)),
                 Some(new) if self.nodes.get(id).is_some_and(|old| **old == new) => {}
                 Some(new) => drop(self.nodes.insert(*id, Arc::new(new))),

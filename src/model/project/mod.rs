@@ -356,13 +356,13 @@ fn is_wanted(app: &App, process: &ProcessName, spec: &ProcessSpec) -> bool {
 
 fn peers(state: &ClusterState, own: NodeId) -> BTreeMap<NodeId, Peer> {
     let others = state.nodes.iter().filter(|(id, _)| **id != own);
-    others.map(|(id, node)| (*id, peer(node))).collect()
+    others.map(|(id, node)| (*id, peer(node, state.feature_level))).collect()
 }
 
 /// A node as the others' tables list it.
-pub(super) fn peer(node: &Node) -> Peer {
+pub(super) fn peer(node: &Node, feature_level: u32) -> Peer {
     Peer {
-        hops: node.hops.clone(),
+        hops: node.hop_addresses(feature_level),
         zone: node.zone.clone(),
         up: node.status == NodeStatus::Up,
         endpoints: node.health.endpoints.for_peers(),

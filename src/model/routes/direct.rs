@@ -248,7 +248,7 @@ fn ipv6_nodes(table: &RoutingTable) -> BTreeSet<Ipv6Addr> {
     let mut addresses = BTreeSet::new();
     for peer in table.peers.values() {
         addresses.extend(peer.endpoints.ipv6_addresses.iter().copied());
-        addresses.extend(peer.hops.iter().filter_map(|hop| Some(*hop.parse::<SocketAddrV6>().ok()?.ip())));
+        addresses.extend(peer.hops.first().and_then(|hop| Some(*hop.parse::<SocketAddrV6>().ok()?.ip())));
     }
     addresses
 }

@@ -136,5 +136,5 @@ fn user(state: &ClusterState, id: u128) -> Option<EdgeUser> {
 fn servers(state: &ClusterState, node: NodeId) -> Vec<String> {
     let mut servers: Vec<_> = state.servers().collect();
     servers.sort_by_key(|server| server.id != node);
-    servers.into_iter().flat_map(|server| server.addresses.iter().cloned()).collect()
+    servers.into_iter().flat_map(|server| server.mesh_addresses()).collect()
 }

@@ -60,7 +60,8 @@ impl Cluster {
                 advertised.filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()));
             let configured =
                 IngressOption::ApiAddresses.get(&state).into_iter().flat_map(|list| list.split(','));
-            configured.filter_map(|address| address.parse().ok()).chain(of_nodes).collect()
+            let public = state.servers().flat_map(|node| node.labelled_ips());
+            configured.filter_map(|address| address.parse().ok()).chain(public).chain(of_nodes).collect()
         };
         let store = raft.clone();
         let lineage = move || -> Vec<Vec<u8>> {

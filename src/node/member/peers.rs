@@ -22,7 +22,7 @@ impl Cluster {
         let nodes = store.view().state.nodes;
         let of_hinted = nodes.values().filter(|node| hinted.contains_key(&node.id));
         let mut advertised: BTreeMap<NodeId, Vec<String>> =
-            of_hinted.map(|node| (node.id, node.addresses.clone())).collect();
+            of_hinted.map(|node| (node.id, node.mesh_addresses())).collect();
 
         while let Ok((view, touched)) = views.changed().await {
             if !touched.members && touched.nodes.is_empty() {
@@ -30,10 +30,11 @@ impl Cluster {
             }
             let state = &view.state;
             for node in state.nodes.values().filter(|node| node.id != self.node) {
-                if advertised.get(&node.id) != Some(&node.addresses) {
-                    tracing::info!(node = %node.name, addresses = ?node.addresses, "learned the addresses of a node");
-                    advertised.insert(node.id, node.addresses.clone());
-                    self.dialer.know(node.id, node.addresses.clone());
+                let addresses = node.mesh_addresses();
+                if advertised.get(&node.id) != Some(&addresses) {
+                    tracing::info!(node = %node.name, ?addresses, "learned the addresses of a node");
+                    advertised.insert(node.id, addresses.clone());
+                    self.dialer.know(node.id, addresses);
                 }
             }
 

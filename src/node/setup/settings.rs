@@ -176,7 +176,7 @@ impl Settings {
     pub fn learn<'a>(&mut self, ours: NodeId, servers: impl Iterator<Item = &'a Node>) -> bool {
         let known: BTreeMap<String, Vec<String>> = servers
             .filter(|node| node.id != ours && !node.addresses.is_empty())
-            .map(|node| (node.id.to_string(), node.addresses.clone()))
+            .map(|node| (node.id.to_string(), node.mesh_addresses()))
             .collect();
         let changed = !known.is_empty() && known != self.servers;
         if changed {

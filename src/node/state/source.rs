@@ -305,7 +305,8 @@ pub struct Served {
 
 fn served_by(table: &RoutingTable) -> Served {
     let apps = table.internal.values();
-    let hops = table.peers.values().flat_map(|peer| &peer.hops);
+    // The later hops are public addresses, which may also lead to other machines.
+    let hops = table.peers.values().filter_map(|peer| peer.hops.first());
     let reported = table.peers.values().flat_map(|peer| peer.endpoints.addresses.iter().copied());
     Served {
         places: apps.flat_map(|app| app.ports().map(|port| SocketAddrV4::new(app.address(), port))).collect(),

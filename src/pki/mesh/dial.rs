@@ -149,21 +149,16 @@ impl Dialer {
         self.dial_at(node, addresses).await.is_ok()
     }
 
-    /// Whether any program listens at `node`'s addresses. `Some(false)` if all refuse the connection; `None`
-    /// if that cannot be determined.
+    /// Whether any program listens at `node`'s first address. `Some(false)` if it refuses the connection; `None`
+    /// if that cannot be determined. The later addresses are public ones, at which a firewall may stay silent.
     pub async fn listens(&self, node: NodeId) -> Option<bool> {
         let addresses = self.0.known.lock().expect("no panic while it is locked").get(&node).cloned()?;
-        let mut refused = false;
-        for address in addresses {
-            let address: SocketAddr = address.parse().ok()?;
-            match tokio::time::timeout(self.0.timing.connect, TcpStream::connect(address)).await {
-                Ok(Ok(_)) => return Some(true),
-                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => refused = true,
-                _ => return None,
-            }
+        let address: SocketAddr = addresses.first()?.parse().ok()?;
+        match tokio::time::timeout(self.0.timing.connect, TcpStream::connect(address)).await {
+            Ok(Ok(_)) => Some(true),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Some(false),
+            _ => None,
         }
-
-        refused.then_some(false)
     }
 }
 

@@ -24,6 +24,7 @@ use crate::worker::Worker;
 use nodectl_model::ids::{InstanceId, ViewVersion};
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -182,9 +183,16 @@ pub(super) async fn serve(
     }
 }
 
-/// Tries only the address that worked last. HTTP/2 tries them all.
 async fn connect(peer: &Peer, tls: &Tls, connect_timeout: Duration) -> io::Result<Connection> {
-    let address = peer.address().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    peer.addresses().race(|address| connect_at(address, peer, tls, connect_timeout)).await
+}
+
+async fn connect_at(
+    address: SocketAddr,
+    peer: &Peer,
+    tls: &Tls,
+    connect_timeout: Duration,
+) -> io::Result<Connection> {
     let stream = timeout(connect_timeout, TcpStream::connect(address)).await??;
     stream.set_nodelay(true)?;
     // The frames tell a clean end from an abort, and a reset leaves no port in TIME_WAIT.

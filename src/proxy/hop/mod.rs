@@ -20,6 +20,7 @@
 //! and connected peers, `ping.rs` detects peer failures for the whole process, `interest.rs` chooses the peers to
 //! ping, and `identity.rs` authenticates peers.
 
+mod addresses;
 mod bytes;
 mod dedicated;
 mod first_bytes;

@@ -2,6 +2,7 @@
 //! least loaded connection.
 
 use super::super::tick;
+use super::addresses::Addresses;
 use super::dedicated::Pool;
 use super::first_bytes::Heard;
 use super::identity::Tls;
@@ -58,7 +59,7 @@ pub struct Peer {
     /// Keeps the pings going. Set whenever a connection could take a request.
     usage: RefCell<Option<Usage>>,
     used_at_ms: Cell<u64>,
-    addresses: RefCell<Vec<SocketAddr>>,
+    addresses: RefCell<Rc<Addresses>>,
     zone: RefCell<Option<Zone>>,
     /// The number of successful probes.
     probes: Cell<u64>,
@@ -121,7 +122,7 @@ impl Peer {
             interest: Interest::of(node),
             usage: RefCell::default(),
             used_at_ms: Cell::new(0),
-            addresses: RefCell::default(),
+            addresses: RefCell::new(Rc::new(Addresses::parse(&[]))),
             zone: RefCell::default(),
             probes: Cell::new(0),
             up: Cell::new(false),
@@ -139,8 +140,10 @@ impl Peer {
 
     /// Applies the peer's entry in a routing table.
     pub fn update(&self, listed: &routes::Peer) {
-        // Nodes advertise IP addresses, so no name resolution is needed.
-        self.addresses.replace(listed.hops.iter().filter_map(|hop| hop.parse().ok()).collect());
+        let addresses = Addresses::parse(&listed.hops);
+        if addresses.list != self.addresses().list {
+            self.addresses.replace(Rc::new(addresses));
+        }
         self.zone.replace(Some(listed.zone.clone()));
         self.up.set(listed.up);
         if !listed.up {
@@ -181,9 +184,8 @@ impl Peer {
         self.removed.cancelled().await;
     }
 
-    /// The address that worked last, or else the first.
-    pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.addresses.borrow().first().copied()
+    pub(super) fn addresses(&self) -> Rc<Addresses> {
+        Rc::clone(&self.addresses.borrow())
     }
 
     pub fn set_suspected(&self, suspected: bool) {
@@ -342,23 +344,13 @@ impl Peer {
     }
 
     async fn connect(&self, tls: &Arc<Tls>, timeout: Duration) -> Result<Connection, Unreachable> {
-        let addresses = self.addresses.borrow().clone();
-        let mut error = Unreachable::NoAddress;
-        for (at, address) in addresses.iter().enumerate() {
-            match connect(self.node, *address, tls, timeout, self.sockets.subscribe()).await {
-                Ok(connection) => {
-                    // Try this address first next time.
-                    let mut addresses = self.addresses.borrow_mut();
-                    if at > 0 && at < addresses.len() {
-                        addresses.swap(0, at);
-                    }
-                    return Ok(connection);
-                }
-                Err(e) => error = e.into(),
-            }
+        let addresses = self.addresses();
+        if addresses.list.is_empty() {
+            return Err(Unreachable::NoAddress);
         }
-
-        Err(error)
+        Ok(addresses
+            .race(|address| connect(self.node, address, tls, timeout, self.sockets.subscribe()))
+            .await?)
     }
 }
 

@@ -6,6 +6,7 @@
 //! Any other peer with backends gets one TCP connection, which measures its round trip, and pings while it is suspected.
 
 use super::HANDSHAKE_TIMEOUT;
+use super::addresses::Addresses;
 use super::identity::Tls;
 use super::interest::{self, Demand, Interest};
 use crate::Limits;
@@ -110,7 +111,7 @@ impl Pinger {
     fn watch(&self, node: NodeId, hops: &[String]) -> impl Future<Output = ()> + use<> {
         let one = PeerMonitor {
             node,
-            addresses: hops.iter().filter_map(|hop| hop.parse().ok()).collect(),
+            addresses: Addresses::parse(hops),
             interval: self.interval,
             ping_timeout: self.ping_timeout,
             round_trip: RoundTrip::of(node),
@@ -138,7 +139,7 @@ pub(super) fn monitored_peers(table: &RoutingTable) -> BTreeSet<NodeId> {
 /// The ping state of one peer.
 struct PeerMonitor {
     node: NodeId,
-    addresses: Vec<SocketAddr>,
+    addresses: Addresses,
     interval: Duration,
     ping_timeout: Duration,
     round_trip: Arc<RoundTrip>,
@@ -212,36 +213,29 @@ impl PeerMonitor {
 
     /// Connects to the peer and waits for the response to a first ping.
     async fn meet(&self, tls: &Arc<Tls>) -> io::Result<Session> {
-        let mut error = io::Error::new(io::ErrorKind::NotFound, "it has no address for hops");
-        for address in &self.addresses {
-            let met = tokio::time::timeout(self.ping_timeout.min(HANDSHAKE_TIMEOUT), async {
-                let stream = TcpStream::connect(address).await?;
-                stream.set_nodelay(true)?;
-                let (stream, met) = tls.connect(self.node, stream).await?;
-                let (requests, mut connection) =
-                    h2::client::handshake(stream).await.map_err(io::Error::other)?;
+        self.addresses.race(|address| self.meet_at(address, tls)).await
+    }
 
-                let ping = connection.ping_pong().ok_or(io::ErrorKind::Unsupported)?;
-                let (ended, end) = tokio::sync::oneshot::channel();
-                let task = tokio::spawn(async move {
-                    let _ = connection.await;
-                    let _ = ended.send(());
-                });
-                let mut session =
-                    Session { ping, end, until: met.until, task: task.abort_handle(), requests };
-                session.ping(&self.round_trip).await?;
+    async fn meet_at(&self, address: SocketAddr, tls: &Arc<Tls>) -> io::Result<Session> {
+        let met = tokio::time::timeout(self.ping_timeout.min(HANDSHAKE_TIMEOUT), async {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            let (stream, met) = tls.connect(self.node, stream).await?;
+            let (requests, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
 
-                Ok(session)
+            let ping = connection.ping_pong().ok_or(io::ErrorKind::Unsupported)?;
+            let (ended, end) = tokio::sync::oneshot::channel();
+            let task = tokio::spawn(async move {
+                let _ = connection.await;
+                let _ = ended.send(());
             });
+            let mut session = Session { ping, end, until: met.until, task: task.abort_handle(), requests };
+            session.ping(&self.round_trip).await?;
 
-            match met.await {
-                Ok(Ok(session)) => return Ok(session),
-                Ok(Err(e)) => error = e,
-                Err(_) => error = io::ErrorKind::TimedOut.into(),
-            }
-        }
+            Ok(session)
+        });
 
-        Err(error)
+        met.await?
     }
 
     /// Pings the peer, and passes on reports if it is a neighbour.
@@ -295,19 +289,13 @@ impl PeerMonitor {
     /// Connects without TLS. A peer may be reported because it is overloaded, and a handshake from every node
     /// would add to that.
     async fn check_port(&self) -> io::Result<()> {
-        let mut error = io::Error::from(io::ErrorKind::TimedOut);
-        for address in &self.addresses {
+        let connect = |address: SocketAddr| async move {
             let began = Instant::now();
-            match tokio::time::timeout(self.ping_timeout, TcpStream::connect(address)).await {
-                Ok(Ok(_)) => {
-                    self.round_trip.record(began.elapsed());
-                    return Ok(());
-                }
-                Ok(Err(refusal)) => error = refusal,
-                Err(_) => {}
-            }
-        }
-        Err(error)
+            tokio::time::timeout(self.ping_timeout, TcpStream::connect(address)).await??;
+            self.round_trip.record(began.elapsed());
+            Ok(())
+        };
+        self.addresses.race(connect).await
     }
 }
 

@@ -12,7 +12,6 @@ use super::logins::LoginCookie;
 use super::sessions::TokenSessions;
 use crate::http::query;
 use crate::oidc::{self, Attempt, User};
-use crate::public::cluster::members::servers;
 use crate::{Api, Fault};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use futures_util::future::BoxFuture;
@@ -397,8 +396,7 @@ impl SignIn {
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         self.api.record_login(request, self.api.principal_of(&login), CLI_METHOD, None).await;
 
-        let addresses: Vec<String> =
-            servers(&site.state).into_iter().flat_map(|server| server.addresses).collect();
+        let addresses = site.state.login_addresses();
         let reply = json!({
             "certificate": BASE64.encode(&certificate),
             "authority": BASE64.encode(gate.authority.certificate()),

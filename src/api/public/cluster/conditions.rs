@@ -97,8 +97,9 @@ impl Api {
     /// warning for its operator.
     pub(crate) async fn check_joiner(&self, state: &ClusterState, node: &Node) -> Option<String> {
         let timeout = probe::timeout_for(state.timing);
-        let (mesh, hop) =
-            tokio::join!(probe::is_open(&node.addresses, timeout), probe::is_open(&node.hops, timeout));
+        let addresses = node.mesh_addresses();
+        let hops = node.hop_addresses(state.feature_level);
+        let (mesh, hop) = tokio::join!(probe::is_open(&addresses, timeout), probe::is_open(&hops, timeout));
         let closed = match (mesh, hop) {
             (true, true) => return None,
             (true, false) => node.hops.clone(),

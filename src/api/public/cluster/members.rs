@@ -306,7 +306,7 @@ pub(crate) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
     servers.sort_by_key(|node| (node.status != NodeStatus::Up, node.id));
     let hint = |node: &&Arc<nodectl_model::cluster::node::Node>| v1::ServerHint {
         node_id: node.id.to_string(),
-        addresses: node.addresses.clone(),
+        addresses: node.mesh_addresses(),
     };
     servers.iter().map(hint).collect()
 }

@@ -3,6 +3,7 @@
 use crate::{Api, Fault, StoreError, View};
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
+use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::NodeId;
@@ -77,7 +78,7 @@ impl v1::nodes_server::Nodes for Api {
             return Err(Fault::Invalid(format!("{key:?} {problem}")).into());
         }
 
-        if let Some(addresses) = request.set.get(ADDRESS_LABEL) {
+        for addresses in [ADDRESS_LABEL, DETECTED_LABEL].into_iter().filter_map(|key| request.set.get(key)) {
             parse_addresses(addresses).map_err(Fault::Invalid)?;
         }
         if request.set.len() > 64 {

@@ -123,6 +123,11 @@ fn warnings(state: &ClusterState, provider: &Provider) -> Vec<String> {
     if provider.keeps_addresses && state.public_addresses().is_empty() {
         warnings
             .push(format!("no node has a public address: run `nodectl node label NODE {ADDRESS_LABEL}=IP`"));
+    } else if provider.keeps_addresses && state.nodes.values().all(|node| node.public_ips().is_empty()) {
+        warnings.push(format!(
+            "the records get private addresses, which visitors from the internet cannot reach: for a node behind \
+             NAT, run `nodectl node label NODE {ADDRESS_LABEL}=IP`"
+        ));
     }
     warnings
 }

@@ -4,9 +4,10 @@ use crate::{Api, auth};
 use futures_util::{StreamExt, stream};
 use nodectl_base::outbound::{self, names};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::addresses::is_private;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::ingress::options::IngressOption;
-use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
+use nodectl_model::ingress::serving::ADDRESS_LABEL;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -51,8 +52,10 @@ impl Api {
             look_up(cluster_names, deadline),
             look_up(hosts, deadline)
         );
-        let labels = state.nodes.values().filter_map(|node| node.labels.get(ADDRESS_LABEL));
-        cluster.extend(labels.filter_map(|label| parse_addresses(label).ok()).flatten());
+        // Visitors should not be sent to every address that belongs to the cluster.
+        let mut advised = cluster.clone();
+        advised.extend(state.public_addresses().into_values().flatten());
+        cluster.extend(state.nodes.values().flat_map(|node| node.labelled_ips()));
         for answer in of_cluster {
             if let Answer::Addresses(addresses) = answer {
                 cluster.extend(addresses);
@@ -68,7 +71,7 @@ impl Api {
             cluster.contains(address) || (!is_bindable_anywhere && UdpSocket::bind((*address, 0)).is_ok())
         };
         let is_shown = |address: &IpAddr| auth::is_administrator() || is_public(address);
-        let mut targets: Vec<IpAddr> = cluster.iter().copied().filter(is_shown).collect();
+        let mut targets: Vec<IpAddr> = advised.into_iter().filter(is_shown).collect();
         if targets.iter().any(is_public) {
             targets.retain(is_public);
         }
@@ -149,10 +152,18 @@ fn judge(
             let foreign: Vec<IpAddr> = addresses.into_iter().filter(|it| !is_own(it)).collect();
             let shown: Vec<IpAddr> = foreign.iter().copied().filter(|it| is_shown(it)).collect();
             let place = if shown.is_empty() { "a private address".to_owned() } else { list(&shown) };
-            let advice = format!(
-                "{host} points to {place}, which is not an address of this cluster: unless that is its NAT address \
-                 or a proxy in front of it, change the DNS record to {target}"
-            );
+            let remedy = if foreign.iter().any(is_public) && !targets.iter().any(is_public) {
+                format!(
+                    "if a node has it through NAT, keep the record, and have an administrator run \
+                     `nodectl node label NODE {ADDRESS_LABEL}=IP`"
+                )
+            } else {
+                format!(
+                    "unless that is its NAT address or a proxy in front of it, change the DNS record to {target}"
+                )
+            };
+            let advice =
+                format!("{host} points to {place}, which is not a known address of this cluster: {remedy}");
             if foreign.is_empty() { ("ok", String::new()) } else { ("elsewhere", advice) }
         }
         Answer::NoRecord => {
@@ -165,15 +176,24 @@ fn judge(
 
 /// Members of tenants do not learn the addresses of the cluster's private network.
 fn is_public(address: &IpAddr) -> bool {
-    match address {
-        IpAddr::V4(ip) => !(ip.is_private() || ip.is_loopback() || ip.is_link_local()),
-        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()),
-    }
+    !is_private(*address)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_public_record_is_never_advised_to_become_private() {
+        let mut domain = v1::DomainView::default();
+        let answer = Answer::Addresses(vec!["203.0.113.1".parse().unwrap()]);
+        judge(&mut domain, answer, &|_| false, &|_| true, &["10.0.0.1".parse().unwrap()]);
+        assert!(
+            domain.advice.contains("public-address=") && !domain.advice.contains("10.0.0.1"),
+            "{}",
+            domain.advice
+        );
+    }
 
     #[test]
     fn a_name_is_right_only_if_all_its_addresses_are_the_clusters() {

@@ -243,7 +243,7 @@ impl Api {
 
     fn key_list(&self, tenant: &TenantName, keys: Vec<Key>) -> Result<Response<v1::SshKeyList>, Status> {
         let state = self.store.view().state;
-        let address = self.node.and_then(|node| state.nodes.get(&node)?.addresses.first().cloned());
+        let address = self.node.and_then(|node| state.nodes.get(&node)?.login_addresses().into_iter().next());
         let view = |key: Key| v1::SshKey {
             is_inactive: !key.is_valid(&state, self.store.now()),
             grant: key.grant.as_ref().map(v1::Grant::from),

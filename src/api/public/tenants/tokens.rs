@@ -8,6 +8,7 @@ use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppName;
@@ -117,7 +118,14 @@ impl Api {
         // Built from the proposal: the token exists even if this node's store fails before showing it.
         let made = Some(without_hash(&record));
         let state = self.store.view().state;
-        let addresses = servers(&state).into_iter().flat_map(|server| server.addresses).collect();
+        let addresses = match kind {
+            TokenKind::Operator | TokenKind::Push => state.login_addresses(),
+            // The machine that joins may run an older version, which uses only cluster addresses.
+            _ if state.feature_level < LEVEL_7 => {
+                servers(&state).into_iter().filter_map(|server| server.addresses.into_iter().next()).collect()
+            }
+            _ => servers(&state).into_iter().flat_map(|server| server.addresses).collect(),
+        };
 
         // Browsers send a fragment to no server, so a link preview learns nothing and uses nothing up.
         let dashboard = state.dashboard_address().filter(|_| kind == TokenKind::Operator);

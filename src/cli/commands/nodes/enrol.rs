@@ -119,7 +119,7 @@ pub enum Timing {
 
 #[derive(Args, Debug)]
 pub struct JoinArguments {
-    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
+    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400. Separate alternatives with commas
     pub address: String,
     /// Join token from `init` or `user token add`; `-` reads standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
@@ -327,8 +327,12 @@ pub fn read_token(text: String) -> anyhow::Result<Token> {
     Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 
-/// `node1.example.com`, `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`.
+/// `node1.example.com`, `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`, or several with commas between them.
 pub fn address(text: &str) -> anyhow::Result<SocketAddr> {
+    if text.contains(',') {
+        let listed = text.split_terminator(',').map(|item| address(item.trim()));
+        return crate::client::resolve::first_open(listed.collect::<anyhow::Result<_>>()?);
+    }
     match crate::client::resolve::host_and_port(text, PORT) {
         Some((host, port)) => crate::client::resolve::server(host, port),
         None => address_with(text, PORT),
@@ -419,6 +423,9 @@ pub(crate) async fn print_join_commands(
         } else {
             ""
         };
+        // The state of a restored cluster may not have this node's address yet.
+        let is_current = made.addresses.iter().any(|known| known == address);
+        let address = if is_current { super::token::server_argument(&made) } else { address.to_owned() };
         lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}{flags}", made.token));
     }
 

@@ -13,12 +13,14 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::cluster::addresses::public_ips;
 use nodectl_model::operation::Step;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::{
     ClusterStatusRequest, LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, NodeView, Operation,
     RemoveNodeRequest, SetNodeModeRequest,
 };
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
@@ -160,6 +162,7 @@ pub fn table(nodes: &[NodeView]) -> Table {
         let (state, tone) = states::node_state(&node);
         let used = view.used.unwrap_or_default();
         let capacity = node.capacity.unwrap_or_default();
+        let addresses = describe_addresses(&node);
         table.row(vec![
             Cell::toned(node.name, Tone::Bold),
             Cell::toned(state, tone),
@@ -174,11 +177,21 @@ pub fn table(nodes: &[NodeView]) -> Table {
             format!("{}/{}", units::bytes(used.memory_bytes), units::bytes(capacity.memory_bytes)).into(),
             view.instances.to_string().into(),
             node.version.into(),
-            node.addresses.join(" ").into(),
+            addresses.into(),
         ]);
     }
 
     table
+}
+
+/// Such as `10.0.0.1:7400 (public 203.0.113.1)`.
+fn describe_addresses(node: &nodectl_proto::v1::Node) -> String {
+    let cluster_ip = node.addresses.iter().find_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip()));
+    let others = public_ips(cluster_ip, &node.labels).into_iter().filter(|ip| Some(*ip) != cluster_ip);
+    let public: Vec<String> = others.map(|ip| ip.to_string()).collect();
+
+    let advertised = node.addresses.join(" ");
+    if public.is_empty() { advertised } else { format!("{advertised} (public {})", public.join(" ")) }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

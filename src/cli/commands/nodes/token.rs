@@ -7,6 +7,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::cluster::addresses::is_private_endpoint;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1;
 use std::time::Duration;
@@ -153,9 +154,21 @@ fn login_lifetime(token: &v1::Token) -> String {
     lifetime.map(|lifetime| format!(", logins last {lifetime}")).unwrap_or_default()
 }
 
+/// The server's address in the command that uses a token. A machine that joins may be inside or outside the servers'
+/// private network, so it gets an address for each case.
+pub(super) fn server_argument(reply: &v1::CreateTokenReply) -> String {
+    let Some(first) = reply.addresses.first() else { return "ADDR".into() };
+    let kind = reply.record.as_ref().map(v1::Token::kind);
+    let is_for_join = matches!(kind, Some(v1::TokenKind::Server | v1::TokenKind::Worker));
+    match reply.addresses.iter().find(|address| !is_private_endpoint(address)) {
+        Some(public) if is_for_join && public != first => format!("{first},{public}"),
+        _ => first.clone(),
+    }
+}
+
 pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
+    let address = server_argument(&reply);
     let record = reply.record.unwrap_or_default();
-    let address = reply.addresses.first().cloned().unwrap_or_else(|| "ADDR".into());
     if out.is_json() {
         return out.json(&views::CreatedToken {
             id: record.id.clone(),

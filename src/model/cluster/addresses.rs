@@ -1,0 +1,144 @@
+//! A node's addresses: the *cluster address* that it advertises, and its *public addresses*.
+//!
+//! Logins, tokens, connections between nodes, DNS and advice all start from [`public_ips`]. Both of its sources are
+//! labels, which nodes of every version store.
+
+use super::features::LEVEL_7;
+use super::node::{Node, NodeStatus};
+use crate::ClusterState;
+use crate::ingress::serving::{ADDRESS_LABEL, parse_addresses};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+/// The label with the addresses at which `node add` last reached the machine. [`ADDRESS_LABEL`] is the operator's.
+pub const DETECTED_LABEL: &str = "detected-address";
+
+/// The operator's addresses for a node. Without those, its cluster address unless that is private, and the detected
+/// addresses of the remaining IP families.
+pub fn public_ips(cluster_ip: Option<IpAddr>, labels: &BTreeMap<String, String>) -> Vec<IpAddr> {
+    let chosen = labelled(labels, ADDRESS_LABEL);
+    if !chosen.is_empty() {
+        return chosen;
+    }
+
+    let global = cluster_ip.filter(|ip| !is_private(*ip));
+    let mut detected = labelled(labels, DETECTED_LABEL);
+    detected.retain(|ip| global.is_none_or(|global| global.is_ipv4() != ip.is_ipv4()));
+    global.into_iter().chain(detected).collect()
+}
+
+/// Whether the internet has no route to the address.
+pub fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared(address),
+        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
+    }
+}
+
+/// Whether the address is in the range of carrier-grade NAT and Tailscale (RFC 6598), or of 464XLAT (RFC 7335).
+pub fn is_shared(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(v4) if matches!(v4.octets(), [100, 64..=127, _, _] | [192, 0, 0, 0..=7]))
+}
+
+/// As [`is_private`], for `IP:PORT`.
+pub fn is_private_endpoint(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip()))
+}
+
+#[doc(hidden)]
+impl Node {
+    /// See [`public_ips`].
+    pub fn public_ips(&self) -> Vec<IpAddr> {
+        public_ips(self.cluster_ip(), &self.labels)
+    }
+
+    /// The addresses in both labels, including those that [`public_ips`] overrides.
+    pub fn labelled_ips(&self) -> Vec<IpAddr> {
+        [labelled(&self.labels, ADDRESS_LABEL), labelled(&self.labels, DETECTED_LABEL)].concat()
+    }
+
+    /// The addresses of its cluster port, in the order in which other nodes try them.
+    pub fn mesh_addresses(&self) -> Vec<String> {
+        with_public(&self.addresses, &self.public_ips())
+    }
+
+    /// As [`Node::mesh_addresses`], for its proxy.
+    pub fn hop_addresses(&self, feature_level: u32) -> Vec<String> {
+        // An older node would close every listed address to its containers.
+        if feature_level < LEVEL_7 {
+            return self.hops.clone();
+        }
+        with_public(&self.hops, &self.public_ips())
+    }
+
+    /// As [`Node::mesh_addresses`], with the public ones first.
+    pub fn login_addresses(&self) -> Vec<String> {
+        let mut addresses = self.mesh_addresses();
+        addresses.sort_by_key(|address| is_private_endpoint(address));
+        addresses
+    }
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The API addresses for clients: those of servers that are up first, and among them the public ones.
+    pub fn login_addresses(&self) -> Vec<String> {
+        let mut ranked = Vec::new();
+        for server in self.servers() {
+            let is_down = server.status != NodeStatus::Up;
+            ranked.extend(server.mesh_addresses().into_iter().map(|address| (is_down, address)));
+        }
+        ranked.sort_by_key(|(is_down, address)| (*is_down, is_private_endpoint(address)));
+        ranked.into_iter().map(|(_, address)| address).collect()
+    }
+}
+
+/// An invalid label gives no address; `ingress dns show` reports it.
+fn labelled(labels: &BTreeMap<String, String>, key: &str) -> Vec<IpAddr> {
+    labels.get(key).and_then(|label| parse_addresses(label).ok()).unwrap_or_default()
+}
+
+/// Follows an address on a private network with the same port at each public address, for callers outside that network.
+fn with_public(advertised: &[String], public: &[IpAddr]) -> Vec<String> {
+    let mut addresses = advertised.to_vec();
+    if let Some(Ok(own)) = advertised.first().map(|address| address.parse::<SocketAddr>())
+        && is_private(own.ip())
+        && !own.ip().is_loopback()
+    {
+        let global = public.iter().filter(|ip| !is_private(**ip));
+        addresses.extend(global.map(|ip| SocketAddr::new(*ip, own.port()).to_string()));
+    }
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_label_wins_and_a_detected_address_only_fills_a_gap() {
+        for (cluster, chosen, detected, expected) in [
+            ("10.0.0.1", "", "", "[]"),
+            ("100.70.0.1", "", "203.0.113.1", "[203.0.113.1]"),
+            ("10.0.0.1", "192.0.2.7", "203.0.113.1", "[192.0.2.7]"),
+            ("10.0.0.1", "none", "203.0.113.1", "[203.0.113.1]"),
+            ("192.0.2.1", "", "203.0.113.1,2001:db8::1", "[192.0.2.1, 2001:db8::1]"),
+        ] {
+            let labels = [(ADDRESS_LABEL, chosen), (DETECTED_LABEL, detected)];
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+            assert_eq!(format!("{:?}", public_ips(cluster.parse().ok(), &labels)), expected);
+        }
+    }
+
+    #[test]
+    fn only_an_address_on_a_private_network_has_alternatives() {
+        let public = ["203.0.113.1", "10.9.9.9", "2001:db8::1"].map(|ip| ip.parse().unwrap());
+        for (advertised, expected) in [
+            ("10.0.0.1:7500", "10.0.0.1:7500 203.0.113.1:7500 [2001:db8::1]:7500"),
+            ("192.0.2.1:7400", "192.0.2.1:7400"),
+            ("127.0.0.1:7400", "127.0.0.1:7400"),
+        ] {
+            assert_eq!(with_public(&[advertised.to_owned()], &public).join(" "), expected);
+        }
+    }
+}
