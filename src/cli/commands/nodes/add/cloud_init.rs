@@ -73,7 +73,8 @@ async fn authority_pem(client: &Client, server: &str, token: &str) -> anyhow::Re
             login.credentials.roots().iter().find(|root| token.is_for(root)).cloned()
         }
         Address::Socket { .. } => {
-            dial_pinned(server, token.pin).await?.1.found().map(|(_, authority)| authority)
+            let server = crate::commands::nodes::enrol::address(server)?.to_string();
+            dial_pinned(&server, token.pin).await?.1.found().map(|(_, authority)| authority)
         }
     };
 
@@ -86,12 +87,13 @@ fn script(source: &Source<'_>, server: &str, token: &str, flags: &MemberFlags) -
     let download = match source {
         Source::Server(authority) => format!(
             "cat >ca.pem <<PEM\n{authority}\nPEM\n\
+             {}\n\
              printf 'Authorization: Bearer %s\\n' {} |\n  \
-             {CURL} --noproxy '*' -H @- --cacert ca.pem --connect-to {} -o nodectl https://servers.nodectl.invalid/binary\n\
+             {CURL} --noproxy '*' -H @- --cacert ca.pem --connect-to \"::$server\" -o nodectl https://servers.nodectl.invalid/binary\n\
              install -D nodectl {PROGRAM}\n\
              {PROGRAM} --version || {{ echo 'for another architecture, use node add --cloud-init --url' >&2; exit 1; }}",
+            choose_server(server)?,
             shlex::try_quote(token)?,
-            shlex::try_quote(&format!("::{server}"))?,
         ),
         Source::Release(url) => {
             let url = shlex::try_quote(url)?;
@@ -116,6 +118,19 @@ step=join
     ))
 }
 
+/// Sets `$server` to the cluster address, unless only the public one answers.
+fn choose_server(addresses: &str) -> anyhow::Result<String> {
+    let Some((private, public)) = addresses.split_once(',') else {
+        return Ok(format!("server={}", shlex::try_quote(addresses)?));
+    };
+    let private = shlex::try_quote(private)?;
+    let public = shlex::try_quote(public)?;
+    Ok(format!(
+        "answers() {{ curl -s -m 10 --noproxy '*' --cacert ca.pem --connect-to \"::$1\" -o /dev/null https://servers.nodectl.invalid/binary; }}\n\
+         if ! answers {private} && answers {public}; then server={public}; else server={private}; fi"
+    ))
+}
+
 /// The script is a file, because cloud-init would log a command of `runcmd` that fails.
 fn user_data(script: &str) -> String {
     let content: Vec<String> = script.lines().map(|line| format!("      {line}")).collect();
@@ -136,7 +151,8 @@ mod tests {
     fn script_is_valid_and_passes_the_token_only_to_printf() {
         for source in [Source::Server("CERTIFICATE".into()), Source::Release("https://a.test/it's;x")] {
             let script =
-                script(&source, "[fd00::1]:7400", "nodectl1-secret", &MemberFlags::default()).unwrap();
+                script(&source, "[fd00::1]:7400,192.0.2.1:7400", "nodectl1-secret", &MemberFlags::default())
+                    .unwrap();
             assert!(
                 std::process::Command::new("sh").args(["-nc", &script]).status().unwrap().success(),
                 "{script}"

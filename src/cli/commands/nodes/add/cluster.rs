@@ -7,7 +7,6 @@ use crate::client::login::{Contexts, DEFAULT, LOCAL};
 use crate::client::{Client, request};
 use crate::commands::nodes::{login, service, token};
 use crate::failure::{Failure, from_status};
-use anyhow::Context;
 use nodectl_pki::mesh::probe;
 use nodectl_proto::v1;
 use std::net::SocketAddr;
@@ -65,7 +64,7 @@ fn is_saved(context: &str) -> bool {
     Contexts::of_user().names().iter().any(|name| name == context)
 }
 
-/// Returns a join token, and the address of a server that is up.
+/// Returns a join token, and the addresses of a server that is up, as `join` takes them.
 pub async fn create_join_token(
     client: &Client,
     kind: v1::TokenKind,
@@ -75,7 +74,9 @@ pub async fn create_join_token(
     let message =
         v1::CreateTokenRequest { kind: kind.into(), lifetime_s, uses: Some(uses), ..Default::default() };
     let created = token::issue(client, message).await?;
-    Ok((created.token, created.addresses.into_iter().next().context("the cluster names no server")?))
+    anyhow::ensure!(!created.addresses.is_empty(), "the cluster names no server");
+    let server = token::server_argument(&created);
+    Ok((created.token, server))
 }
 
 /// Logs this user in through `machine`, which is a server.

@@ -5,10 +5,11 @@ use super::member::{MemberFlags, quoted};
 use super::ssh::{Destination, Reply, Session, SshArguments};
 use crate::commands::nodes::service::{UNIT_PATH, data_dir_of};
 use anyhow::{Context, bail};
+use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 const INSTALLED: &str = "/usr/local/bin/nodectl";
 /// Beside its destination, so that it is installed by a rename, and `/tmp` may forbid programs.
@@ -142,6 +143,8 @@ pub struct Machine {
     pub destination: Destination,
     /// The id of its node, if it has one.
     pub node: Option<String>,
+    /// The addresses at which ssh reached it over the internet.
+    pub public_addresses: Vec<IpAddr>,
     session: Session,
     facts: Facts,
     /// These two are words of the shell.
@@ -158,8 +161,17 @@ impl Machine {
         may_ask: bool,
     ) -> Result<Self, StepError> {
         let mut session = Session::open(destination, ssh).await.map_err(step(destination, "connect"))?;
+        // sudo removes this variable.
+        let connection =
+            session.check("echo \"$SSH_CONNECTION\"").await.map_err(step(destination, "connect"))?;
         session.become_root(&destination.text, may_ask).await.map_err(step(destination, "sudo"))?;
-        Self::inspect(destination, session, flags).await.map_err(step(destination, "inspect"))
+
+        let mut machine =
+            Self::inspect(destination, session, flags).await.map_err(step(destination, "inspect"))?;
+        if let Some(route) = destination.route(ssh).await {
+            machine.public_addresses = route.public_addresses(&machine.facts.addresses, &connection).await;
+        }
+        Ok(machine)
     }
 
     async fn inspect(
@@ -179,6 +191,7 @@ impl Machine {
         let mut machine = Self {
             destination: destination.clone(),
             node: None,
+            public_addresses: Vec::new(),
             session,
             data_dir: quoted(&[data_dir])?,
             program: quoted(&[program.unwrap_or_else(|| INSTALLED.to_owned())])?,
@@ -218,7 +231,18 @@ impl Machine {
     }
 
     pub fn has_address(&self, address: IpAddr) -> bool {
-        self.facts.addresses.contains(&address)
+        self.facts.addresses.contains(&address) || self.public_addresses.contains(&address)
+    }
+
+    /// The value of the label with its public addresses, if it has some.
+    pub fn detected_label(&self) -> Option<String> {
+        let addresses: Vec<String> = self.public_addresses.iter().map(ToString::to_string).collect();
+        (!addresses.is_empty()).then(|| addresses.join(","))
+    }
+
+    /// The flag that gives a new node that label.
+    pub fn label_flag(&self) -> Option<String> {
+        self.detected_label().map(|value| format!("--label={DETECTED_LABEL}={value}"))
     }
 
     /// Fails unless the machine can take a node with one of `binaries`.
@@ -283,6 +307,17 @@ impl Machine {
             script = format!("{} service install --data-dir {}\n{script}", self.program, self.data_dir);
         }
         self.session.check(&script).await.map(drop).map_err(step(&self.destination, "service"))
+    }
+
+    /// Restarts the node with another cluster address. Its containers keep running.
+    pub async fn advertise(&mut self, address: SocketAddr) -> anyhow::Result<()> {
+        let change =
+            format!("{} node address --data-dir {} --advertise '{address}'", self.program, self.data_dir);
+        // The node also starts again after a failed change.
+        let script = format!(
+            "systemctl stop nodectl\nstatus=0\n{change} || status=$?\nsystemctl start nodectl\nexit $status"
+        );
+        self.session.check(&script).await.map(drop)
     }
 
     /// Creates a token for one login, and returns it with the addresses of the servers.

@@ -7,7 +7,7 @@ use crate::commands::routing::reachability::Site;
 use crate::failure::Failure;
 use clap::Args;
 use nodectl_model::ids::{NodeName, Zone};
-use nodectl_proto::v1::TokenKind;
+use nodectl_proto::v1::{Node, TokenKind};
 use std::net::SocketAddr;
 
 #[derive(Args, Debug, Default)]
@@ -95,6 +95,31 @@ impl MemberFlags {
 
     pub fn name_of(&self, machine: usize) -> Option<&String> {
         self.name.get(machine)
+    }
+
+    pub fn advertise_of(&self, machine: usize) -> Option<&String> {
+        self.advertise.get(machine)
+    }
+
+    /// A warning for each flag that differs from an existing node, which keeps its value.
+    pub fn ignored_by(&self, node: &Node, machine: usize) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (flag, given, kept) in [
+            ("zone", self.zone.get(machine).or(self.zone.first()), &node.zone),
+            ("name", self.name.get(machine), &node.name),
+            ("pool", self.pool.as_ref(), &node.pool),
+        ] {
+            if let Some(given) = given.filter(|given| *given != kept) {
+                warnings.push(format!("--{flag} {given} is not applied: an existing node keeps its {flag}"));
+            }
+        }
+        for (key, value) in self.label.iter().filter(|(key, value)| node.labels.get(key) != Some(value)) {
+            warnings.push(format!(
+                "--label is not applied: run `nodectl node label {} {key}={value}`",
+                node.name
+            ));
+        }
+        warnings
     }
 
     /// The web ports that listen on every address of the machine `host`.

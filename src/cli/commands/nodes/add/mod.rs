@@ -13,6 +13,8 @@ mod cluster;
 mod machine;
 mod member;
 mod predecessor;
+mod readdress;
+mod route;
 mod ssh;
 
 use super::enrol::Timing;
@@ -37,6 +39,8 @@ use std::path::{Path, PathBuf};
 
 /// A token is made just before the join that uses it.
 const TOKEN_LIFETIME_S: u64 = 600;
+/// A failure of this step ends the run, so that at most one node is cut off.
+const ADVERTISE_STEP: &str = "advertise";
 
 #[derive(Args, Debug)]
 pub struct AddArguments {
@@ -206,6 +210,9 @@ impl Run<'_> {
                 self.log_in(machine).await?;
                 self.record(machine, "created").await?;
             } else if let Err(error) = self.join(machine, position).await {
+                if error.step == ADVERTISE_STEP {
+                    return Err(error);
+                }
                 self.report.failures.push(error);
             }
         }
@@ -266,6 +273,7 @@ impl Run<'_> {
         }
 
         let mut flags = self.args.member.of_init(0);
+        flags.extend(machine.label_flag());
         flags.extend((self.args.timing == Timing::Wan).then(|| "--timing=wan".to_owned()));
         let mut reply = machine.init(&flags).await?;
 
@@ -318,12 +326,35 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Starts an existing node, and updates its addresses.
+    async fn revisit(&mut self, machine: &mut Machine, position: usize) -> Result<(), StepError> {
+        if machine.has_service() || self.needs_service(machine) {
+            machine.start().await?;
+        }
+
+        if let Some((node, _)) = self.member(machine) {
+            let host = machine.destination.clone();
+            warn(&host, &self.args.member.ignored_by(node, position));
+            if let Some(given) = self.args.member.advertise_of(position) {
+                let changed = readdress::advertise(&self.client, machine, node, given).await;
+                if let Some(address) = changed.map_err(step(&host, ADVERTISE_STEP))? {
+                    self.out.note(format!(
+                        "{}: restarted its node with the cluster address {address}",
+                        host.text
+                    ));
+                }
+            }
+            // This needs a quorum, and the later machines may have to start first.
+            if let Err(error) = readdress::store_detected(&self.client, machine, node).await {
+                warn(&host, &[format!("could not store its public address: {error:#}")]);
+            }
+        }
+        self.record(machine, "present").await
+    }
+
     async fn join(&mut self, machine: &mut Machine, position: usize) -> Result<(), StepError> {
         if machine.node.is_some() {
-            if machine.has_service() || self.needs_service(machine) {
-                machine.start().await?;
-            }
-            return self.record(machine, "present").await;
+            return self.revisit(machine, position).await;
         }
 
         let (host, flags) = (machine.destination.clone(), &self.args.member);
@@ -331,6 +362,7 @@ impl Run<'_> {
         let name = flags.name_of(position).cloned().unwrap_or_else(|| machine.default_name());
         let replaces = predecessor::should_replace(&self.client, machine, &name, self.args.replace).await;
         let mut join_flags = flags.of_join(position);
+        join_flags.extend(machine.label_flag());
         if replaces.map_err(step(&host, "join"))? {
             self.out.note(format!("{}: replacing the former node {name}", host.text));
             join_flags.extend(["--replace".to_owned(), "--yes".to_owned()]);

@@ -3,6 +3,7 @@
 //! One connection serves every step, so a password or a security key is needed once. Scripts travel on
 //! its standard input, and therefore appear in no process's arguments. A marker line ends each reply.
 
+use super::route::Route;
 use crate::failure::Failure;
 use crate::terminal::EchoGuard;
 use anyhow::{Context, bail};
@@ -81,12 +82,14 @@ impl Destination {
 
     /// The name or address that ssh connects to, after its aliases.
     pub async fn host_name(&self, options: &SshArguments) -> Option<String> {
+        self.route(options).await.map(|route| route.host)
+    }
+
+    /// `None` if ssh does not print its configuration.
+    pub async fn route(&self, options: &SshArguments) -> Option<Route> {
         let mut ssh = self.command(options, "-G");
         let settings = ssh.stdin(Stdio::null()).output().await.ok()?.stdout;
-        String::from_utf8_lossy(&settings)
-            .lines()
-            .find_map(|line| line.strip_prefix("hostname "))
-            .map(str::to_owned)
+        Route::parse(&String::from_utf8_lossy(&settings))
     }
 
     fn command(&self, options: &SshArguments, mode: &str) -> Command {
