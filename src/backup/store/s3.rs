@@ -84,7 +84,9 @@ impl Bucket {
             return Err(invalid("its region is not a name such as eu-central-1"));
         }
 
-        let endpoint = bucket_endpoint(settings, bucket, region).map_err(invalid)?;
+        let endpoint =
+            bucket_endpoint(settings, bucket, region, nodectl_base::outbound::routes::is_ipv6_only())
+                .map_err(invalid)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
@@ -267,10 +269,17 @@ fn is_name(text: &str) -> bool {
 }
 
 /// The URL below which the bucket's objects are.
-fn bucket_endpoint(settings: &S3Settings, bucket: &str, region: &str) -> Result<String, &'static str> {
+fn bucket_endpoint(
+    settings: &S3Settings,
+    bucket: &str,
+    region: &str,
+    is_ipv6_only: bool,
+) -> Result<String, &'static str> {
+    // Only the dual-stack name has IPv6 addresses, but VPC endpoints and allowlists may know only the other.
+    let service = if is_ipv6_only { "s3.dualstack" } else { "s3" };
     let endpoint = match settings.endpoint.as_str() {
-        "" if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
-        "" => format!("https://s3.{region}.amazonaws.com"),
+        "" if region.starts_with("cn-") => format!("https://{service}.{region}.amazonaws.com.cn"),
+        "" => format!("https://{service}.{region}.amazonaws.com"),
         endpoint if endpoint.contains("://") => endpoint.to_owned(),
         host => format!("https://{host}"),
     };
@@ -385,8 +394,12 @@ mod tests {
     fn bucket_is_in_the_host_name_only_where_that_works() {
         let locate = |endpoint: &str, bucket, path_style| {
             let settings = S3Settings { endpoint: endpoint.into(), path_style, ..Default::default() };
-            bucket_endpoint(&settings, bucket, "eu-west-1")
+            bucket_endpoint(&settings, bucket, "eu-west-1", false)
         };
+        assert_eq!(
+            bucket_endpoint(&S3Settings::default(), "b", "eu-west-1", true).unwrap(),
+            "https://b.s3.dualstack.eu-west-1.amazonaws.com"
+        );
 
         assert_eq!(locate("", "b", None).unwrap(), "https://b.s3.eu-west-1.amazonaws.com");
         assert_eq!(locate("", "a.b", None).unwrap(), "https://s3.eu-west-1.amazonaws.com/a.b");

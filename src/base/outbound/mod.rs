@@ -2,6 +2,8 @@
 
 pub mod names;
 #[doc(hidden)]
+pub mod routes;
+#[doc(hidden)]
 pub mod server;
 pub mod tls;
 

@@ -1,6 +1,7 @@
 //! Resolves host names as the C library does with `hosts: files dns`, because a static binary cannot
 //! load NSS modules. Both files are read for each lookup, so a change needs no restart.
 
+use super::routes::has_route;
 use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
@@ -25,9 +26,18 @@ pub enum Error {
     Dns(String),
 }
 
-/// The addresses of `host`, IPv4 first. DNS is asked for IPv6 addresses only if there are no others.
+/// The addresses of `host`, IPv4 first. DNS is asked for IPv6 addresses only if this host has no route to any other.
 pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, Error> {
-    look_up(host, LookupIpStrategy::Ipv4thenIpv6).await
+    let found = look_up(host, LookupIpStrategy::Ipv4thenIpv6).await?;
+    if found.iter().any(|ip| ip.is_ipv6() || has_route(ip)) {
+        return Ok(found);
+    }
+
+    // Without a usable IPv6 address either, the connection to the IPv4 one gives the clearest error.
+    match look_up(host, LookupIpStrategy::Ipv6Only).await {
+        Ok(others) if others.iter().any(has_route) => Ok(others),
+        _ => Ok(found),
+    }
 }
 
 /// The addresses of both families, for a client that tries them concurrently.

@@ -8,7 +8,7 @@ use std::io::{self, Read};
 
 /// A JSON list of [`Pin`].
 pub(super) const LABEL: &str = "nodectl.buildpacks";
-const REGISTRY: &str = "https://buildpack-registry.s3.amazonaws.com/buildpacks";
+const REGISTRY: &str = "https://buildpack-registry.s3.dualstack.us-east-1.amazonaws.com/buildpacks";
 /// Replaces the registry's URL, in the environment of a server.
 pub const MIRROR_VARIABLE: &str = "NODECTL_BUILDPACK_MIRROR";
 /// Bound the search for a version: the unpacked part of the archive, and the part of its changelog.
@@ -124,7 +124,10 @@ mod tests {
     #[test]
     fn a_mirror_replaces_the_registry() {
         let url = |mirror| registry_url(mirror, "heroku/go");
-        assert_eq!(url("").unwrap(), "https://buildpack-registry.s3.amazonaws.com/buildpacks/heroku/go.tgz");
+        assert_eq!(
+            url("").unwrap(),
+            "https://buildpack-registry.s3.dualstack.us-east-1.amazonaws.com/buildpacks/heroku/go.tgz"
+        );
         assert_eq!(url("http://mirror/packs/").unwrap(), "http://mirror/packs/heroku/go.tgz");
         for mirror in ["mirror", "https://", "https://me:secret@mirror", "https://mirror?token"] {
             assert_eq!(url(mirror), Err(InvalidMirror), "{mirror}");

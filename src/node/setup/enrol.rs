@@ -7,6 +7,8 @@ use super::settings::{Settings, listen_address};
 use crate::keys::{self, NewWrapping};
 use anyhow::{Context, bail};
 use nodectl_base::clock;
+use nodectl_base::outbound::routes::{default_sources, source_address};
+use nodectl_model::cluster::addresses::{is_private, is_shared};
 use nodectl_model::cluster::members::RequestedRole;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::ids::NodeId;
@@ -16,7 +18,7 @@ use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -459,39 +461,45 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
     }
 
     let alone = || {
-        // Fall back to the only IPv4 address that is neither loopback nor link-local.
+        // Fall back to the only IPv4 address that other machines could reach.
         let mut all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| {
             let address = interface.address?.as_sockaddr_in()?.ip();
-            (!address.is_loopback() && !address.is_link_local()).then_some(IpAddr::V4(address))
+            let is_bridge = nodectl_runtime::network::is_container_bridge(&interface.interface_name);
+            (!is_bridge && !address.is_loopback() && !address.is_link_local()).then_some(IpAddr::V4(address))
         });
         all.next().filter(|_| all.next().is_none())
     };
-    // Without a peer, an address that is reserved for documentation selects the default route.
     let found = match towards {
         Some(peer) => source_address(peer).or_else(|| alone().filter(|_| peer.is_ipv4())),
-        None => source_address(SocketAddr::from(([192, 0, 2, 1], 9)))
-            .or_else(alone)
-            .or_else(|| source_address(SocketAddr::from(([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1], 9)))),
+        None => preferred_source(default_sources()).or_else(alone),
     };
     let ip = found.context("could not detect this machine's address: specify it with --advertise IP:PORT")?;
     Ok(SocketAddr::new(ip, choice.listen.port()))
 }
 
-/// The local address of the route to `peer`, if there is one. Connecting a UDP socket sends nothing.
-fn source_address(peer: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if peer.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(peer).ok()?;
-
-    let ip = socket.local_addr().ok()?.ip();
-    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    (!ip.is_unspecified() && !is_link_local).then_some(ip)
+/// IPv4, unless the machine only shares such an address and has a global IPv6 one.
+fn preferred_source([ipv4, ipv6]: [Option<IpAddr>; 2]) -> Option<IpAddr> {
+    let is_reachable = |ip: &IpAddr| !is_shared(*ip) && !matches!(ip, IpAddr::V4(ip) if ip.is_link_local());
+    ipv4.filter(is_reachable).or(ipv6.filter(|ip| !is_private(*ip))).or(ipv4).or(ipv6)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
+
+    #[test]
+    fn a_shared_ipv4_address_yields_to_a_global_ipv6_one() {
+        for (sources, expected) in [
+            (["10.0.0.1", "2001:db8::1"], "10.0.0.1"),
+            (["100.65.9.1", "2001:db8::1"], "2001:db8::1"),
+            (["192.0.0.2", "2001:db8::1"], "2001:db8::1"),
+            (["100.65.9.1", "fd00::1"], "100.65.9.1"),
+            (["", "fd00::1"], "fd00::1"),
+        ] {
+            assert_eq!(preferred_source(sources.map(|ip| ip.parse().ok())).unwrap().to_string(), expected);
+        }
+    }
 
     #[test]
     fn enrollment_requires_an_empty_data_directory() {

@@ -69,7 +69,7 @@ use host::Host;
 pub use inside::Namespace;
 use records::{Records, is_key};
 #[doc(hidden)]
-pub use rules::METADATA;
+pub use rules::{METADATA, is_container_bridge};
 #[doc(hidden)]
 pub use source_filter::SourceFilter;
 #[doc(hidden)]
