@@ -6,6 +6,7 @@
 //! A container gets routes only to the networks that the host has routes to. Its `connect` then fails at once for
 //! any other, whereas the host's ICMP error would take effect only after a second.
 
+use super::ipv6_only::Ipv4Reach;
 use crate::network::host::Host;
 use crate::network::inside::{Namespace, write_setting};
 use crate::network::links::Ipv6Prefix;
@@ -39,6 +40,7 @@ pub struct Ipv6 {
     /// The containers that have `routes`.
     connected: BTreeSet<Ipv4Addr>,
     routes: BTreeSet<Ipv6Prefix>,
+    ipv4: Ipv4Reach,
 }
 
 impl Ipv6 {
@@ -50,6 +52,8 @@ impl Ipv6 {
 
     /// Connects the containers that lack IPv6. The host may get its address long after they have started.
     pub fn repair(&mut self, host: &Host, records: &Records) -> io::Result<()> {
+        self.ipv4.update(&self.wanted, host.remote_subnets())?;
+
         let mut socket = Socket::route()?;
         if self.wanted.is_empty() || links::host_ipv6_addresses(&mut socket)?.is_empty() {
             return Ok(());

@@ -1,5 +1,5 @@
 //! Watches for external firewall changes, such as Docker starting, `iptables -F` or `nft flush
-//! ruleset`, for forwarding being turned off, and for a new IPv6 default route.
+//! ruleset`, for forwarding being turned off, and for a new default route.
 //!
 //! `host` then checks which rules are missing, so a late, duplicate or timer-only wake-up is harmless.
 
@@ -22,6 +22,8 @@ const GROUP_NFTABLES: u32 = 1 << 6;
 const GROUP_IPV4_SETTINGS: u32 = 1 << 23;
 /// RTNLGRP_IPV6_ROUTE, the eleventh group.
 const GROUP_IPV6_ROUTES: u32 = 1 << 10;
+/// RTNLGRP_IPV4_ROUTE, the seventh group.
+const GROUP_IPV4_ROUTES: u32 = 1 << 6;
 /// Debounce interval: firewalls write their rules one at a time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Poll interval: legacy iptables sends no change notifications.
@@ -46,7 +48,7 @@ pub fn listen() -> io::Result<[OwnedFd; 2]> {
     };
     Ok([
         subscribe(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?,
-        subscribe(SockProtocol::NetlinkRoute, GROUP_IPV4_SETTINGS | GROUP_IPV6_ROUTES)?,
+        subscribe(SockProtocol::NetlinkRoute, GROUP_IPV4_SETTINGS | GROUP_IPV4_ROUTES | GROUP_IPV6_ROUTES)?,
     ])
 }
 

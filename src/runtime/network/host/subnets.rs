@@ -42,6 +42,10 @@ impl Host {
         Ok(())
     }
 
+    pub fn remote_subnets(&self) -> BTreeSet<Subnet> {
+        self.inside().remote_subnets.clone().unwrap_or_default()
+    }
+
     pub fn has_remote_subnets(&self, subnets: &BTreeSet<Subnet>) -> bool {
         self.inside().remote_subnets.as_ref() == Some(subnets)
     }

@@ -358,6 +358,12 @@ pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<(Subnet, u32)>> {
     Ok(addresses.chain(routes).filter(|(subnet, _)| subnet.prefix_len() > 1).collect())
 }
 
+/// Whether any table has an IPv4 default route, or one of its halves.
+pub fn has_default_route(socket: &mut Socket) -> io::Result<bool> {
+    let routes = socket.dump(Message::new(GET_ROUTE, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
+    Ok(routes.iter().any(|route| matches!(route[..], [_, 0 | 1, _, _, _, _, _, libc::RTN_UNICAST, ..])))
+}
+
 /// The MTU for containers: the smallest among the links with a default route, or else with any
 /// route, and at most Ethernet's. `None` without an IPv4 route.
 pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {

@@ -102,7 +102,7 @@ fn send(socket: &mut Socket, flags: u16, message: &RouteNetlinkMessage) -> io::R
     socket.request(Message::new(message.message_type(), flags, &payload))
 }
 
-fn present_is_fine(result: io::Result<()>) -> io::Result<()> {
+pub fn present_is_fine(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         other => other,

@@ -10,6 +10,7 @@ mod life;
 mod neighbours;
 mod outside;
 mod reach;
+mod routing;
 mod space;
 mod subnets;
 mod udp;

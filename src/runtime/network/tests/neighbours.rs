@@ -6,7 +6,7 @@ use super::space::{GATEWAY_TCP, HOST_ADDRESS, WORLD_ADDRESS, block_on, leftovers
 use super::*;
 
 /// Runs a program in the host's namespace; `None`, with a message, if it is not installed.
-fn try_run(host: &Host, program: &'static str, line: &str) -> Option<String> {
+pub(super) fn try_run(host: &Host, program: &'static str, line: &str) -> Option<String> {
     let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let output = host.space.run(move || Command::new(program).args(arguments).output());
     let Ok(output) = output else {
