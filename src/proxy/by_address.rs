@@ -1,4 +1,4 @@
-//! Carries a connection to the address of a container on another node.
+//! Carries a connection to the address of a container on another node, or on this one if its kernel has no direct path.
 //!
 //! The caller's proxy knows only the node that has the subnet. It therefore sends the caller's identity over the hop,
 //! and the receiving proxy applies the network policy for as long as the connection lasts.
@@ -66,10 +66,23 @@ pub async fn serve(worker: &Rc<Worker>, client: TcpStream, entered: &Entered, to
     _ = tokio::time::timeout(worker.limits().connect_timeout, identified).await;
 
     let Some(caller) = entered.caller(&worker.callers).cloned() else { return };
+    if worker.has_container(*to.ip()) {
+        return serve_local(worker, client, Call { to, caller }).await;
+    }
     let Some((_, node)) = worker.subnet_with(*to.ip()) else { return };
     let peer = worker.hops.peer(node);
     if let Some(opened) = hop::open_call(worker, &peer, Call { to, caller }, entered.source(worker)).await {
         hop::join(client, opened, Rc::default()).await;
+    }
+}
+
+async fn serve_local(worker: &Rc<Worker>, client: TcpStream, call: Call) {
+    let Some((app, grant)) = admit(worker, Rc::new(call), None).await else { return };
+    // This traffic belongs to no service, so it must not keep one awake or scale it.
+    let counters = Default::default();
+    tokio::select! {
+        () = revocation(Some(grant)) => {}
+        () = stream::join(client, app, &counters) => {}
     }
 }
 
@@ -116,6 +129,11 @@ impl Grant {
 }
 
 impl Worker {
+    /// Whether a container of this node has the address.
+    pub fn has_container(&self, address: Ipv4Addr) -> bool {
+        self.callers.borrow().contains_key(&IpAddr::V4(address))
+    }
+
     /// The assigned subnet that has the address, and its node.
     pub fn subnet_with(&self, address: Ipv4Addr) -> Option<(Ipv4Net, NodeId)> {
         self.table()?.subnets.find(address)

@@ -1,7 +1,7 @@
 //! Accepts container connections to internal app addresses, redirected here by the firewall. The
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
 //! (`stream.rs`), as is every port of an instance's own address (`direct.rs`) and of an app's address in its
-//! project (`project.rs`). `by_address.rs` takes those to another node's container.
+//! project (`project.rs`). `by_address.rs` takes those to a container's own address.
 //! Connections that were not redirected are closed.
 
 use super::client_address::Source;
@@ -125,7 +125,11 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
 fn take_by_address(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     stream::resets_when_dropped(&stream);
     let is_remote = |to: &SocketAddrV4| is_own_subnet(worker, *to.ip()) == Some(false);
-    let Some(to) = original_destination(&stream).filter(is_remote) else { return };
+    let is_local = |to: &SocketAddrV4| {
+        let is_redirected = stream.local_addr().is_ok_and(|own| own != SocketAddr::V4(*to));
+        is_redirected && worker.has_container(*to.ip())
+    };
+    let Some(to) = original_destination(&stream).filter(|to| is_remote(to) || is_local(to)) else { return };
     let Some(entered) = worker.inside.enter(most(worker), 0, peer.ip()) else { return };
 
     worker.spawn_connection(move |registration, watched, _| async move {

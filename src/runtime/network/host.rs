@@ -59,6 +59,8 @@ pub struct Host {
 #[derive(Debug, Default)]
 struct Redirects {
     to: Option<Inside>,
+    /// See [`Host::relay_local_addresses`].
+    relays_local: bool,
     /// `None` until known; the kernel's current set is kept.
     served: Option<BTreeSet<SocketAddrV4>>,
     /// `None` as for `served`.
@@ -134,6 +136,7 @@ impl Host {
         links::add_address(socket, index, gateway, subnet.prefix_len())
             .map_err(failed("give an address to"))?;
         records.put_subnet(subnet)?;
+        let relays_local = forwarding::is_on(&arp_setting(bridge)).map_err(failed("read the settings of"))?;
 
         Ok(Host {
             forwarding_guard: Mutex::new(forwarding::enable(records)?),
@@ -149,7 +152,7 @@ impl Host {
             source_filter,
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
             client_ports: config.people_ports.iter().copied().collect(),
-            inside: Mutex::new(Redirects { to: config.inside, ..Redirects::default() }),
+            inside: Mutex::new(Redirects { to: config.inside, relays_local, ..Redirects::default() }),
             known_bridges: Mutex::default(),
         })
     }
@@ -201,6 +204,19 @@ impl Host {
     pub fn set_inside(&self, to: Option<Inside>) -> bool {
         let mut inside = self.inside();
         std::mem::replace(&mut inside.to, to) != to
+    }
+
+    /// Sends connections between this node's containers to the proxy, for a kernel without the direct path. The bridge
+    /// answers ARP in their place. Returns true if that is new; the tables must then be rewritten.
+    pub fn relay_local_addresses(&self) -> Result<bool, Error> {
+        if self.inside().relays_local {
+            return Ok(false);
+        }
+        write_setting(&format!("ipv4/neigh/{}/proxy_delay", self.bridge), "0")
+            .and_then(|()| write_setting(&arp_setting(&self.bridge), "1"))
+            .map_err(kernel(format!("turn proxy ARP on for {}", self.bridge)))?;
+        self.inside().relays_local = true;
+        Ok(true)
     }
 
     /// Writes the set of served app addresses and ports.
@@ -291,6 +307,7 @@ impl Host {
             remote_subnets: inside.remote_subnets.as_ref(),
             allowed_gateway_ports: &self.allowed_gateway_ports,
             inside: inside.to,
+            relays_local: inside.relays_local,
             served: inside.served.as_ref(),
             members: inside.members.as_ref(),
             member_listeners: inside.member_listeners.as_ref(),
@@ -463,6 +480,11 @@ pub fn bridge_name(tag: &str) -> String {
 
 pub fn table_name(tag: &str) -> String {
     format!("nodectl-{tag}")
+}
+
+/// Proxy ARP between the isolated ports of one link (RFC 3069).
+fn arp_setting(bridge: &str) -> String {
+    format!("ipv4/conf/{bridge}/proxy_arp_pvlan")
 }
 
 fn veth_prefix(tag: &str) -> String {

@@ -209,6 +209,7 @@ impl Shared {
             .map_err(kernel("update the containers' routes"));
         let direct =
             bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"));
+        let relayed = if bypass.direct.is_unavailable() { self.relay_local_addresses() } else { Ok(()) };
         let udp = bypass.public_udp.apply(&self.host, &paths.public_udp).map_err(kernel("publish UDP ports"));
         let guarded = match paths.ipv6_nodes.as_ref().filter(|nodes| !self.host.has_ipv6_members(nodes)) {
             Some(nodes) => self.write_set(|host| host.set_ipv6_members(nodes)),
@@ -221,7 +222,12 @@ impl Shared {
         };
         let ipv6 =
             bypass.ipv6.apply(&self.host, &self.records, wanted).map_err(kernel("give containers IPv6"));
-        direct.and(routed).and(udp).and(guarded).and(ipv6)
+        direct.and(relayed).and(routed).and(udp).and(guarded).and(ipv6)
+    }
+
+    fn relay_local_addresses(&self) -> Result<(), Error> {
+        let _firewall = self.firewall();
+        if self.host.relay_local_addresses()? { self.host.put_tables(self.slots()) } else { Ok(()) }
     }
 
     fn repair_paths(&self) -> Result<Vec<Warning>, Error> {

@@ -65,6 +65,11 @@ impl Direct {
         self.write(host, paths).inspect_err(|_| self.callers.clear())?.or(failure).map_or(Ok(()), Err)
     }
 
+    /// Whether the kernel is known to lack the direct path.
+    pub fn is_unavailable(&self) -> bool {
+        self.is_supported == Some(false)
+    }
+
     /// Restores the host's table after a flush. If that fails, new connections use the proxy.
     pub fn repair(&mut self) -> io::Result<()> {
         self.switch.as_mut().map_or(Ok(()), Switch::repair).inspect_err(|_| {

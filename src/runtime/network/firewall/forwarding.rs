@@ -151,7 +151,7 @@ fn is_off(setting: &str) -> bool {
     is_on(setting).is_ok_and(|is_on| !is_on)
 }
 
-fn is_on(setting: &str) -> io::Result<bool> {
+pub fn is_on(setting: &str) -> io::Result<bool> {
     Ok(fs::read_to_string(format!("/proc/sys/net/{setting}"))?.trim() != "0")
 }
 

@@ -74,6 +74,8 @@ pub struct Facts<'a> {
     pub remote_subnets: Option<&'a BTreeSet<Subnet>>,
     pub allowed_gateway_ports: &'a [(Proto, u16)],
     pub inside: Option<Inside>,
+    /// The proxy also carries TCP to the addresses of this node's containers.
+    pub relays_local: bool,
     /// `None` keeps the current set.
     pub served: Option<&'a BTreeSet<SocketAddrV4>>,
     /// `None` keeps the current set.
@@ -353,7 +355,13 @@ fn lead_inside(facts: &Facts) -> Chain {
         let to_apps = address_in(tcp.clone(), IPV4_DESTINATION, Subnet::containing(base, prefix_len));
         rules.push(to_apps.lead_to(gateway, inside.tcp));
         rules.push(to_instances(facts).transport_is(Proto::Tcp.number()).lead_to(gateway, inside.tcp));
-        rules.extend(remote::destinations(tcp).map(|rule| rule.lead_to(gateway, inside.tcp)));
+        rules.extend(remote::destinations(tcp.clone()).map(|rule| rule.lead_to(gateway, inside.tcp)));
+        for subnet in facts.layout.subnets().filter(|_| facts.relays_local) {
+            rules.push(
+                address_in(tcp.clone(), IPV4_DESTINATION, Subnet::containing(subnet.gateway(), 32)).accept(),
+            );
+            rules.push(address_in(tcp.clone(), IPV4_DESTINATION, subnet).lead_to(gateway, inside.tcp));
+        }
     }
 
     Chain {
