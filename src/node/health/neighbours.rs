@@ -22,7 +22,12 @@ pub(super) fn network_checks() -> Vec<Check> {
     let mut files = config_files(Path::new("/"), "sysctl.d", "conf");
     files.push("/etc/sysctl.conf".into());
     let files = files.into_iter().map(|path| (read(&path), path));
-    vec![firewall(&problems.firewall), forwarding(&problems.forwarding, disables_forwarding(files))]
+    let mut checks =
+        vec![firewall(&problems.firewall), forwarding(&problems.forwarding, disables_forwarding(files))];
+    if !problems.vpn.is_empty() {
+        checks.push(Check::new("vpn", join(&problems.vpn)).warn_if(true, "follow that advice"));
+    }
+    checks
 }
 
 /// A warning if the host's firewall closes one of the listeners. [`network_checks`] reports unreadable rules.

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{Flock, FlockArg};
 
-use super::coexistence::firewalld;
 use super::coexistence::foreign::{self, Warning};
+use super::coexistence::{firewalld, vpn};
 use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
 use super::isolation::Isolation;
@@ -375,10 +375,19 @@ impl Host {
         _ = foreign::insert_accepts(&self.bridge, &self.table);
     }
 
+    /// Routes the containers' subnets past a VPN. [`Host::diagnose`] reports one that stays cut off.
+    fn repair_routing(&self) {
+        if let Err(error) = vpn::repair(&self.bridge) {
+            tracing::debug!(%error, "could not add a routing rule for the containers");
+        }
+    }
+
     pub fn diagnose(&self) -> Result<Vec<Warning>, Error> {
         let mut found =
             foreign::diagnose(&self.bridge, &self.table).map_err(kernel("look at the host's firewall"))?;
         found.extend(forwarding::inspect(&self.bridge).map_err(kernel("look at the host's IP forwarding"))?);
+        self.repair_routing();
+        found.extend(vpn::inspect(&self.bridge).map_err(kernel("look at the host's routing rules"))?);
         Ok(found)
     }
 
@@ -467,6 +476,7 @@ pub fn remove_all(tag: &str, records: &Records) -> Result<(), Error> {
     for link in list()?.iter().filter(|link| link.name.starts_with(&veth_prefix)) {
         links::delete(&mut route()?, &link.name).map_err(kernel(format!("delete the link {}", link.name)))?;
     }
+    vpn::remove_rules(&bridge).map_err(kernel(format!("delete the routing rules for {bridge}")))?;
     remove(&bridge, &table)?;
     nft::delete(&mut netfilter()?, Family::Ipv4, &super::public_udp::table_name(&table))
         .map_err(kernel("close the public UDP ports"))?;

@@ -1,6 +1,6 @@
 //! Looks for host settings that cut off the containers of this host's nodes, for `nodectl doctor`. Changes nothing.
 
-use super::{firewalld, foreign};
+use super::{firewalld, foreign, vpn};
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, Family};
 use crate::network::{Warning, forwarding, host, links};
@@ -11,6 +11,7 @@ use std::io;
 pub struct HostProblems {
     pub forwarding: Vec<Warning>,
     pub firewall: Vec<Warning>,
+    pub vpn: Vec<Warning>,
 }
 
 /// Checks the network of every node on this host. Without one, checks the firewall for a future node.
@@ -22,6 +23,7 @@ pub fn inspect_host() -> io::Result<HostProblems> {
     let tags: Vec<&str> =
         all.iter().filter_map(|link| link.name.strip_prefix(&host::bridge_name(""))).collect();
     let mut problems = HostProblems::default();
+    problems.vpn.extend(vpn::exit_node(&all)?);
     if tags.is_empty() {
         problems.firewall = foreign::inspect("'ndctl-*'")?;
     }
@@ -29,6 +31,7 @@ pub fn inspect_host() -> io::Result<HostProblems> {
     for tag in tags {
         let (bridge, table) = (host::bridge_name(tag), host::table_name(tag));
         problems.forwarding.extend(forwarding::inspect(&bridge)?);
+        problems.vpn.extend(vpn::inspect(&bridge)?);
         problems.firewall.extend(foreign::inspect(&bridge)?);
         problems.firewall.extend(firewalld::inspect(&bridge)?);
 

@@ -5,3 +5,4 @@ pub(super) mod foreign;
 pub(super) mod inbound;
 pub(super) mod inspect;
 pub(super) mod ruleset;
+pub(super) mod vpn;

@@ -1,5 +1,5 @@
 //! Watches for external firewall changes, such as Docker starting, `iptables -F` or `nft flush
-//! ruleset`, for forwarding being turned off, and for a new default route.
+//! ruleset`, for forwarding being turned off, and for changes of default routes and routing rules.
 //!
 //! `host` then checks which rules are missing, so a late, duplicate or timer-only wake-up is harmless.
 
@@ -24,6 +24,8 @@ const GROUP_IPV4_SETTINGS: u32 = 1 << 23;
 const GROUP_IPV6_ROUTES: u32 = 1 << 10;
 /// RTNLGRP_IPV4_ROUTE, the seventh group.
 const GROUP_IPV4_ROUTES: u32 = 1 << 6;
+/// RTNLGRP_IPV4_RULE, the eighth group.
+const GROUP_IPV4_RULES: u32 = 1 << 7;
 /// Debounce interval: firewalls write their rules one at a time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Poll interval: legacy iptables sends no change notifications.
@@ -48,7 +50,10 @@ pub fn listen() -> io::Result<[OwnedFd; 2]> {
     };
     Ok([
         subscribe(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?,
-        subscribe(SockProtocol::NetlinkRoute, GROUP_IPV4_SETTINGS | GROUP_IPV4_ROUTES | GROUP_IPV6_ROUTES)?,
+        subscribe(
+            SockProtocol::NetlinkRoute,
+            GROUP_IPV4_SETTINGS | GROUP_IPV4_ROUTES | GROUP_IPV4_RULES | GROUP_IPV6_ROUTES,
+        )?,
     ])
 }
 
@@ -105,6 +110,7 @@ fn read_all(fd: &OwnedFd) -> io::Result<bool> {
                     changes_rules(kind, payload)
                         || stops_forwarding(kind, payload)
                         || adds_default_route(kind, payload)
+                        || matches!(kind, libc::RTM_NEWRULE | libc::RTM_DELRULE)
                 });
             }
             // The socket overflowed, so assume a change.

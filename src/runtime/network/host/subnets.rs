@@ -1,6 +1,7 @@
 //! The bridge's subnets: their choice at the start, and their addresses and routes.
 
 use super::{Host, find, lock, netfilter, route};
+use crate::network::coexistence::vpn;
 use crate::network::layout::Layout;
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, Family};
@@ -68,6 +69,7 @@ impl Host {
 
     fn unroute(&self, subnet: Subnet) -> io::Result<()> {
         let mut socket = Socket::route()?;
+        vpn::rule_for(subnet).delete(&mut socket)?;
         routes::delete(&mut socket, self.bridge_index, rules::added_markers(subnet), Route::Local)?;
         routes::delete(&mut socket, self.bridge_index, subnet, Route::OnLinkFrom(self.subnet.gateway()))?;
         routes::delete_unrouted_address(&mut socket, self.bridge_index, subnet)

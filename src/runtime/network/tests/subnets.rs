@@ -9,7 +9,7 @@ use std::net::UdpSocket;
 const OWN: &str = "10.216.0.0/22";
 
 impl Scene {
-    fn set_subnets(&self, own: &str, remote: &[&str]) -> Vec<SubnetConflict> {
+    pub(super) fn set_subnets(&self, own: &str, remote: &[&str]) -> Vec<SubnetConflict> {
         let own: ipnet::Ipv4Net = own.parse().unwrap();
         let remote: Vec<ipnet::Ipv4Net> = remote.iter().map(|text| text.parse().unwrap()).collect();
         self.host.with(&self.network, async move |network| network.set_subnets(own, remote).await).unwrap()
