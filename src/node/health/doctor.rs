@@ -98,6 +98,8 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
         checks.push(Check { is_failure: check.is_failure && !https.is_default(), ..check });
     }
     checks.extend(super::neighbours::web_ports(ports.last().copied().into_iter().chain(https_address)));
+    let cluster_ports = &ports[..ports.len().saturating_sub(1)];
+    checks.extend(super::neighbours::cluster_ports(cluster_ports.iter().copied()));
     if let Some(own) = &settings
         && let Some(text) = super::address::finding(&options.data_dir, own.advertise.ip())
     {

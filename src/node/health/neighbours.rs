@@ -3,9 +3,10 @@
 
 use super::doctor::{Check, read};
 use super::link_managers;
-use nodectl_runtime::network::{self, Warning};
+use nodectl_runtime::network::{self, Origin, Warning};
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -31,22 +32,30 @@ pub(super) fn network_checks() -> Vec<Check> {
 }
 
 /// A warning if the host's firewall closes one of the listeners. [`network_checks`] reports unreadable rules.
-pub(super) fn web_ports(listeners: impl Iterator<Item = std::net::SocketAddr>) -> Option<Check> {
+pub(super) fn web_ports(listeners: impl Iterator<Item = SocketAddr>) -> Option<Check> {
+    let (ports, fixes) = closed_ports(listeners, Origin::Internet)?;
+    let check = Check::new("inbound", format!("the host's firewall closes {ports} to clients: {fixes}"));
+    Some(check.warn_if(true, "follow that advice, unless this node should serve no visitors"))
+}
+
+/// As [`web_ports`], for the listeners that other nodes and the CLI use.
+pub(super) fn cluster_ports(listeners: impl Iterator<Item = SocketAddr>) -> Option<Check> {
+    let (ports, fixes) = closed_ports(listeners, Origin::Node)?;
+    let check = Check::new("cluster", format!("the host's firewall keeps other nodes from {ports}: {fixes}"));
+    Some(check.warn_if(true, "follow that advice, unless this is the only node and you run the CLI on it"))
+}
+
+/// The closed ports and the advice for them, both as text.
+fn closed_ports(listeners: impl Iterator<Item = SocketAddr>, origin: Origin) -> Option<(String, String)> {
     let mut closed = Vec::new();
     let mut fixes = Vec::new();
     for port in listeners.filter(|it| !it.ip().is_loopback()).map(|it| it.port()) {
-        if let Ok(Some(advice)) = network::closed_port_advice(port) {
+        if let Ok(Some(advice)) = network::closed_port_advice(port, origin) {
             closed.push(format!("port {port}"));
             fixes.push(advice);
         }
     }
-
-    let detail =
-        format!("the host's firewall closes {} to clients: {}", closed.join(" and "), fixes.join("; "));
-    (!closed.is_empty()).then(|| {
-        Check::new("inbound", detail)
-            .warn_if(true, "follow that advice, unless this node should serve no visitors")
-    })
+    (!closed.is_empty()).then(|| (closed.join(" and "), fixes.join("; ")))
 }
 
 pub(super) fn software_checks() -> [Check; 3] {

@@ -104,7 +104,9 @@ fn closed_ports_and_missing_capabilities_are_named() {
     with_lab(|lab| {
         let host = lab.boot(1);
         host.shell("iptables -A INPUT -p tcp --dport 80 -j ACCEPT; iptables -P INPUT DROP");
-        assert_contains(&host.ok("node doctor --data-dir d1"), "firewall closes port 443 to clients");
+        let report = host.ok("node doctor --data-dir d1");
+        assert_contains(&report, "firewall closes port 443 to clients");
+        assert_contains(&report, "firewall keeps other nodes from port 7400 and port 7401");
 
         for command in ["dev --leave-running", "node init", "node doctor"] {
             let script =

@@ -10,6 +10,7 @@ use std::fs;
 use std::io;
 use std::process::{Command, Stdio};
 
+use super::inbound::Origin;
 use super::ruleset::{self, Connection};
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, HookedChain, hooked_chains};
@@ -82,7 +83,7 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
 /// Whether a rule does what a policy of `drop` would. The node itself opens the chains of firewalld and iptables.
 fn rejects_forwarding(chain: &HookedChain) -> io::Result<bool> {
     match native_family(chain).filter(|_| chain.table != "firewalld" && chain.name != "FORWARD") {
-        Some(family) => ruleset::blocks(chain, family, Connection { port: 443, is_from_container: true }),
+        Some(family) => ruleset::blocks(chain, family, Connection { port: 443, origin: Origin::Container }),
         None => Ok(false),
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the TCP ports that the host's firewall closes to IPv4 clients. This file evaluates the rules of iptables
+//! Finds the TCP ports that the host's firewall closes to IPv4 clients or nodes. This file evaluates the rules of iptables
 //! and ufw, and `ruleset` those of nftables and firewalld.
 //!
 //! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
@@ -12,16 +12,38 @@ use std::io;
 
 /// The kernel's own limit for nested chains.
 pub(in crate::network) const JUMPS_MAX: u32 = 16;
-/// Name prefixes of interfaces on which no public client arrives.
-pub(in crate::network) const PRIVATE_INTERFACES: [&str; 6] =
-    ["lo", "ndctl-", "docker", "virbr", "wg", "tailscale"];
+/// Name prefixes of the interfaces that lead to no other machine, and of those of VPNs.
+const LOCAL_INTERFACES: [&str; 4] = ["lo", "ndctl-", "docker", "virbr"];
+const VPN_INTERFACES: [&str; 2] = ["wg", "tailscale"];
 
-/// If `port` is closed, returns the advice for opening it.
+/// The source of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    Internet,
+    /// Another node, which a rule for a private network or a VPN may admit.
+    Node,
+    Container,
+}
+
+impl Origin {
+    pub(super) fn never_arrives_on(self, interface: &str) -> bool {
+        let is_among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
+        match self {
+            Self::Internet => is_among(&LOCAL_INTERFACES) || is_among(&VPN_INTERFACES),
+            Self::Node => is_among(&LOCAL_INTERFACES),
+            // A chain that names the containers' bridge is not evaluated.
+            Self::Container => true,
+        }
+    }
+}
+
+/// If `port` is closed to `origin`, returns the advice for opening it.
 ///
 /// # Errors
 /// The rules cannot be read, which needs root.
-pub fn closed_port_advice(port: u16) -> io::Result<Option<String>> {
-    if let Some((_, rules)) = foreign::readable_rules()?.iter().find(|(_, rules)| blocks(rules, port)) {
+pub fn closed_port_advice(port: u16, origin: Origin) -> io::Result<Option<String>> {
+    let connection = Connection { port, origin };
+    if let Some((_, rules)) = foreign::readable_rules()?.iter().find(|(_, rules)| blocks(rules, connection)) {
         return Ok(Some(match rules.contains("-N ufw-user-input") {
             true => format!("run `ufw allow {port}/tcp`"),
             false => format!("run `iptables -I INPUT -p tcp --dport {port} -j ACCEPT` and save the rules"),
@@ -31,14 +53,14 @@ pub fn closed_port_advice(port: u16) -> io::Result<Option<String>> {
     for chain in hooked_chains(&mut Socket::netfilter()?)? {
         if chain.hook == foreign::HOOK_INPUT
             && let Some(family) = foreign::native_family(&chain)
-            && ruleset::blocks(&chain, family, Connection { port, is_from_container: false })?
+            && ruleset::blocks(&chain, family, connection)?
         {
             return Ok(Some(match chain.table.as_str() {
                 "firewalld" => {
                     format!("run `firewall-cmd --permanent --add-port={port}/tcp && firewall-cmd --reload`")
                 }
                 table => format!(
-                    "run `nft insert rule {family} {table} {} tcp dport {port} accept` and save the rules",
+                    "run `nft insert rule {family} {table} {} tcp dport {port} accept` and add that rule to the firewall's file",
                     chain.name
                 ),
             }));
@@ -61,40 +83,46 @@ pub(in crate::network) enum Applies {
 }
 
 /// `rules` is the output of `iptables -S`.
-fn blocks(rules: &str, port: u16) -> bool {
-    match evaluate(rules, "INPUT", port, 0) {
+fn blocks(rules: &str, connection: Connection) -> bool {
+    match evaluate(rules, "INPUT", connection, 0) {
         Some(verdict) => verdict == Verdict::Drop,
         None => rules.lines().any(|line| line == "-P INPUT DROP"),
     }
 }
 
 /// `None` if the packet returns from the chain.
-fn evaluate(rules: &str, chain: &str, port: u16, depth: u32) -> Option<Verdict> {
+fn evaluate(rules: &str, chain: &str, connection: Connection, depth: u32) -> Option<Verdict> {
     let prefix = format!("-A {chain} ");
+    let mut may_return = false;
     for rule in rules.lines().filter_map(|line| line.strip_prefix(&prefix)) {
         // Quoted text is a comment or a log prefix.
         let words: Vec<&str> = rule.split('"').step_by(2).flat_map(str::split_whitespace).collect();
         let Some(jump) = words.iter().position(|word| matches!(*word, "-j" | "-g")) else { continue };
-        let applies = applies(&words[..jump], port);
+        let applies = applies(&words[..jump], connection);
         if applies == Applies::No {
             continue;
         }
 
         let verdict = match *words.get(jump + 1)? {
+            // A later rule may still accept, but none drops for certain.
+            "RETURN" if applies == Applies::Maybe => {
+                may_return = true;
+                None
+            }
             "RETURN" => return None,
             "ACCEPT" | "NFQUEUE" => Some(Verdict::Accept),
             "DROP" | "REJECT" => Some(Verdict::Drop),
-            other if depth < JUMPS_MAX => evaluate(rules, other, port, depth + 1),
+            other if depth < JUMPS_MAX => evaluate(rules, other, connection, depth + 1),
             _ => None,
         };
-        if verdict == Some(Verdict::Accept) || (verdict.is_some() && applies == Applies::Yes) {
+        if verdict == Some(Verdict::Accept) || (verdict.is_some() && applies == Applies::Yes && !may_return) {
             return verdict;
         }
     }
     None
 }
 
-fn applies(conditions: &[&str], port: u16) -> Applies {
+fn applies(conditions: &[&str], Connection { port, origin }: Connection) -> Applies {
     let names_ports = conditions.iter().any(|word| word.starts_with("--dport"));
     let mut result = Applies::Yes;
     for (index, option) in conditions.iter().enumerate().filter(|(_, word)| word.starts_with('-')) {
@@ -104,9 +132,9 @@ fn applies(conditions: &[&str], port: u16) -> Applies {
             "-p" => value == "tcp",
             "--dport" | "--dports" => value.split(',').any(|range| includes(range, port)),
             "--state" | "--ctstate" => value.split(',').any(|state| state == "NEW"),
-            "-i" if PRIVATE_INTERFACES.iter().any(|prefix| value.starts_with(prefix)) => false,
+            "-i" if origin.never_arrives_on(value) => false,
             // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
-            "-s" if !names_ports => false,
+            "-s" if !names_ports && origin == Origin::Internet => false,
             _ => {
                 result = Applies::Maybe;
                 continue;
@@ -132,6 +160,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_rule_for_a_private_network_or_a_vpn_opens_a_port_to_nodes() {
+        for (rules, is_closed) in [
+            ("-A INPUT -p tcp --dport 22 -j ACCEPT", true),
+            ("-A INPUT -s 192.0.2.1/32 -p tcp --dport 22 -j ACCEPT", true),
+            ("-A INPUT -s 10.0.0.0/8 -j ACCEPT", false),
+            ("-A INPUT -j ts\n-A ts -s 100.115.92.0/23 -j RETURN\n-A ts -i tailscale0 -j ACCEPT", false),
+        ] {
+            let all = format!("-P INPUT DROP\n-A INPUT -i lo -j ACCEPT\n{rules}");
+            assert_eq!(blocks(&all, Connection { port: 7400, origin: Origin::Node }), is_closed, "{rules}");
+        }
+    }
+
+    #[test]
     fn rules_are_evaluated_for_a_new_connection_from_outside() {
         let usual = "-A INPUT -i lo -j ACCEPT\n-A INPUT -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
                      -A INPUT -p icmp -j ACCEPT\n-A INPUT -s 10.0.0.0/8 -j ACCEPT";
@@ -147,7 +188,11 @@ mod tests {
             ("DROP", "-A INPUT -m comment --comment \"no -j DROP\" -j ACCEPT", [false, false]),
         ] {
             let all = format!("-P INPUT {policy}\n{usual}\n{rules}");
-            assert_eq!([80, 443].map(|port| blocks(&all, port)), expected, "{policy} {rules}");
+            assert_eq!(
+                [80, 443].map(|port| blocks(&all, Connection { port, origin: Origin::Internet })),
+                expected,
+                "{policy} {rules}"
+            );
         }
     }
 }

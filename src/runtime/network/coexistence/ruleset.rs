@@ -3,7 +3,7 @@
 //! The rules are read in the format of libnftables-json(5). As in `inbound`, a condition that is not understood
 //! counts in favour of the connection.
 
-use super::inbound::{Applies, JUMPS_MAX, PRIVATE_INTERFACES, Verdict};
+use super::inbound::{Applies, JUMPS_MAX, Origin, Verdict};
 use crate::network::nft::HookedChain;
 use serde_json::Value;
 use std::io;
@@ -12,8 +12,7 @@ use std::process::{Command, Stdio};
 #[derive(Clone, Copy)]
 pub(in crate::network) struct Connection {
     pub port: u16,
-    /// Otherwise it comes from the internet.
-    pub is_from_container: bool,
+    pub origin: Origin,
 }
 
 /// Whether the chain certainly drops or rejects the connection. False if `nft` is not installed.
@@ -126,7 +125,7 @@ impl Table<'_> {
         let value = value.pointer("/elem/val").unwrap_or(value);
         let text = value.as_str().unwrap_or_default();
         let selector = &left[kind_of(left)];
-        let Connection { port, is_from_container } = self.connection;
+        let Connection { port, origin } = self.connection;
 
         let holds = match selector["field"].as_str().or(selector["key"].as_str()).unwrap_or_default() {
             "dport" => {
@@ -141,13 +140,9 @@ impl Table<'_> {
             "l4proto" | "protocol" | "nfproto" => {
                 matches!(text, "tcp" | "ip" | "ipv4") || *value == libc::IPPROTO_TCP
             }
-            "iif" | "iifname"
-                if is_from_container || PRIVATE_INTERFACES.iter().any(|it| text.starts_with(it)) =>
-            {
-                false
-            }
+            "iif" | "iifname" if origin.never_arrives_on(text) => false,
             // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
-            "saddr" if !names_ports && !is_from_container => false,
+            "saddr" if !names_ports && origin == Origin::Internet => false,
             _ => return Applies::Maybe,
         };
         if holds { Applies::Yes } else { Applies::No }
