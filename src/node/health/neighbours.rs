@@ -80,7 +80,7 @@ fn join(problems: &[Warning]) -> String {
 fn firewall(problems: &[Warning]) -> Check {
     if !problems.is_empty() {
         return Check::new("firewall", join(problems))
-            .warn_if(true, "follow that advice, and save any rule that you add to your firewall");
+            .warn_if(true, "follow that advice, and write any new rule into your firewall's file by hand");
     }
 
     match Path::new("/run/firewalld").is_dir() {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{Flock, FlockArg};
 
 use super::coexistence::foreign::{self, Warning};
-use super::coexistence::{firewalld, vpn};
+use super::coexistence::{firewalld, saved, vpn};
 use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
 use super::isolation::Isolation;
@@ -386,6 +386,7 @@ impl Host {
         let mut found =
             foreign::diagnose(&self.bridge, &self.table).map_err(kernel("look at the host's firewall"))?;
         found.extend(forwarding::inspect(&self.bridge).map_err(kernel("look at the host's IP forwarding"))?);
+        found.extend(saved::inspect());
         self.repair_routing();
         found.extend(vpn::inspect(&self.bridge).map_err(kernel("look at the host's routing rules"))?);
         Ok(found)

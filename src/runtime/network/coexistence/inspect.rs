@@ -1,6 +1,6 @@
 //! Looks for host settings that cut off the containers of this host's nodes, for `nodectl doctor`. Changes nothing.
 
-use super::{firewalld, foreign, vpn};
+use super::{firewalld, foreign, saved, vpn};
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, Family};
 use crate::network::{Warning, forwarding, host, links};
@@ -27,6 +27,8 @@ pub fn inspect_host() -> io::Result<HostProblems> {
     if tags.is_empty() {
         problems.firewall = foreign::inspect("'ndctl-*'")?;
     }
+
+    problems.firewall.extend(saved::inspect());
 
     for tag in tags {
         let (bridge, table) = (host::bridge_name(tag), host::table_name(tag));

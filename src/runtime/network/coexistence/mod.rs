@@ -5,4 +5,5 @@ pub(super) mod foreign;
 pub(super) mod inbound;
 pub(super) mod inspect;
 pub(super) mod ruleset;
+pub(super) mod saved;
 pub(super) mod vpn;

@@ -1,7 +1,7 @@
 //! Encodes nftables objects as nfnetlink messages: tables, chains, sets (and `rule`s).
 //!
 //! `rules` defines the rules; this file only encodes them (linux/netfilter/nf_tables.h). The `nft` program is
-//! not needed, but `nft list ruleset` shows the result as if `nft` had created it.
+//! not needed, and it can list the result but not load it again: see `coexistence::saved`.
 
 mod batch;
 
