@@ -13,6 +13,7 @@ mod moves;
 mod networks;
 mod outages;
 mod peers;
+mod providers;
 mod reachability;
 mod reboots;
 mod restores;
