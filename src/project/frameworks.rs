@@ -1,6 +1,7 @@
 //! The frameworks that a buildpack's default command would start wrongly or not at all. See [`FRAMEWORKS`].
 //!
 //! A Python command depends on the app's modules, so `python.rs` derives it. `php.rs` finds a PHP app's document root.
+//! A framework that needs no setting has no row: `build_plan/output.rs` recognizes its server after the build.
 
 use super::listing::Listing;
 use super::{languages, package};
@@ -39,7 +40,6 @@ pub struct Framework {
     pub secrets: &'static [&'static str],
 }
 
-const NITRO: (&str, &str) = (".output/server/index.mjs", "node .output/server/index.mjs");
 const NODE: Framework = Framework {
     name: "",
     runtime: Runtime::Node,
@@ -48,12 +48,12 @@ const NODE: Framework = Framework {
     replaces: None,
     build_script: None,
     site: None,
-    starts: &[NITRO],
+    starts: &[],
     build_env: &[],
     env: &[],
     secrets: &[],
 };
-const PHP: Framework = Framework { runtime: Runtime::Php, starts: &[], ..NODE };
+const PHP: Framework = Framework { runtime: Runtime::Php, ..NODE };
 
 pub const FRAMEWORKS: &[Framework] = &[
     Framework {
@@ -89,7 +89,6 @@ pub const FRAMEWORKS: &[Framework] = &[
         applies: is_next_export,
         replaces: Some("next start"),
         site: Some("out"),
-        starts: &[],
         ..NODE
     },
     Framework {
@@ -101,10 +100,10 @@ pub const FRAMEWORKS: &[Framework] = &[
         starts: &[("node_modules/.bin/next", "npm start -- --hostname 0.0.0.0")],
         ..NODE
     },
-    Framework { name: "Nuxt", packages: &["nuxt"], ..NODE },
     Framework {
         name: "SvelteKit",
         packages: &["@sveltejs/kit"],
+        // In other projects, this file may be for browsers.
         starts: &[("build/index.js", "node build/index.js")],
         // The only variable that makes adapter-auto choose adapter-node.
         build_env: &[("GCP_BUILDPACKS", "true")],
@@ -113,25 +112,11 @@ pub const FRAMEWORKS: &[Framework] = &[
         ..NODE
     },
     Framework {
-        name: "TanStack Start",
-        packages: &["@tanstack/react-start", "@tanstack/solid-start"],
-        starts: &[NITRO, ("dist/server/server.js", "npx srvx --prod -s ../client dist/server/server.js")],
-        ..NODE
-    },
-    Framework {
-        name: "Astro",
-        packages: &["@astrojs/node"],
-        starts: &[("dist/server/entry.mjs", "node dist/server/entry.mjs")],
-        env: &[("HOST", "0.0.0.0")],
-        ..NODE
-    },
-    Framework {
         name: "Eleventy",
         packages: &["@11ty/eleventy"],
         // Beside other processes, it may only build their documentation.
         applies: |source| !source.has("Procfile"),
         build_script: Some("eleventy"),
-        starts: &[],
         ..NODE
     },
 ];
@@ -158,7 +143,7 @@ pub fn detect(source: &Listing<'_>) -> Option<&'static Framework> {
 }
 
 /// `next start` refuses to run such a project.
-fn is_next_export(source: &Listing<'_>) -> bool {
+pub(crate) fn is_next_export(source: &Listing<'_>) -> bool {
     let setting =
         Regex::new(r#"(?m)^(?:[\w .:]+=\s*\{)?\s*output:\s*["']export["']"#).expect("a constant pattern");
     source.paths().any(|path| path.starts_with("next.config.") && setting.is_match(&source.read(path)))
@@ -179,7 +164,7 @@ mod tests {
             ("composer.json", r#"{"require": {"symfony/framework-bundle": "7"}}"#, Some("Symfony")),
             ("composer.json", r#"{"require": {"symfony/console": "7"}}"#, None),
             ("package.json", r#"{"devDependencies": {"@sveltejs/kit": "2"}}"#, Some("SvelteKit")),
-            ("package.json", r#"{"dependencies": {"nuxt": "4"}, "scripts": {"start": "node a.js"}}"#, None),
+            ("package.json", r#"{"dependencies": {"next": "16"}, "scripts": {"start": "node a.js"}}"#, None),
             ("package.json", "[", None),
         ] {
             let files = [(file, text), ("public/index.php", "")];

@@ -136,11 +136,17 @@ pub fn find_server<'a>(source: &'a Listing<'_>) -> Option<&'a str> {
             let package = source.package(&path[..path.len() - name.len()]);
             return package.uses_server_framework() || package.starts_own_code();
         }
-        LANGUAGES.iter().any(|(_, files)| files.contains(&name))
-            || OTHER_LANGUAGES.iter().any(|(file, _)| name == *file)
-            || DOTNET_FILES.iter().any(|end| end.ends_with("proj") && name.ends_with(end))
+        of_file(name).is_some()
     };
     source.paths().filter(is_server).min_by_key(|path| path.matches('/').count())
+}
+
+/// The buildpack or the language whose project file has this name.
+pub(crate) fn of_file(name: &str) -> Option<&'static str> {
+    let official = LANGUAGES.iter().find(|(_, files)| files.contains(&name)).map(|(buildpack, _)| *buildpack);
+    let other = OTHER_LANGUAGES.iter().find(|(file, _)| name == *file).map(|(_, language)| *language);
+    let is_dotnet = DOTNET_FILES.iter().any(|end| end.ends_with("proj") && name.ends_with(end));
+    official.or(other).or(is_dotnet.then_some(DOTNET))
 }
 
 /// The meaning of a directory that has an `index.html` and does not [declare a build](declares_build).

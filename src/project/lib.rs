@@ -17,6 +17,7 @@ pub mod php;
 pub mod pipeline;
 pub mod procfile;
 pub mod python;
+mod servers;
 pub mod source;
 pub mod staticfile;
 pub mod unmarked;

@@ -29,6 +29,11 @@ pub fn is_skipped(path: &Path) -> bool {
     path.iter().count() > DEPTH_MAX || is_hidden || SKIPPED.contains(&&*name)
 }
 
+/// A path's directory, which is empty or ends with a slash, and its last name.
+pub(crate) fn split(path: &str) -> (&str, &str) {
+    path.split_at(path.rfind('/').map_or(0, |slash| slash + 1))
+}
+
 impl<'a> Listing<'a> {
     /// `read` returns the text of a file, which is empty if it cannot be read.
     pub fn new(paths: impl IntoIterator<Item = PathBuf>, read: impl Fn(&str) -> String + 'a) -> Self {
@@ -38,6 +43,12 @@ impl<'a> Listing<'a> {
 
     /// Follows no links, since the directory may be a checkout on a server.
     pub fn of_directory(root: &'a Path) -> Self {
+        Self::of_directory_without(root, is_skipped)
+    }
+
+    /// As [`Self::of_directory`], with another rule for the paths to leave out.
+    #[doc(hidden)]
+    pub fn of_directory_without(root: &'a Path, is_skipped: fn(&Path) -> bool) -> Self {
         let (mut paths, mut pending) = (Vec::new(), VecDeque::from([PathBuf::new()]));
         while let Some(directory) = pending.pop_front().filter(|_| paths.len() < ENTRIES_MAX) {
             for entry in std::fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {

@@ -35,6 +35,8 @@ const DEVELOPMENT_SERVERS: [&str; 23] = [
     "webpack",
     "webpack-dev-server",
 ];
+/// Programs whose command `dev` is a development server that reads `PORT`, so that a deployed app may serve with it.
+const FRAMEWORK_PROGRAMS: [&str; 7] = ["next", "nitro", "nuxi", "nuxt", "react-router", "remix", "vinxi"];
 const SERVER_FRAMEWORKS: [&str; 7] =
     ["@hapi/hapi", "@nestjs/core", "elysia", "express", "fastify", "hono", "koa"];
 const INTERPRETERS: [&str; 6] = ["node", "nodemon", "ts-node", "tsx", "bun", "deno"];
@@ -108,6 +110,26 @@ impl Package {
     pub fn starts_own_code(&self) -> bool {
         self.start_words()
             .map_or(self.has_server_js, |start| start.first().is_some_and(|word| INTERPRETERS.contains(word)))
+    }
+
+    /// The program of a start script such as `next dev`.
+    pub(crate) fn development_program(&self) -> Option<&str> {
+        match self.start_words()?[..] {
+            [program, "dev" | "vite:dev", ..] if FRAMEWORK_PROGRAMS.contains(&program) => Some(program),
+            ["next", ref rest @ ..] if rest.first().is_none_or(|word| word.starts_with('-')) => Some("next"),
+            _ => None,
+        }
+    }
+
+    /// The built file in a start script such as `react-router-serve build/server/index.js`.
+    pub(crate) fn served_output(&self) -> Option<&str> {
+        let [_, file] = self.start_words()?[..] else { return None };
+        let file = file.trim_start_matches("./");
+        let is_output = ["build/", "dist/"].iter().any(|it| file.starts_with(it)) && file.ends_with(".js");
+        // Another command of the script may write it.
+        let runs_alone = self.programs("start").iter().filter(|it| !WRAPPERS.contains(*it)).count() == 1;
+        let is_plain = crate::procfile::is_plain_word(file);
+        (is_output && is_plain && runs_alone && self.has_build() && !self.starts_own_code()).then_some(file)
     }
 
     /// Whether it has a build script and starts no server, so that the build's output is all there is to serve.
@@ -200,7 +222,7 @@ impl Package {
     }
 
     /// The last command of the `start` script, followed through calls of other scripts.
-    fn start_words(&self) -> Option<Vec<&str>> {
+    pub(crate) fn start_words(&self) -> Option<Vec<&str>> {
         let mut words = last_command(self.script("start")?);
         for _ in 0..SCRIPT_DEPTH_MAX {
             let Some(script) = called_script(&words).and_then(|name| self.script(name)) else { break };

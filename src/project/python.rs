@@ -105,7 +105,7 @@ fn command(target: &Target, packages: &BTreeSet<String>, source: &Listing<'_>) -
 }
 
 /// The words of the files that list dependencies, in lower case. A package's extras are also there as `name[extra`.
-fn dependencies(source: &Listing<'_>) -> BTreeSet<String> {
+pub(crate) fn dependencies(source: &Listing<'_>) -> BTreeSet<String> {
     let mut files: Vec<String> =
         DEPENDENCY_FILES.iter().chain(&["requirements.txt"]).map(|&it| it.into()).collect();
     let (include, word) = (pattern(r"(?m)^(?:-r|--requirement)[ =]*(?:\./)?(\S+)"), pattern(r"[\w.-]+"));

@@ -4,6 +4,20 @@ nodectl_command=("$@")
 set --
 export DYNO=${DYNO:-${NODECTL_INSTANCE#*/}}
 
+# Buildpacks count workers by whole MiB, which leaves too few for limits of 256 MB and 512 MB. 536 MB are 512 MiB.
+if [[ -n $NODECTL_WORKERS_FOR && -z $WEB_CONCURRENCY ]]; then
+    nodectl_bytes=$(cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null)
+    # The kernel rounds the limit down to whole pages.
+    nodectl_mb=$(((${nodectl_bytes/max/0} + 999999) / 1000000))
+    if ((nodectl_mb >= 256 && nodectl_mb <= 536)); then
+        if [[ $NODECTL_WORKERS_FOR == gunicorn ]]; then
+            export WEB_CONCURRENCY=2
+        elif [[ $(cat /app/.user.ini /app/*/.user.ini 2>/dev/null) != *memory_limit* ]]; then
+            export WEB_CONCURRENCY=$((nodectl_mb / 128))
+        fi
+    fi
+fi
+
 # The Python buildpack finds the memory limit only on cgroup v1. This is its formula, for cgroup v2.
 nodectl_limit=/sys/fs/cgroup/memory.max
 nodectl_script=/app/.profile.d/WEB_CONCURRENCY.sh

@@ -32,6 +32,8 @@ use std::path::Path;
 
 /// The Node.js version that a build took from `.nvmrc` or `.node-version`.
 pub const NODE_VERSION_LABEL: &str = "nodectl.node-version";
+/// Names the server whose workers `launch.sh` counts.
+const WORKERS_VARIABLE: &str = "NODECTL_WORKERS_FOR";
 const DEFAULT_STACK: &str = "heroku/heroku:24-build";
 
 /// A buildpack build. Empty values select the defaults.
@@ -174,6 +176,9 @@ fn build_heroku(
     let finished =
         web::Finished { image: &mut image, directory: "app", procfile: &listed, processes: &mut processes };
     web::check(workspace, inputs, plan, finished)?;
+    if let Some(server) = plan.worker_server {
+        image.config.set_env(WORKERS_VARIABLE, server);
+    }
     set_processes(workspace, &mut image, &processes);
     fetched.record(workspace, image)
 }
@@ -286,6 +291,43 @@ fn write_platform(context: &Path, request: &Request, options: &Options) -> Resul
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn php_and_gunicorn_get_several_workers_from_a_decimal_limit() {
+        if !crate::skipped::has_programs(&["bash"]) {
+            return;
+        }
+        let script = include_str!("launch.sh").replace("/sys/fs/cgroup/", "./").replace("/app/", "./");
+        for (server, limit, setup, expected) in [
+            ("PHP", "256000000", "", "2"),
+            ("PHP", "512000000", "", "4"),
+            ("PHP", "256000000", "export WEB_CONCURRENCY=1", "1"),
+            ("PHP", "256000000", "echo memory_limit=32M >.user.ini", ""),
+            ("PHP", "2000000000", "", ""),
+            ("gunicorn", "128000000", "", ""),
+            ("gunicorn", "256000000", "", "2"),
+            ("gunicorn", "512000000", "", "2"),
+            ("gunicorn", "max", "", ""),
+            ("", "256000000", "", ""),
+        ] {
+            for file in ["memory.max", "memory/memory.limit_in_bytes"] {
+                let directory = tempfile::tempdir().unwrap();
+                let script =
+                    format!("mkdir memory; echo {limit} >{file}; unset WEB_CONCURRENCY; {setup}\n{script}");
+                let output = std::process::Command::new("bash")
+                    .args(["-c", &script, "launch", "printenv", "WEB_CONCURRENCY", "WEB_CONCURRENCY_SET_BY"])
+                    .env(super::WORKERS_VARIABLE, server)
+                    .current_dir(directory.path())
+                    .output()
+                    .unwrap();
+                assert_eq!(
+                    String::from_utf8_lossy(&output.stdout).trim(),
+                    expected,
+                    "{server} {limit} {setup}"
+                );
+            }
+        }
+    }
+
     #[test]
     fn python_workers_follow_the_memory_limit_on_cgroup_v2() {
         if !crate::skipped::has_programs(&["bash"]) {

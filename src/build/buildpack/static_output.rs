@@ -60,7 +60,11 @@ pub(super) fn image(
 ) -> Result<Option<Image>> {
     let source = Tree::open(vec![workspace.context.join("app")])?;
     let is_assumed = |command: &Vec<String>| package::is_start_command(&command.join(" "));
-    let is_static = plan.builds_site && built.processes.values().all(is_assumed);
+    let lacks_server = match &plan.served_output {
+        Some(file) => built.files.get(Path::new(built.directory).join(file))?.is_none(),
+        None => false,
+    };
+    let is_static = (plan.builds_site || lacks_server) && built.processes.values().all(is_assumed);
     if plan.site_directory.is_none() && !is_static {
         return Ok(None);
     }
@@ -71,6 +75,9 @@ pub(super) fn image(
         None => find_output(&source, built, &member)?,
     };
     let Some(directory) = choose_site(&outputs, request.current_site.as_ref())? else {
+        if lacks_server {
+            return Ok(None);
+        }
         let problem = "package.json has no start script for production, and its build wrote no index.html: \
                        add a start script or a Procfile, or name the site's directory with [build] static";
         if source.get(member.join(INDEX))?.is_some() {

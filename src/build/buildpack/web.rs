@@ -64,7 +64,7 @@ pub(super) fn default_command(
 fn applicable_start<'a>(plan: &'a BuildPlan, image: &Image, offer: &Offer<'_>) -> Result<Option<&'a Start>> {
     let files = image.tree()?;
     let default = offer.command.as_deref().unwrap_or_default().join(" ");
-    for start in &plan.starts {
+    for start in plan.starts.iter().chain(&plan.outputs) {
         let holds = match &start.condition {
             Condition::Always => true,
             Condition::File(file) => files.get(Path::new(offer.directory).join(file))?.is_some(),
@@ -113,7 +113,7 @@ pub(super) fn check(
         let text = files.read_text(&format!("{app}{}", package::FILE))?;
         let package = Package::parse(&text, files.get(format!("{app}server.js"))?.is_some());
         let is_proven = package.script("start").is_some() && inputs.serves_with_start_script();
-        if !text.is_empty() && !package.has_server() && !is_proven {
+        if plan.skips_start_script || (!text.is_empty() && !package.has_server() && !is_proven) {
             workspace
                 .executor
                 .log(" !     No web process, because package.json has no start script for production");

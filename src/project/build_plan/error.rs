@@ -34,6 +34,12 @@ pub enum Error {
         .0.join("\" or workspace = \"")
     )]
     AmbiguousMember(Vec<String>),
+    #[error(
+        "the workspace's app is {member}, but {file} may belong to a server that this would leave out: deploy that \
+         server by its directory or its Dockerfile; to deploy {member}, set workspace = \"{member}\" in [build] of a \
+         nodectl.toml"
+    )]
+    OmittedServer { member: String, file: String },
     #[error("the workspace has no member {name:?}: set workspace in [build] to one of {}", .members.join(", "))]
     UnknownMember { name: String, members: Vec<String> },
     #[error(

@@ -61,6 +61,9 @@ pub struct Choices {
     pub adds_asset_script: bool,
     /// A builder's launcher expands the variables in commands that are lists.
     pub expands_lists: bool,
+    /// PHP and gunicorn get at least two workers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub adds_workers: bool,
 }
 
 impl Inputs {

@@ -8,6 +8,7 @@ mod error;
 pub mod go;
 mod inputs;
 mod node;
+mod output;
 mod port;
 mod selection;
 mod start;
@@ -15,13 +16,16 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod versions;
+mod workers;
 mod workspace;
 
 pub use error::Error;
 pub use inputs::{CHOICES_LABEL, Choices, Inputs, LAUNCHER, without_launcher};
 pub use selection::Mode;
 pub use start::{Condition, Start};
+pub(crate) use summary::ANY_OUTPUT;
 pub use summary::{Summary, public_name};
+pub(crate) use workspace::is_member;
 
 use crate::frameworks::{self, Framework};
 use crate::languages::{self, NODE, PHP, PYTHON};
@@ -47,6 +51,14 @@ pub struct BuildPlan {
     pub procfile: Lines,
     /// The first whose condition holds is the command of `web`. Without one, the buildpack's default is.
     pub starts: Vec<Start>,
+    /// The servers that any build of a Node.js app may write. They come after `starts`.
+    pub outputs: Vec<Start>,
+    /// The `start` script runs a framework's development server, and is not used.
+    pub skips_start_script: bool,
+    /// The file that the `start` script serves. If the build writes a static site instead, that is served.
+    pub served_output: Option<String>,
+    /// The server whose workers the image's entrypoint counts.
+    pub worker_server: Option<&'static str>,
     /// The text of the `start` script, which is the default of Node.js buildpacks, if it runs a server.
     pub start_script: Option<String>,
     /// The process that the Go buildpack will list for the web server.
@@ -110,6 +122,7 @@ impl BuildPlan {
             plan.follow_procfile(source, line);
         }
         plan.choose_port(inputs, source);
+        plan.choose_workers(inputs, source);
         if plan.framework.is_none() && source.package(&directory).depends_on("@astrojs/node") {
             plan.say("HOST defaults to 0.0.0.0, for Astro");
             plan.listen_host = Some("0.0.0.0");
@@ -121,8 +134,11 @@ impl BuildPlan {
         let edits = plan.files.clone();
         let edited = source.with_files(&edits);
         plan.versions = versions::requested(&edited);
-        plan.builds_site =
-            edited.package(&directory).builds_site() && procfile.is_empty() && !inputs.has_commands;
+        let may_be_site = procfile.is_empty() && !inputs.has_commands;
+        let has_only_output = plan.skips_start_script && plan.starts.is_empty();
+        plan.builds_site = may_be_site && (has_only_output || edited.package(&directory).builds_site());
+        plan.served_output.take_if(|_| !may_be_site);
+        plan.check_other_servers(inputs, source)?;
         plan.server_file =
             languages::find_server(&source.below(&directory)).map(|file| format!("{directory}{file}"));
         plan.install_bun(&edited);
@@ -250,11 +266,18 @@ impl BuildPlan {
             self.start(framework.name, line, condition);
         }
 
-        if let Some(script) = framework.build_script.filter(|_| directory.is_empty())
+        if let Some(script) = framework.build_script {
+            self.add_build_script(source, framework.name, script);
+        }
+    }
+
+    /// Gives an app at the top of the source a `build` script, unless it has one.
+    fn add_build_script(&mut self, source: &Listing<'_>, framework: &str, script: &str) {
+        if self.choices.workspace.is_none()
             && !source.package("").has_build()
             && self.add_to_package(source, "scripts", "build", script)
         {
-            self.say(&format!("Default build script for {}: {script}", framework.name));
+            self.say(&format!("Default build script for {framework}: {script}"));
         }
     }
 

@@ -1,6 +1,6 @@
 //! Plans the version, the scripts and the start command of a Node.js app.
 
-use super::{BuildPlan, Condition, Inputs, Mode};
+use super::{BuildPlan, Condition, Inputs, Mode, output};
 use crate::listing::Listing;
 use crate::{node_version, package, procfile};
 
@@ -43,7 +43,18 @@ impl BuildPlan {
 
     pub(super) fn choose_node_start(&mut self, inputs: &Inputs, source: &Listing<'_>, app: &Listing<'_>) {
         let package = app.package("");
+        if let Some(program) = package.development_program() {
+            let has_production_script = package.has_server() && package.production_script().is_some();
+            if inputs.serves_with_start_script() {
+                self.warn(&format!(
+                    "The start script runs the development server `{program} dev`, as before; change it for production"
+                ));
+            } else if !has_production_script {
+                return self.replace_development_server(inputs, source, app, program);
+            }
+        }
         if !package.has_server() {
+            self.expect_outputs(inputs, app);
             return self.choose_entry_file(inputs, app);
         }
 
@@ -62,6 +73,10 @@ impl BuildPlan {
         }
         if package.script(&format!("pre{script}")).is_none() {
             self.set_entry_file(package.script(script).unwrap_or("node server.js"));
+        }
+        if let Some(file) = package.served_output().filter(|_| production.is_none()) {
+            self.served_output = Some(format!("{}{file}", self.directory()));
+            self.entry_file.clone_from(&self.served_output);
         }
 
         let mut required = package.pruned_programs(script);
@@ -109,6 +124,7 @@ impl BuildPlan {
         let may_be_site = package.has_build() && (!package.uses_server_framework() || has_front_end);
         let has_other_default = self.mode == Mode::All || !self.has_heroku_method();
         if self.framework.is_some()
+            || output::serves_output(inputs)
             || may_be_site
             || has_other_default
             || inputs.has_no_web()

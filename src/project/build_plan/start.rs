@@ -42,11 +42,15 @@ pub enum Condition {
 impl BuildPlan {
     /// Adds a command that runs in the app's directory.
     pub(super) fn start(&mut self, name: &'static str, line: &str, condition: Condition) {
+        self.starts.push(self.in_app_directory(name, line, condition));
+    }
+
+    pub(super) fn in_app_directory(&self, name: &'static str, line: &str, condition: Condition) -> Start {
         let line = match &self.choices.workspace {
             Some(member) => format!("cd {member} && {line}"),
             None => line.to_owned(),
         };
-        self.starts.push(Start { name, line, condition });
+        Start { name, line, condition }
     }
 
     /// Records the file of a command such as `node dist/main`.
@@ -86,17 +90,23 @@ impl BuildPlan {
         if inputs.has_no_web() {
             return Ok(());
         }
-        self.choose_python_start(source);
+        self.choose_python_start(inputs, source);
         self.choose_rack_start(inputs, source);
         self.choose_jvm_start(source);
         self.choose_go_program(inputs, source)
     }
 
-    fn choose_python_start(&mut self, source: &Listing<'_>) {
+    fn choose_python_start(&mut self, inputs: &Inputs, source: &Listing<'_>) {
         let problem = match python::start(source) {
             Ok(Some(start)) => {
                 if start.is_development_server {
                     self.warn("The start command is a development server; add gunicorn to the dependencies for production");
+                }
+                if start.framework == "Django"
+                    && !inputs.has_commands
+                    && !self.procfile.contains_key("release")
+                {
+                    self.say("No release command applies Django's migrations; put a line such as `release: python manage.py migrate` into a Procfile");
                 }
                 return self.start(start.framework, &start.command, Condition::NoDefault);
             }

@@ -7,6 +7,10 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
+/// The start of the description of [`BuildPlan::outputs`].
+pub(crate) const ANY_OUTPUT: &str = "a server that the build writes";
+const BUILT_SITE: &str = "a static site from the build's output";
+
 #[derive(Debug, Default, Serialize)]
 pub struct Summary {
     /// `buildpacks`, `builder`, `dockerfile`, `static` or `image`.
@@ -99,11 +103,15 @@ fn web(plan: &BuildPlan, inputs: &Inputs) -> Vec<String> {
             _ => return [choices, vec![start.line.clone()]].concat(),
         }
     }
+    if let Some(output) = plan.outputs.first().filter(|_| plan.builds_site && plan.framework.is_none()) {
+        choices.push(format!("{ANY_OUTPUT} (such as `{}`)", output.line));
+    }
     let is_node = plan.buildpacks == [NODE];
     choices.push(match &plan.start_script {
         Some(script) if is_node => format!("the start script: {script}"),
-        None if is_node && plan.builds_site => "a static site from the build's output".to_owned(),
+        None if is_node && plan.builds_site => BUILT_SITE.to_owned(),
         _ => "the buildpack's default, if it has one".to_owned(),
     });
+    choices.extend(plan.served_output.as_ref().map(|file| format!("{BUILT_SITE} (if that lacks {file})")));
     choices
 }

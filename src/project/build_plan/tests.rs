@@ -344,3 +344,61 @@ fn an_unreadable_serving_image_gets_a_warning() {
     let plan = BuildPlan::of(&inputs, &Listing::of_texts(&[ASSETS]), "x86_64").unwrap();
     assert!(plan.warnings[0].contains("could not be read (no response)"));
 }
+
+#[test]
+fn a_new_workspace_is_not_published_without_its_backend() {
+    let with = |file| {
+        [
+            ("package.json", r#"{"workspaces": ["ui"]}"#),
+            ("ui/package.json", ASSETS.1),
+            ("ui/index.html", ""),
+            (file, ""),
+        ]
+    };
+    let selected = Inputs { workspace: Some("ui".into()), ..Inputs::default() };
+    let deployed = serving(Choices { workspace: Some("ui".into()), ..Choices::default() }, "");
+    for file in ["backend/pyproject.toml", "apps/api/go.mod", "Cargo.toml"] {
+        assert_shows(&Inputs::default(), &with(file), &format!("{file} may belong to a server"));
+        assert_shows(&selected, &with(file), "a static site");
+        assert_shows(&deployed, &with(file), "a static site");
+    }
+    assert_shows(&Inputs::default(), &with("docs/requirements.txt"), "a static site");
+}
+
+#[test]
+fn a_frameworks_development_server_runs_only_if_the_app_serves_with_it() {
+    for (start, expected) in [
+        ("next dev", "npx next start"),
+        ("next -p $PORT", "npx next start"),
+        ("npm run dev", "Default build script for next: next build"),
+        ("nuxt dev", "node .output/server/index.mjs"),
+    ] {
+        let package = json!({ "scripts": { "start": start, "dev": "next dev --turbo" } }).to_string();
+        let files = [("package.json", package.as_str())];
+        assert_shows(&Inputs::default(), &files, expected);
+        assert_shows(
+            &serving(Choices::default(), "npm start"),
+            &files,
+            &format!("the start script: {start}"),
+        );
+    }
+}
+
+#[test]
+fn blocking_servers_get_more_workers_unless_the_app_serves_without_them() {
+    for (file, web, expected) in [
+        (("index.php", ""), "", Some("PHP")),
+        (("requirements.txt", ""), "web: gunicorn app", Some("gunicorn")),
+        (("requirements.txt", "gunicorn"), "web: ./start", Some("gunicorn")),
+        (("requirements.txt", "gunicorn"), "web: gunicorn -k eventlet app", None),
+        (("requirements.txt", "gunicorn\nuvicorn"), "web: uvicorn app:app", None),
+    ] {
+        let files = [file, ("Procfile", web)];
+        let first = plan(&files, "x86_64").unwrap();
+        let next =
+            |choices| BuildPlan::of(&serving(choices, ""), &Listing::of_texts(&files), "x86_64").unwrap();
+        assert_eq!(first.worker_server, expected, "{web}");
+        assert_eq!(next(first.choices).worker_server, expected, "{web}");
+        assert_eq!(next(Choices::default()).worker_server, None, "{web}");
+    }
+}

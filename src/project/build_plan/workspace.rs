@@ -1,16 +1,31 @@
 //! Selects the app of an npm, pnpm, Yarn or Bun workspace. The whole workspace is installed, and that member runs.
 
 use super::{BuildPlan, Error, Inputs};
-use crate::languages::NODE;
+use crate::languages::{NODE, OTHER_LANGUAGES};
 use crate::listing::Listing;
-use crate::{frameworks, glob, package, procfile};
+use crate::{frameworks, glob, package, procfile, servers};
 use regex::Regex;
 
 /// Programs that run a script in every member.
 const TASK_RUNNERS: [&str; 2] = ["lerna", "turbo"];
-/// Programs that build sites and no libraries.
-const SITE_BUILDERS: [&str; 9] =
-    ["astro", "docusaurus", "eleventy", "gatsby", "next", "ng", "react-scripts", "vitepress", "vuepress"];
+/// Programs that build apps and no libraries.
+const APP_BUILDERS: [&str; 13] = [
+    "astro",
+    "docusaurus",
+    "eleventy",
+    "gatsby",
+    "next",
+    "ng",
+    "nitro",
+    "nuxi",
+    "nuxt",
+    "react-scripts",
+    "vinxi",
+    "vitepress",
+    "vuepress",
+];
+/// Dependencies that mark an app, whichever program builds it.
+const APP_PACKAGES: [&str; 4] = ["@astrojs/node", "@tanstack/react-start", "@tanstack/solid-start", "nuxt"];
 /// Programs with which a library's `start` script watches its source.
 const COMPILERS: [&str; 5] = ["microbundle", "rollup", "tsc", "tsdx", "tsup"];
 
@@ -39,6 +54,23 @@ impl BuildPlan {
             self.say(&format!("Build script for {}: {script}", member.directory));
         }
         Ok(())
+    }
+
+    /// Refuses a new app that would be only the front end of a server outside the workspace's members.
+    pub(super) fn check_other_servers(&self, inputs: &Inputs, source: &Listing<'_>) -> Result<(), Error> {
+        let is_site = self.builds_site || self.site_directory.is_some();
+        let is_guessed = inputs.workspace.is_none() && !inputs.is_serving;
+        let Some(member) = self.choices.workspace.clone().filter(|_| is_site && is_guessed) else {
+            return Ok(());
+        };
+
+        let at_top = OTHER_LANGUAGES.iter().map(|(file, _)| *file).filter(|file| source.has(file));
+        let mut files = servers::find(source);
+        files.extend(at_top);
+        match files.into_iter().find(|file| !file.starts_with(&self.directory())) {
+            Some(file) => Err(Error::OmittedServer { member, file: file.to_owned() }),
+            None => Ok(()),
+        }
     }
 
     /// `None` if the top directory says how the app runs.
@@ -126,6 +158,10 @@ pub(super) fn check_nx(inputs: &Inputs, source: &Listing<'_>) -> Result<(), Erro
     Err(Error::NxServer(projects.map(str::to_owned).collect()))
 }
 
+pub(crate) fn is_member(source: &Listing<'_>, directory: &str) -> bool {
+    members(source).iter().any(|member| member.directory == directory)
+}
+
 fn named<'a>(members: &'a [Member], name: &str) -> Result<&'a Member, Error> {
     if members.is_empty() {
         return Err(Error::NoWorkspace);
@@ -141,11 +177,12 @@ fn named<'a>(members: &'a [Member], name: &str) -> Result<&'a Member, Error> {
 fn is_app(directory: &Listing<'_>) -> bool {
     let package = directory.package("");
     let has_pages = directory.has_any(&["index.html", "public/index.html", "src/index.html"])
-        || package.programs("build").iter().any(|program| SITE_BUILDERS.contains(program));
+        || package.programs("build").iter().any(|program| APP_BUILDERS.contains(program));
     (package.has_server() && !package.script("start").is_some_and(only_compiles))
         || package.uses_server_framework()
         || directory.paths().any(|path| path.starts_with("next.config."))
         || (package.has_build() && has_pages)
+        || APP_PACKAGES.iter().any(|name| package.depends_on(name))
         || frameworks::detect(directory).is_some()
 }
 

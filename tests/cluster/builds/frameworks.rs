@@ -151,3 +151,26 @@ fn generated_rails_key_outlasts_the_build_cache() {
         assert_eq!(project.in_app("echo $SECRET_KEY_BASE"), "own");
     });
 }
+
+#[test]
+fn the_output_of_a_build_decides_between_a_server_and_a_site() {
+    on_own_network(|| {
+        let project = project_with("sh -e build.sh", "npm start");
+        let scripts =
+            r#"{"scripts": {"build": "any", "start": "react-router-serve ./build/server/index.js"}}"#;
+        project.write("package.json", scripts);
+        for page in ["first", "second"] {
+            project.write("build.sh", format!("mkdir -p build/client; echo {page} >build/client/index.html"));
+            project.ok("deploy --stack stack");
+            wait_for_page("/cart", page);
+        }
+
+        project.write("package.json", r#"{"scripts": {"build": "any"}}"#);
+        project.write(
+            "build.sh",
+            "mkdir -p .output/server; echo 'exec httpd -f -p $PORT -h /www' >.output/server/index.mjs",
+        );
+        project.ok("deploy --stack stack --name api");
+        assert_eq!(get("api.localhost", "/").unwrap().body_text().trim(), "hello from busybox");
+    });
+}
