@@ -6,7 +6,7 @@ use super::paths::WatchedPaths;
 use super::plan::Step;
 use super::previews::{lack_of_room, preview_key};
 use super::records::{ATTEMPT, Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
-use crate::git::{self, DeployOptions, Fetched, Push};
+use crate::git::{self, DeployOptions, Fetched, LinkPolicy, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
@@ -196,6 +196,9 @@ impl Follower {
             return Ok(Attempt { status: Status::Skipped, fingerprint, url: self.url_of(app), ..attempt });
         }
 
+        let policy = LinkPolicy::of_app(&self.state(), app);
+        fetched.fetch_linked(&connection.directory, &policy).await?;
+
         let environment = Some(&connection.environment).filter(|name| !name.is_empty());
         let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
         arguments.extend(environment.map(|name| format!("--environment={name}")));
@@ -241,6 +244,10 @@ impl Follower {
         }
 
         let fetched = self.fetch(&app, &attempt.commit).await?;
+        let branch = self.access.source(&self.state(), &format!("refs/heads/{}", connection.branch))?;
+        let policy = LinkPolicy { trusted_branch: Some(branch), ..LinkPolicy::default() };
+        fetched.fetch_linked(&connection.directory, &policy).await?;
+
         let arguments = vec!["--force".to_owned()];
         let options =
             DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: true };
@@ -276,7 +283,7 @@ impl Follower {
 
         let state = self.state();
         let repository = receiver.open(app, &git::directory_name(&state, app)).await?;
-        Ok(repository.fetch(&self.access.source(&state, commit)?).await?)
+        Ok(repository.fetch(self.access.source(&state, commit)?).await?)
     }
 
     async fn roll_out(

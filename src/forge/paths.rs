@@ -41,7 +41,8 @@ impl WatchedPaths {
 
         let is_in_directory = match self.directory.as_str() {
             "" => self.included.is_empty(),
-            directory => path.starts_with(directory),
+            // The directory may be a submodule, or lie in one.
+            directory => path.starts_with(directory) || directory.starts_with(&format!("{path}/")),
         };
         (is_in_directory || matches(&self.included)) && !matches(&self.excluded)
     }
@@ -88,6 +89,7 @@ mod tests {
             assert_eq!(found.join(" "), expected, "{directory} {patterns:?}");
         }
 
+        assert!(WatchedPaths::new("submodule/web", &[]).unwrap().unwrap().contains("submodule"));
         assert!(WatchedPaths::new("", &[]).unwrap().is_none());
         assert!(WatchedPaths::new("", &["../lib".to_owned()]).is_err());
     }

@@ -1,4 +1,4 @@
-//! Derives the names of apps, volumes and secrets from the names of files and services.
+//! Derives the names of apps, volumes and secrets from the names of files and services, and lists names.
 
 /// Converts a directory or file name to a label for use as an app name; `None` if nothing is left.
 pub fn label_from(name: &str) -> Option<String> {
@@ -14,6 +14,17 @@ pub fn label_from(name: &str) -> Option<String> {
 
     let label = label.trim_end_matches('-');
     (!label.is_empty()).then(|| label.to_owned())
+}
+
+/// Formats the first few names and the number of remaining ones.
+#[doc(hidden)]
+pub fn some_of(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN {
+        text.push_str(&format!(" and {} more", names.len() - SHOWN));
+    }
+    text
 }
 
 #[cfg(test)]

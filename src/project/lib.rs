@@ -10,6 +10,8 @@ pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
+#[doc(hidden)]
+pub mod lfs;
 pub mod listing;
 pub mod node_version;
 pub mod package;

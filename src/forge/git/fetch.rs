@@ -2,20 +2,22 @@
 
 use super::protocol::PUSHED_PREFIX;
 use super::receive::{PUSH_TIMEOUT, ProcessGroup, Repository, SCRATCH_DIR, SOCKET_FILE, bind_socket};
-use super::{Error, Push, Source, hook};
+use super::tree::Tree;
+use super::{Error, LinkPolicy, Push, Selection, Source, hook, linked};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-/// Enough for the most files that a checkout may have. A tiny pack can describe an endless list.
-const LISTING_BYTES_MAX: u64 = 128 << 20;
+/// For all submodules and Git LFS files of a commit.
+const LINKED_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// The way to deploy a commit.
 pub struct DeployOptions {
@@ -31,7 +33,8 @@ pub struct DeployOptions {
 pub struct Fetched {
     // Dropped before the repository's lock.
     scratch: TempDir,
-    git_dir: PathBuf,
+    tree: Tree,
+    source: Source,
     repository: Repository,
 }
 
@@ -41,53 +44,51 @@ impl Repository {
         self,
         push: Push,
         source: Source,
+        policy: LinkPolicy,
         options: DeployOptions,
         output: mpsc::Sender<Bytes>,
     ) -> Result<(), Error> {
         let remote = &source.remote;
         let _ = output.send(format!("fetching {} of {}\n", remote.reference, remote.url).into()).await;
-        self.fetch(&source).await?.deploy(push, options, output).await
+        let fetched = self.fetch(source).await?;
+        fetched.fetch_linked(&options.subdirectory, &policy).await?;
+        fetched.deploy(push, options, output).await
     }
 
-    pub async fn fetch(self, source: &Source) -> Result<Fetched, Error> {
+    pub async fn fetch(self, source: Source) -> Result<Fetched, Error> {
         let _ = tokio::fs::remove_dir_all(self.path.join(SCRATCH_DIR)).await;
         let scratch = tempfile::Builder::new().prefix(SCRATCH_DIR).rand_bytes(0).tempdir_in(&self.path)?;
 
         // A shallow fetch into the app's own repository would spoil it as a cache for pushes.
-        let git_dir = scratch.path().join("fetched.git");
-        let created =
-            self.git().args(["init", "--quiet", "--bare", "--template="]).arg(&git_dir).output().await?;
-        if !created.status.success() {
-            return Err(Error::Io(io::Error::other(String::from_utf8_lossy(&created.stderr).into_owned())));
-        }
-
-        source.fetch_into(&git_dir).await?;
-        Ok(Fetched { scratch, git_dir, repository: self })
+        let tree = Tree::create(scratch.path().join("fetched.git"), "FETCH_HEAD", PathBuf::new()).await?;
+        source.fetch_into(&tree.git_dir).await?;
+        Ok(Fetched { scratch, tree, source, repository: self })
     }
 }
 
 impl Fetched {
+    /// Fetches the submodules and Git LFS files that a deploy of `subdirectory` needs.
+    pub async fn fetch_linked(&self, subdirectory: &str, policy: &LinkPolicy) -> Result<(), Error> {
+        let scratch = self.scratch.path();
+        let directory = Selection::of(subdirectory).directory();
+        let work = Box::pin(linked::fetch(&self.tree, &self.source, directory, policy, scratch));
+        let linked = tokio::time::timeout(LINKED_TIMEOUT, work).await.map_err(|_| {
+            Error::Refused("the submodules and Git LFS files took more than 30 minutes".into())
+        })??;
+
+        let json = serde_json::to_vec(&linked).map_err(io::Error::other)?;
+        Ok(tokio::fs::write(scratch.join(hook::LINKED_FILE), json).await?)
+    }
+
     /// A hash of the names, modes and contents of the files that `is_selected` accepts.
     pub async fn fingerprint(&self, is_selected: impl Fn(&str) -> bool) -> Result<String, Error> {
-        let mut command = self.repository.git();
-        command.env("GIT_DIR", &self.git_dir).args(["ls-tree", "-r", "-z", "FETCH_HEAD"]);
-        let mut group =
-            ProcessGroup(command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0).spawn()?);
-        let stdout = group.0.stdout.take().expect("it is piped");
-
+        let listing = self.tree.read(&["ls-tree", "-r", "-z", &self.tree.commit], "").await?;
         let mut hasher = blake3::Hasher::new();
-        let mut entries = BufReader::new(stdout.take(LISTING_BYTES_MAX)).split(0);
-        while let Some(entry) = entries.next_segment().await? {
+        for entry in listing.split(|byte| *byte == 0) {
             // MODE TYPE OBJECT, then a tab and the path.
-            if String::from_utf8_lossy(&entry).split_once('\t').is_some_and(|(_, path)| is_selected(path)) {
-                hasher.update(&entry).update(&[0]);
+            if String::from_utf8_lossy(entry).split_once('\t').is_some_and(|(_, path)| is_selected(path)) {
+                hasher.update(entry).update(&[0]);
             }
-        }
-
-        // Ends a git that has more to write.
-        drop(entries);
-        if !group.0.wait().await?.success() {
-            return Err(Error::Refused("could not list the commit's files; it may be too large".into()));
         }
         Ok(hasher.finalize().to_hex().to_string())
     }
@@ -105,7 +106,7 @@ impl Fetched {
         let arguments = serde_json::to_string(&options.arguments).map_err(io::Error::other)?;
         let mut deploy = Command::new(home.join("hooks").join(hook::NAME));
         deploy.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        deploy.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", home).env("GIT_DIR", &self.git_dir);
+        deploy.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", home).env("GIT_DIR", &self.tree.git_dir);
         deploy.env("NODECTL_ADDR", format!("unix://{}", scratch.join(SOCKET_FILE).display()));
         deploy
             .env(hook::TENANT_VARIABLE, push.app.tenant.as_str())

@@ -1,13 +1,15 @@
 //! This binary as git's pre-receive hook: checks out the pushed commit and runs `nodectl deploy` on
 //! it. Git relays the output to the client, and rejects the push if the hook fails.
 
+use super::checkout::Checkout;
+use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
 use super::{Error, Selection};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
@@ -22,15 +24,11 @@ pub(super) const ARGUMENTS_VARIABLE: &str = "NODECTL_GIT_ARGUMENTS";
 pub(super) const PREVIEW_VARIABLE: &str = "NODECTL_GIT_PREVIEW";
 /// A private directory, which the node deletes afterwards.
 pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
+/// In that directory, unless the commit was pushed: a [`Linked`] as JSON.
+pub(super) const LINKED_FILE: &str = "linked.json";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
 
 const MANIFEST: &str = "nodectl.toml";
-/// A tiny pack can describe an enormous tree, so the checkout has limits of its own.
-const CHECKOUT_BYTES_MAX: u64 = 2 << 30;
-const CHECKOUT_ENTRIES_MAX: usize = 200_000;
-/// Both are from the Git LFS specification.
-const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
-const LFS_POINTER_BYTES_MAX: u64 = 1024;
 
 /// Whether git started this process as its hook.
 pub fn is_called(program: &OsStr) -> bool {
@@ -53,12 +51,10 @@ fn run() -> Result<bool, Error> {
     let variable = |name| std::env::var(name).map_err(|_| Error::Refused(format!("{name} is not set")));
     let (app, scratch) = (variable(APP_VARIABLE)?, PathBuf::from(variable(SCRATCH_VARIABLE)?));
     let commit = commit_of(pushed_object(&io::read_to_string(io::stdin())?)?)?;
-    let submodules = check_tree(&commit)?;
 
     let path = variable(DIRECTORY_VARIABLE)?;
     let (selection, is_preview) = (Selection::of(&path), std::env::var_os(PREVIEW_VARIABLE).is_some());
-    let root = source_directory(&check_out(&commit, &scratch)?, selection.directory())?;
-    let warnings = [submodule_warning(submodules, selection.directory()), lfs_warning(&root)?];
+    let (root, warnings) = check_out(&commit, selection.directory(), &scratch)?;
 
     let mut deploy = Command::new("/proc/self/exe");
     deploy
@@ -76,10 +72,7 @@ fn run() -> Result<bool, Error> {
     };
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
-    for warning in warnings.iter().flatten() {
-        eprintln!("warning: {warning}");
-        deploy.arg(format!("--source-warning={warning}"));
-    }
+    deploy.args(warnings.iter().map(|warning| format!("--source-warning={warning}")));
 
     if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
         deploy.args(serde_json::from_str::<Vec<String>>(&arguments).map_err(io::Error::other)?);
@@ -129,58 +122,34 @@ fn subject_of(commit: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().replace(char::is_control, " "))
 }
 
-/// Checks the size of the commit, and returns the paths of its submodules.
-fn check_tree(commit: &str) -> Result<Vec<String>, Error> {
-    let mut listing =
-        Command::new("git").args(["ls-tree", "-r", "-t", "-l", commit]).stdout(Stdio::piped()).spawn()?;
-    let (mut bytes, mut submodules) = (0_u64, Vec::new());
-    for (count, line) in BufReader::new(listing.stdout.take().expect("piped")).lines().enumerate() {
-        let line = line?;
-        // MODE TYPE OBJECT SIZE, then a tab and the quoted path.
-        let (fields, path) = line.split_once('\t').unwrap_or_default();
-        if fields.starts_with("160000") {
-            submodules.push(path.to_owned());
+/// Returns the deployed `directory` in the checkout, and warnings about the content that it lacks.
+fn check_out(commit: &str, directory: &str, scratch: &Path) -> Result<(PathBuf, Vec<String>), Error> {
+    let mut checkout = Checkout::new(commit, scratch)?;
+    let (mut warnings, lfs_remedy) = match fs::read(scratch.join(LINKED_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (
+            Vec::from_iter(submodule_warning(checkout.submodules.clone(), directory)),
+            "a push does not carry it, so run `nodectl deploy` in a full checkout instead".to_owned(),
+        ),
+        json => {
+            let linked: Linked = serde_json::from_slice(&json?).map_err(io::Error::other)?;
+            linked.submodules.iter().try_for_each(|tree| checkout.add_submodule(tree))?;
+            checkout.add_lfs_content()?;
+            (linked.warnings, linked.lfs_failure.unwrap_or_else(|| "check it and .gitattributes".to_owned()))
         }
+    };
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
 
-        bytes =
-            bytes.saturating_add(fields.rsplit(' ').next().and_then(|size| size.parse().ok()).unwrap_or(0));
-        if bytes > CHECKOUT_BYTES_MAX || count >= CHECKOUT_ENTRIES_MAX {
-            return Err(Error::Refused(format!(
-                "the commit is too large: the limits are {} GiB and {CHECKOUT_ENTRIES_MAX} files",
-                CHECKOUT_BYTES_MAX >> 30
-            )));
-        }
-    }
-
-    if listing.wait()?.success() {
-        Ok(submodules)
-    } else {
-        Err(Error::Refused(format!("could not read commit {commit}")))
-    }
-}
-
-fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
-    // The node's own umask would make the files unreadable for an image's non-root user.
-    rustix::process::umask(Mode::from_raw_mode(0o022));
-    let root = scratch.join("source");
-    fs::create_dir(&root)?;
-
-    let mut git = Command::new("git");
-    // Set during a shallow push. With a work tree it crashes git, and a checkout needs no history.
-    git.env_remove("GIT_SHALLOW_FILE");
-    git.env("GIT_WORK_TREE", &root).env("GIT_INDEX_FILE", scratch.join("index"));
-    if !git.args(["read-tree", "--reset", "-u", commit]).status()?.success() {
-        return Err(Error::Refused(format!("could not check out commit {commit}")));
-    }
-
-    Ok(root.canonicalize()?)
+    let root = source_directory(&checkout.root, directory)?;
+    warnings
+        .extend(nodectl_project::lfs::warning(&root, &lfs_remedy)?.inspect(|it| eprintln!("warning: {it}")));
+    Ok((root, warnings))
 }
 
 /// Joins a path that the pusher chose. It need not exist.
 ///
 /// The deploy resolves the path again. One that leaves the checkout and returns, as through
 /// /proc/self/cwd, could lead elsewhere then.
-fn confine(root: &Path, relative: &str) -> Result<PathBuf, Error> {
+pub(super) fn confine(root: &Path, relative: &str) -> Result<PathBuf, Error> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     match rustix::fs::openat2(fs::File::open(root)?, relative, flags, Mode::empty(), ResolveFlags::BENEATH) {
         Ok(_) | Err(rustix::io::Errno::NOENT) => Ok(root.join(relative)),
@@ -195,40 +164,6 @@ fn source_directory(checkout: &Path, name: &str) -> Result<PathBuf, Error> {
         return Err(Error::Refused(format!("the commit has no directory {name:?} to deploy")));
     }
     Ok(directory.canonicalize()?)
-}
-
-/// The files below `root` that only point to their content in Git LFS, sorted.
-fn lfs_pointers(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut pointers, mut pending) = (Vec::new(), vec![PathBuf::new()]);
-    while let Some(directory) = pending.pop() {
-        for entry in fs::read_dir(root.join(&directory))? {
-            let entry = entry?;
-            let (path, metadata) = (directory.join(entry.file_name()), entry.metadata()?);
-            if metadata.is_dir() {
-                pending.push(path);
-            } else if metadata.is_file()
-                && metadata.len() < LFS_POINTER_BYTES_MAX
-                && fs::read(entry.path())?.starts_with(LFS_POINTER_START)
-            {
-                pointers.push(path);
-            }
-        }
-    }
-
-    pointers.sort();
-    Ok(pointers)
-}
-
-fn lfs_warning(root: &Path) -> io::Result<Option<String>> {
-    let pointers = lfs_pointers(root)?;
-    Ok(pointers.split_first().map(|(first, others)| {
-        format!(
-            "a push carries no Git LFS content, so the app gets only a pointer in place of {}{}; run `nodectl \
-             deploy` in a full checkout instead",
-            first.display(),
-            and_more(others.len())
-        )
-    }))
 }
 
 /// Concerns only the submodules in the deployed `directory`.

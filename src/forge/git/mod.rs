@@ -6,13 +6,17 @@
 //! ```
 //!
 //! The deploy calls the API through a socket of its own, which has only the pusher's rights.
-//! `fetch.rs` runs the same hook on a commit that the server has fetched from another repository.
+//! `fetch.rs` runs the same hook on a commit that the server has fetched from another repository, and `linked.rs`
+//! adds its submodules and Git LFS files.
 
+mod checkout;
 mod fetch;
 mod gate;
 pub mod hook;
 #[doc(hidden)]
 pub mod keys;
+mod lfs;
+mod linked;
 mod protocol;
 mod receive;
 mod relay;
@@ -20,11 +24,14 @@ mod remote;
 mod source;
 #[doc(hidden)]
 pub mod ssh;
+mod tree;
 
 #[doc(hidden)]
 pub use fetch::{DeployOptions, Fetched};
 #[doc(hidden)]
 pub use gate::{Gate, Push};
+#[doc(hidden)]
+pub use linked::LinkPolicy;
 #[doc(hidden)]
 pub use receive::Mode;
 pub use receive::Receiver;

@@ -23,6 +23,7 @@ const NO_AUTHENTICATION: [u8; 2] = [5, 0];
 const CONNECTED: [u8; 10] = [5, 0, 0, 1, 0, 0, 0, 0, 0, 0];
 
 /// The addresses that a fetch may connect to.
+#[derive(Clone)]
 pub struct Destinations {
     node_addresses: BTreeSet<IpAddr>,
     /// The proxies' listeners at those addresses, behind which a forge may run as an app.

@@ -99,6 +99,48 @@ impl Remote {
         Ok(Some(Self { origin, host, port, url, reference, credentials: None }))
     }
 
+    /// The repository that `url` in this one's `.gitmodules` names. It has this one's credentials only at the same origin.
+    ///
+    /// An SSH URL is written for a developer's key, so it is reached like this repository if it has the same host, and
+    /// otherwise over HTTPS.
+    pub(super) fn submodule(&self, url: &str, commit: &str) -> Result<Self, Error> {
+        let (prefix, own_path) = self.url.split_at(self.origin.len() + 1);
+        let url = if url.starts_with("./") || url.starts_with("../") {
+            format!("{prefix}{}", resolve(own_path, url)?)
+        } else if let Some(ssh) = Self::parse_ssh(url, commit)? {
+            let path = &ssh.url[ssh.origin.len() + 1..];
+            if ssh.host == self.host {
+                format!("{prefix}{path}")
+            } else {
+                format!("{}/{path}", ssh.web_origin())
+            }
+        } else {
+            url.strip_prefix("git://").unwrap_or(url).to_owned()
+        };
+
+        let mut remote = Self::parse_ssh(&url, commit)?.map_or_else(|| Self::parse(&url, commit, ""), Ok)?;
+        if remote.origin == self.origin && self.credentials.is_some() {
+            remote.credentials.clone_from(&self.credentials);
+        }
+        Ok(remote)
+    }
+
+    /// The origin, or for an SSH URL that of HTTPS on its host.
+    pub(super) fn web_origin(&self) -> String {
+        if !self.origin.contains('@') {
+            self.origin.clone()
+        } else if self.host.contains(':') {
+            format!("https://[{}]", self.host)
+        } else {
+            format!("https://{}", self.host)
+        }
+    }
+
+    /// The user and the password.
+    pub(super) fn login(&self) -> Option<(&str, &str)> {
+        self.credentials.as_ref()?.strip_prefix("username=")?.trim_end_matches('\n').split_once("\npassword=")
+    }
+
     /// The part of the URL after the host, without `.git`: `team/shop`.
     pub fn path(&self) -> &str {
         let path = self.url.get(self.origin.len() + 1..).unwrap_or_default().trim_matches('/');
@@ -107,9 +149,7 @@ impl Remote {
 
     /// `USER:TOKEN`, or the token alone if no user was given.
     pub fn token(&self) -> Option<Zeroizing<String>> {
-        let (user, password) =
-            self.credentials.as_ref()?.strip_prefix("username=")?.split_once("\npassword=")?;
-        let password = password.trim_end_matches('\n');
+        let (user, password) = self.login()?;
         Some(Zeroizing::new(if user == TOKEN_USER {
             password.to_owned()
         } else {
@@ -121,6 +161,21 @@ impl Remote {
     pub fn exposes_credentials(&self) -> bool {
         self.credentials.is_some() && self.origin.starts_with("http://")
     }
+}
+
+/// Follows a relative URL from a repository's path, which git treats as a directory.
+fn resolve(path: &str, relative: &str) -> Result<String, Error> {
+    let mut names: Vec<&str> = path.trim_end_matches('/').split('/').collect();
+    for name in relative.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => {
+                _ = names.pop().ok_or_else(|| Error::Refused("its relative URL leaves the server".into()))?
+            }
+            _ => names.push(name),
+        }
+    }
+    Ok(names.join("/"))
 }
 
 fn host_and_port(address: &str, default_port: u16) -> Option<(String, u16)> {
@@ -185,6 +240,31 @@ mod tests {
         for url in ["-v@git.test:shop", "git@-v:shop", "git@git.test:", "ssh://git.test/a b"] {
             assert!(Remote::parse_ssh(url, "").is_err(), "{url}");
         }
+    }
+
+    #[test]
+    fn a_submodule_gets_the_token_only_at_the_same_origin() {
+        let parent = Remote::parse("https://git.test/team/shop.git", "", "t0ken").unwrap();
+        for (url, expected, has_token) in [
+            ("../theme.git", "https://git.test/team/theme.git", true),
+            ("../../other/theme", "https://git.test/other/theme", true),
+            ("git@git.test:team/theme.git", "https://git.test/team/theme.git", true),
+            ("https://ann@Git.test/theme", "https://git.test/theme", true),
+            ("http://git.test/theme", "http://git.test/theme", false),
+            ("https://git.test:8443/theme", "https://git.test:8443/theme", false),
+            ("git@other.test:a/theme", "https://other.test/a/theme", false),
+            ("git://other.test/theme", "https://other.test/theme", false),
+        ] {
+            let remote = parent.submodule(url, "abc").unwrap();
+            assert_eq!(remote.url, expected);
+            assert_eq!(remote.login(), has_token.then_some(("x-token-auth", "t0ken")), "{url}");
+        }
+        for url in ["", "/srv/theme", "file:///srv/theme", "ext::a", "../../../other.test/a"] {
+            assert!(parent.submodule(url, "abc").is_err(), "{url}");
+        }
+
+        let parent = Remote::parse_ssh("git@git.test:team/shop.git", "").unwrap().unwrap();
+        assert_eq!(parent.submodule("../theme", "abc").unwrap().url, "git@git.test:team/theme");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpListener;
@@ -36,9 +37,9 @@ const SSH_OPTIONS: &str = "-F /dev/null -o HostName=127.0.0.1 -o BatchMode=yes -
 /// A repository, and the means to reach it.
 pub struct Source {
     pub remote: Remote,
-    destinations: Destinations,
-    certificates: Option<MemoryFile>,
-    ssh: Option<Ssh>,
+    pub(super) destinations: Destinations,
+    certificates: Option<Arc<MemoryFile>>,
+    ssh: Option<Arc<Ssh>>,
 }
 
 struct Ssh {
@@ -53,7 +54,7 @@ impl Source {
 
     /// Trusts these CAs instead of the system's, unless there are none.
     pub fn trusting(self, ca_pem: &str) -> io::Result<Self> {
-        let certificates = (!ca_pem.is_empty()).then(|| MemoryFile::new(ca_pem)).transpose()?;
+        let certificates = (!ca_pem.is_empty()).then(|| MemoryFile::new(ca_pem)).transpose()?.map(Arc::new);
         Ok(Self { certificates, ..self })
     }
 
@@ -61,7 +62,24 @@ impl Source {
     pub fn with_deploy_key(self, private_key: &str, host_key: &str) -> io::Result<Self> {
         let line = if host_key.is_empty() { String::new() } else { format!("{HOST_ALIAS} {host_key}\n") };
         let ssh = Ssh { key: MemoryFile::new(private_key)?, known_hosts: MemoryFile::new(&line)? };
-        Ok(Self { ssh: Some(ssh), ..self })
+        Ok(Self { ssh: Some(Arc::new(ssh)), ..self })
+    }
+
+    /// The source of a submodule. Only one on the same server gets the credentials and the CAs.
+    pub(super) fn submodule(&self, url: &str, commit: &str) -> Result<Self, Error> {
+        let remote = self.remote.submodule(url, commit)?;
+        let is_same_server = remote.origin == self.remote.origin;
+        Ok(Self {
+            remote,
+            destinations: self.destinations.clone(),
+            certificates: self.certificates.clone().filter(|_| is_same_server),
+            ssh: self.ssh.clone().filter(|_| is_same_server),
+        })
+    }
+
+    /// Empty for the system's CAs.
+    pub(super) fn ca_pem(&self) -> io::Result<String> {
+        self.certificates.as_ref().map_or(Ok(String::new()), |file| std::fs::read_to_string(&file.path))
     }
 
     /// The SSH server's public key as `TYPE BASE64`, once it is known.
@@ -91,6 +109,21 @@ impl Source {
         let (url, reference) = (self.remote.url.as_str(), self.remote.reference.as_str());
         let arguments =
             ["fetch", "--quiet", "--depth=1", "--no-tags", "--no-recurse-submodules", "--", url, reference];
+        self.run(git_dir, &arguments, FETCH_TIMEOUT).await.map(drop)
+    }
+
+    /// Fetches all branches and tags.
+    pub(super) async fn fetch_history_into(&self, git_dir: &Path) -> Result<(), Error> {
+        let url = self.remote.url.as_str();
+        let arguments = [
+            "fetch",
+            "--quiet",
+            "--tags",
+            "--no-recurse-submodules",
+            "--",
+            url,
+            "refs/heads/*:refs/remotes/origin/*",
+        ];
         self.run(git_dir, &arguments, FETCH_TIMEOUT).await.map(drop)
     }
 

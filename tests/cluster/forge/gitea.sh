@@ -21,6 +21,7 @@ START_SSH_SERVER = true
 BUILTIN_SSH_SERVER_USER = git
 SSH_LISTEN_HOST = $address
 SSH_PORT = 2222
+LFS_START_SERVER = true
 OFFLINE_MODE = true
 [database]
 DB_TYPE = sqlite3

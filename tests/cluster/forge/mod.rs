@@ -1,5 +1,7 @@
 //! Deploys and previews from a real Gitea, whose webhooks arrive at the dashboard's host.
 
+mod linked;
+
 use crate::harness::{BINARY, get_at, text, wait_for};
 use crate::image;
 use crate::stage::{SOON, Stage, with_nodes};

@@ -33,6 +33,7 @@ impl GitDeploys for PushGate {
         let (Some(call), Some(receiver)) = (auth::current(), self.api.host.git()) else {
             return Err(Status::failed_precondition("this server cannot fetch repositories"));
         };
+        let policy = git::LinkPolicy::of_app(&self.api.store.view().state, &app);
         let push = self.push_for(auth::Call::clone(&call), app);
         let repository = receiver.open(&push.app, &push.directory).await.map_err(status_of)?;
 
@@ -41,7 +42,7 @@ impl GitDeploys for PushGate {
         let (report, outcome) = oneshot::channel();
         let stopping = self.api.stopping.clone();
         background::spawn(async move {
-            let work = Box::pin(repository.fetch_and_deploy(push, source, options, output.clone()));
+            let work = Box::pin(repository.fetch_and_deploy(push, source, policy, options, output.clone()));
             tokio::select! {
                 result = work => drop(report.send(result)),
                 () = output.closed() => {}

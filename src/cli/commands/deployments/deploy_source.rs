@@ -34,6 +34,7 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
         *file = nodectl_project::source::confine(&checkout.root, &file)?;
     }
 
+    args.fetched.source_warning.extend(checkout.as_ref().and_then(|it| it.warning.clone()));
     args.build.repo = None;
     Ok(checkout)
 }

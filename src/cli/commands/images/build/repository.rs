@@ -11,6 +11,8 @@ use std::process::Command;
 /// A temporary clone, deleted on drop.
 pub struct Checkout {
     pub root: PathBuf,
+    /// Names the files that lack their content from Git LFS.
+    pub warning: Option<String>,
     _parent: tempfile::TempDir,
 }
 
@@ -54,9 +56,12 @@ impl Checkout {
         if inside.join(MANIFEST).exists() {
             confine(&root, inside.join(MANIFEST))?;
         }
+        let remedy = "install git-lfs, and check that `git lfs pull` works in a clone";
+        let warning = if inside.is_dir() { nodectl_project::lfs::warning(&inside, remedy)? } else { None };
+        crate::confirm::warn(warning.as_slice());
         *directory = Some(inside);
 
-        Ok(Some(Self { root, _parent: parent }))
+        Ok(Some(Self { root, warning, _parent: parent }))
     }
 }
 
@@ -78,6 +83,16 @@ fn clone_git(root: &Path, url: &str, reference: Option<&str>) -> anyhow::Result<
 
     git(&["checkout", "--quiet", commit, "--"])?;
     git(&["submodule", "update", "--init", "--recursive"])?;
+    if !nodectl_project::lfs::pointer_files(root)?.is_empty() {
+        // git-lfs may be there without being set up. The caller names the pointers that remain.
+        let _ = git(&["lfs", "install", "--local", "--skip-repo"]).and_then(|_| git(&["lfs", "pull"]));
+        let _ = git(&[
+            "submodule",
+            "foreach",
+            "--recursive",
+            "git lfs install --local --skip-repo && git lfs pull",
+        ]);
+    }
     git(&["rev-parse", "HEAD"])
 }
 
