@@ -17,12 +17,15 @@ pub mod node_version;
 pub mod package;
 pub mod php;
 pub mod pipeline;
+mod platforms;
 pub mod procfile;
 pub mod python;
 mod servers;
 pub mod source;
 pub mod staticfile;
 pub mod unmarked;
+#[doc(hidden)]
+pub mod unused;
 
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]

@@ -4,6 +4,7 @@ mod frameworks;
 mod pins;
 mod sites;
 mod stacks;
+mod unused;
 
 use crate::harness::*;
 use crate::image;

@@ -25,7 +25,7 @@ mod secrets;
 mod service;
 mod source;
 mod storage;
-mod syntax;
+pub(crate) mod syntax;
 pub mod template;
 #[cfg(test)]
 mod tests;
@@ -34,6 +34,7 @@ mod volumes;
 
 pub use app::{App, Data, Secret};
 pub use names::{is_secret_of, label as app_label, secret as secret_name};
+pub(crate) use source::DEFAULT_FILES;
 pub use source::{Options, Source, is_compose_file};
 
 use serde::Serialize;

@@ -3,11 +3,22 @@
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
+use super::unused::Report;
 use crate::commands::images::build::Project;
 use crate::commands::projects::ComposeOptions;
 use crate::failure::Failure;
 use crate::output::Out;
 use nodectl_project::build_plan::Summary;
+use nodectl_project::unused::Unused;
+use serde::Serialize;
+
+/// The `-o json` output.
+#[derive(Serialize)]
+struct View {
+    #[serde(flatten)]
+    summary: Summary,
+    unused: Vec<Unused>,
+}
 
 pub(super) async fn show(
     out: &Out,
@@ -22,14 +33,16 @@ pub(super) async fn show(
     }
 
     let mut notes = Vec::new();
-    let source = find(&args, &mut notes)?;
+    let source = find(&args, &mut notes).inspect_err(|_| Report::of_refused(&args).show(out))?;
     let (source, _) = select_environment(source, args.environment.as_deref(), &mut notes)?;
     if let Source::Manifest { file_name, text, dir } = &source {
         // No server will report its errors.
         Project::new(dir).with_manifest(file_name, text)?;
     }
 
-    let method = deploy_method::choose(&args, &source, None, &mut notes).await?;
+    let method = deploy_method::choose(&args, &source, None, &mut notes).await;
+    let method = method.inspect_err(|_| Report::of_refused(&args).show(out))?;
+    let unused = Report::of(&args, &source, &method, None).await?;
     let summary = match method {
         Method::Image => Summary { method: "image", from: args.image, ..Summary::default() },
         Method::Site { dir, .. } => {
@@ -38,14 +51,16 @@ pub(super) async fn show(
         Method::Build { project, is_site, .. } => {
             args.build.is_site = is_site;
             args.build.env = crate::commands::apps::exec::environment(&args.env)?;
-            project.plan(&args.build)?
+            project.plan(&args.build).inspect_err(|_| unused.show(out))?
         }
     };
     if out.is_json() {
-        return out.json(&summary);
+        return out.json(&View { summary, unused: unused.files });
     }
 
     notes.iter().chain(&summary.notes).for_each(|note| out.note(note));
     summary.warnings.iter().for_each(|warning| out.note(format!("warning: {warning}")));
-    summary.lines().into_iter().try_for_each(|line| out.line(line))
+    summary.lines().into_iter().try_for_each(|line| out.line(line))?;
+    unused.show(out);
+    Ok(())
 }

@@ -2,8 +2,9 @@
 //! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
 
 use super::deploy_plan;
-use super::deploy_request::request_of;
+use super::deploy_request::request_with_report;
 use super::deploy_watch::{self, Rollout};
+use super::unused::Report;
 use crate::client::{Client, request, request_within};
 use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
@@ -149,8 +150,27 @@ pub async fn run(
         return Box::pin(projects::deploy::run(source, selected.request.take(), args, client)).await;
     }
 
+    let mut unused = Report::default();
+    let result = Box::pin(deploy_app(&args, client, &out, leaves_on_interrupt, &mut unused)).await;
+    // A connected repository keeps only the last lines of a failure, which must have its cause.
+    if result.is_err() && args.what.fetched.source_url.is_some() {
+        unused.show_names(&out);
+    } else {
+        unused.show(&out);
+    }
+    result
+}
+
+async fn deploy_app(
+    args: &DeployArguments,
+    client: Client,
+    out: &Out,
+    leaves_on_interrupt: bool,
+    unused: &mut Report,
+) -> anyhow::Result<ExitCode> {
     let mut notes = Vec::new();
-    let message = request_of(&args.what, &client, &out, &mut notes).await?;
+    let message = request_with_report(&args.what, &client, out, &mut notes, unused).await?;
+    notes.extend(unused.notes());
     let message = DeployRequest { force: args.force, ..message };
 
     // Planning rejects an invalid request before anything changes.
@@ -163,9 +183,9 @@ pub async fn run(
     }
 
     notes.extend(plan.notes.iter().cloned());
-    deploy_plan::show(&out, &plan, &notes)?;
+    deploy_plan::show(out, &plan, &notes)?;
     if !args.yes {
-        deploy_plan::confirm(&out, &plan)?;
+        deploy_plan::confirm(out, &plan)?;
     }
 
     let reply = client
@@ -184,16 +204,15 @@ pub async fn run(
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     let sites = reply.urls.iter().filter_map(|url| Site::of_url(url)).collect();
     let code = if args.wait_for_watch {
-        show_started(&out, &reply, &new_notes, "deploying")?;
-        Box::pin(deploy_watch::follow_through_watch(&out, &client, &rollout_of(reply))).await?
+        show_started(out, &reply, &new_notes, "deploying")?;
+        Box::pin(deploy_watch::follow_through_watch(out, &client, &rollout_of(reply))).await?
     } else {
-        follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt)
-            .await?
+        follow_started(out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await?
     };
 
     // A server that deploys a push would see no firewall, and must not connect to hosts that a tenant chose.
     if plan.compared_with.is_none() && code == ExitCode::SUCCESS && !args.detach && client.is_far()? {
-        reachability::check(&out, sites).await;
+        reachability::check(out, sites).await;
     }
     Ok(code)
 }

@@ -4,6 +4,7 @@ use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
 use super::site::{Choice, Folder};
+use super::unused::Report;
 use crate::client::Client;
 use crate::client::upload::{TransferBar, spawn_upload};
 use crate::commands::images::build;
@@ -11,6 +12,7 @@ use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
+use nodectl_project::label::some_of;
 use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
@@ -22,10 +24,24 @@ pub(crate) async fn request_of(
     out: &Out,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
+    let mut unused = Report::default();
+    let message = Box::pin(request_with_report(args, client, out, notes, &mut unused)).await?;
+    notes.extend(unused.notes());
+    Ok(message)
+}
+
+/// As [`request_of`]. `unused` is also set after a failure, which it often explains.
+pub(super) async fn request_with_report(
+    args: &SourceArguments,
+    client: &Client,
+    out: &Out,
+    notes: &mut Vec<String>,
+    unused: &mut Report,
+) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
     let _checkout = check_out(args)?;
 
-    let mut source = find(args, notes)?;
+    let mut source = find(args, notes).inspect_err(|_| *unused = Report::of_refused(args))?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
         return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
     }
@@ -34,7 +50,12 @@ pub(crate) async fn request_of(
     }
 
     let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;
-    let mut message = prepare(args, source, client, out, notes).await?;
+    let method = Box::pin(deploy_method::choose(args, &source, Some(client), notes)).await;
+    let method = method.inspect_err(|_| *unused = Report::of_refused(args))?;
+    *unused = Box::pin(Report::of(args, &source, &method, Some(client))).await?;
+
+    let mut message = prepare(args, source, method, client, out, notes).await?;
+    message.checkout.get_or_insert_default().warnings.extend(unused.warnings());
     if !args.skips_pull {
         notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
     }
@@ -58,7 +79,8 @@ pub(crate) async fn request_of_manifest(
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
     let source = Source::Manifest { file_name: manifest.file_name, text: manifest.text, dir };
-    let message = Box::pin(prepare(args, source, client, out, notes)).await?;
+    let method = Box::pin(deploy_method::choose(args, &source, Some(client), notes)).await?;
+    let message = Box::pin(prepare(args, source, method, client, out, notes)).await?;
     notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
     Ok(message)
 }
@@ -67,6 +89,7 @@ pub(crate) async fn request_of_manifest(
 async fn prepare(
     args: &SourceArguments,
     source: Source,
+    method: Method,
     client: &Client,
     out: &Out,
     notes: &mut Vec<String>,
@@ -92,7 +115,6 @@ async fn prepare(
         message.stored_files = Box::pin(super::files::upload(text, sources, client, out, notes)).await?;
     }
 
-    let method = Box::pin(deploy_method::choose(args, &source, Some(client), notes)).await?;
     let (app, built) = match method {
         Method::Image => (args.name.clone().unwrap_or_default(), None),
         Method::Site { app, dir } => {
@@ -181,14 +203,4 @@ pub async fn build_site(
         Some(image) => Ok(image.digest),
         None => Err(Failure::new("the node did not build an image from the directory").into()),
     }
-}
-
-/// Formats the first few names and the number of remaining ones.
-fn some_of(names: &[String]) -> String {
-    const SHOWN: usize = 5;
-    let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-    if names.len() > SHOWN {
-        text.push_str(&format!(" and {} more", names.len() - SHOWN));
-    }
-    text
 }

@@ -2,8 +2,9 @@
 
 use super::deploy::SourceArguments;
 use super::deploy_plan::{headline, show_differences};
-use super::deploy_request::request_of;
+use super::deploy_request::request_with_report;
 use super::releases::parse_release;
+use super::unused::Report;
 use crate::client::{Client, request};
 use crate::commands::projects::{self, ComposeOptions};
 use crate::failure::{Failure, from_status};
@@ -83,12 +84,16 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     }
 
     let mut notes = Vec::new();
-    let message = request_of(&args.what, &client, &out, &mut notes).await?;
-    let message = DeployRequest { values: args.values, ..message };
+    let mut unused = Report::default();
+    let message = request_with_report(&args.what, &client, &out, &mut notes, &mut unused).await;
+    unused.show(&out);
+    let message = DeployRequest { values: args.values, ..message? };
     let reply = client.apps().await?.plan(request(message)).await.map_err(from_status)?.into_inner();
     notes.extend(reply.notes.iter().cloned());
     if out.is_json() {
-        return out.json(&views::Plan::new(&reply));
+        let mut plan = views::Plan::new(&reply);
+        plan.notes.extend(unused.notes());
+        return out.json(&plan);
     }
 
     notes.iter().for_each(|note| out.note(note));

@@ -211,6 +211,7 @@ pub fn build_table(manifest: &Manifest) -> String {
         table.put_some(key, value.as_deref());
     }
     table.put_some("buildpack", build.buildpacks.as_ref().map(Value::texts));
+    table.put_some("unused", Some(&build.unused).filter(|paths| !paths.is_empty()).map(Value::texts));
     for (key, entries) in [("args", &build.args), ("secrets", &build.secrets)] {
         table.put_filled(key, entries.iter().map(|(name, value)| (name, value.as_str())).collect::<Table>());
     }

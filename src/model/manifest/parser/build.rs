@@ -17,6 +17,7 @@ const BUILD_KEYS: Keys = Keys {
         "run_image",
         "context",
         "workspace",
+        "unused",
         "args",
         "secrets",
         "cpu",
@@ -41,6 +42,9 @@ pub struct SourceBuild {
     pub builder: Option<String>,
     pub stack: Option<String>,
     pub run_image: Option<String>,
+    /// Paths in the context that a deploy does not report as unused.
+    #[doc(hidden)]
+    pub unused: Vec<String>,
     pub args: BTreeMap<String, String>,
     /// Names of cluster secrets by id.
     pub secrets: BTreeMap<String, String>,
@@ -85,6 +89,10 @@ fn read_source(section: &Section<'_>) -> SourceBuild {
         builder: text("builder", "an image", "\"heroku/builder:24\""),
         stack: text("stack", "an image", "\"heroku/heroku:24-build\""),
         run_image: text("run_image", "an image", "\"heroku/heroku:24\""),
+        unused: section
+            .get("unused")
+            .and_then(|field| field.strings("a list of paths", "[\"fly.toml\"]"))
+            .unwrap_or_default(),
         args: string_table(section, "args", "args = { VERSION = \"1.4\" }"),
         secrets: string_table(section, "secrets", "secrets = { npmrc = \"npm-login\" }"),
         cpu: limit(section, "cpu", "\"2\"", parse_cpu_milli),

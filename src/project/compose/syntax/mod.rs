@@ -1,8 +1,8 @@
 //! The syntax of Compose files: YAML, variables and the merging of files.
 
-pub(super) mod canonical;
+pub(crate) mod canonical;
 pub(super) mod env_file;
 pub(super) mod indentation;
-pub(super) mod interpolate;
+pub(crate) mod interpolate;
 pub(super) mod merge;
-pub(super) mod yaml;
+pub(crate) mod yaml;

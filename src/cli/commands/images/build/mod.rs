@@ -215,8 +215,8 @@ async fn submit(
 ) -> anyhow::Result<v1::Task> {
     crate::commands::mcp::check_may_build()?;
     let (spec, context) = project.request(options, tags)?;
-    for warning in context.warning.iter().cloned().chain(project.procfile_warning(&spec)) {
-        say(Tone::Warn, &warning);
+    if let Some(warning) = &context.warning {
+        say(Tone::Warn, warning);
     }
 
     // Before the upload, whose thread inherits the signal mask.

@@ -10,7 +10,9 @@ use nodectl_project::listing::Listing;
 use nodectl_project::package::Package;
 use nodectl_project::source::{self, Context};
 use nodectl_project::unmarked;
+use nodectl_project::unused::{self, Dockerfile};
 use nodectl_proto::v1::{self, build_spec::Method};
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -69,23 +71,53 @@ impl Project {
     }
 
     /// Whether the directory of `[build] static` has yet to be written by the build script.
-    fn builds_site(&self) -> bool {
+    pub(crate) fn builds_site(&self) -> bool {
         let site = self.manifest.as_ref().and_then(|(manifest, _)| manifest.build.as_ref());
         site.is_some_and(|site| !self.directory.join(&site.folder).join("index.html").is_file())
             && Package::read(&self.directory).has_build()
     }
 
-    /// A warning if the source has a Procfile that the build does not read.
-    pub(super) fn procfile_warning(&self, spec: &v1::BuildSpec) -> Option<String> {
-        let Some(Method::Dockerfile(build)) = &spec.method else { return None };
-        let context = self.directory.join(self.settings.context.as_deref().unwrap_or("."));
-        context.join("Procfile").is_file().then(|| {
-            format!(
-                "warning: the Procfile is ignored, because {} is built; declare its processes in nodectl.toml \
-                 with [process.NAME] and release_command, or set buildpack = [] in [build]",
-                build.file_name
-            )
-        })
+    /// The build's context directory, and the parts of the deploy that the manifest and the build's flags decide.
+    pub(crate) fn outline(&self, options: &BuildOptions) -> anyhow::Result<(PathBuf, unused::Deploy)> {
+        let root = self.context_directory()?;
+        let method = match self.dockerfile(&root, options) {
+            Ok(None) => unused::Method::Buildpacks,
+            // Only the build may read a pipe.
+            Ok(Some(file)) if !file.is_file() => unused::Method::Dockerfile(Dockerfile::parse("stdin", "")),
+            Ok(Some(file)) => {
+                let absolute = file.canonicalize()?;
+                let path = absolute.strip_prefix(root.canonicalize()?).unwrap_or(&file);
+                unused::Method::Dockerfile(Dockerfile::parse(
+                    &path.to_string_lossy(),
+                    &source::read_text(&file)?,
+                ))
+            }
+            // The build reports the error.
+            Err(_) => unused::Method::NoBuild,
+        };
+
+        let mut build = SourceBuild { args: self.arguments(options), ..self.settings.clone() };
+        if !options.buildpack.is_empty() {
+            build.buildpacks = Some(options.buildpack.clone());
+        }
+        let mut deploy = unused::Deploy { method, build, ..unused::Deploy::default() };
+        if let Some((manifest, _)) = &self.manifest {
+            deploy.has_manifest = true;
+            deploy.add_spec(manifest.spec.clone());
+        }
+        Ok((root, deploy))
+    }
+
+    fn context_directory(&self) -> std::io::Result<PathBuf> {
+        source::confine(&self.directory, self.settings.context.as_deref().unwrap_or("."))
+    }
+
+    fn arguments(&self, options: &BuildOptions) -> BTreeMap<String, String> {
+        let given = options.build_arg.iter().filter_map(|text| match text.split_once('=') {
+            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+            None => Some((text.clone(), std::env::var(text).ok()?)),
+        });
+        self.settings.args.clone().into_iter().chain(given).collect()
     }
 
     pub(super) fn limits(&self, flags: LimitArguments) -> LimitArguments {
@@ -103,7 +135,7 @@ impl Project {
         options: &BuildOptions,
         tags: &[String],
     ) -> anyhow::Result<(v1::BuildSpec, Context)> {
-        let root = source::confine(&self.directory, self.settings.context.as_deref().unwrap_or("."))?;
+        let root = self.context_directory()?;
         let (method, context) = match self.dockerfile(&root, options)? {
             Some(file) => (self.dockerfile_method(&file, options)?, Context::for_dockerfile(&root, &file)?),
             None => {
@@ -111,16 +143,12 @@ impl Project {
             }
         };
 
-        let given = options.build_arg.iter().filter_map(|text| match text.split_once('=') {
-            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
-            None => Some((text.clone(), std::env::var(text).ok()?)),
-        });
         let secrets = options.secret_values.clone().into_iter().map(Ok);
         let secrets = secrets.chain(options.secret.iter().map(|text| read_secret(text)));
         let spec = v1::BuildSpec {
             tags: tags.to_vec(),
             method: Some(method),
-            args: self.settings.args.clone().into_iter().chain(given).collect(),
+            args: self.arguments(options),
             secrets: secrets.collect::<Result<_, _>>()?,
             stored_secrets: self.settings.secrets.clone(),
             no_cache: options.no_cache,
@@ -139,14 +167,12 @@ impl Project {
     /// The plan of the app's first build on an amd64 server.
     pub(crate) fn plan(&self, options: &BuildOptions) -> anyhow::Result<Summary> {
         let (spec, context) = self.request(options, &[])?;
-        let notes = self.procfile_warning(&spec).into_iter().collect();
         let build = match spec.method {
             Some(Method::Buildpack(build)) => build,
             Some(Method::Dockerfile(build)) => {
                 return Ok(Summary {
                     method: "dockerfile",
                     from: Some(build.file_name),
-                    notes,
                     ..Summary::default()
                 });
             }
