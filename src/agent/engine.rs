@@ -27,6 +27,7 @@ use std::time::Duration;
 /// An action for the event loop. Effects are started immediately and in order; their results reach the engine
 /// later as events.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "the variants are released, so `Probe` cannot be boxed")]
 pub enum Effect {
     /// Fetch, unpack, create and start. Results in `Started` or `StartFailed`.
     Start {

@@ -16,12 +16,14 @@ use std::time::Duration;
 
 /// The old release is asked this long before the deadline, which leaves time for two requests and the rollout.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(30);
+/// A long `health.grace`, such as that of a Compose service, is for a slow start and not for errors.
+const ERRORS_MAX: Duration = Duration::from_secs(30);
 
 /// An instance that is about to fail its deployment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stalled {
     pub instance: InstanceId,
-    /// It has answered with errors for its whole grace period. Otherwise the deadline is near.
+    /// It has answered with errors for too long. Otherwise the deadline is near.
     has_failed: bool,
 }
 
@@ -50,7 +52,8 @@ impl Waits {
                     let since = earlier.get(&key).copied().unwrap_or(now);
                     self.0.insert(key, since);
                     let process = release.spec.processes.get(&instance.process);
-                    has_failed = process.is_some_and(|process| now.since(since) >= process.health.grace);
+                    has_failed = process
+                        .is_some_and(|process| now.since(since) >= process.health.grace.min(ERRORS_MAX));
                 }
                 if has_failed || is_late {
                     stalled.push((deployment.clone(), Stalled { instance: instance.id, has_failed }));
@@ -80,10 +83,17 @@ pub(super) fn decide(
     let previous = deployment.previous?;
     let app = deployment.app.clone();
 
+    let release = state.release(&app, deployment.release)?;
+    let may_migrate = release.spec.processes.get(process)?.has_volumes()
+        && release.image != state.release(&app, previous)?.image;
     let other_cause = match old {
         Some(outcome) if outcome.serves() => None,
-        Some(outcome) => Some(format!("v{previous} now fails too ({outcome})")),
-        None => failed_dependency(state, deployment).map(|key| format!("{key} is down")),
+        // Silence may only be load, and so does not explain errors.
+        Some(outcome) if outcome.is_error() || !stalled.has_failed => {
+            Some(format!("v{previous} now fails too ({outcome})"))
+        }
+        None if !stalled.has_failed && may_migrate => Some("it may be migrating its volume".to_owned()),
+        _ => failed_dependency(state, deployment).map(|key| format!("{key} is down")),
     };
     if let Some(cause) = other_cause {
         let warning = format!("{process} does not serve GET /, but was deployed because {cause}");
@@ -95,8 +105,7 @@ pub(super) fn decide(
         });
     }
 
-    let reverts = deployment.stage != Stage::Rollout
-        || state.release(&app, deployment.release)?.spec.deploy.auto_revert;
+    let reverts = deployment.stage != Stage::Rollout || release.spec.deploy.auto_revert;
     let status = if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed };
     let message = format!(
         "{}: {}, but v{previous} served that page; {}{}",

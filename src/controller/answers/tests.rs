@@ -60,6 +60,7 @@ fn errors_fail_a_rollout_unless_the_old_release_fails_too() {
     for (rest, message, seconds, old, expected) in [
         ("", FAILS, 29, Some(200), (Running, true)),
         ("", FAILS, 30, Some(200), (Reverted, true)),
+        ("health = { grace = '30m' }", FAILS, 30, Some(200), (Reverted, true)),
         ("", FAILS, 30, None, (Reverted, true)),
         ("", FAILS, 30, Some(500), (Running, false)),
         ("[deploy]\nauto_revert = false", FAILS, 30, Some(404), (Failed, true)),
@@ -138,6 +139,7 @@ fn loading_instance_gets_requests_only_if_no_other_can_take_them() {
         table.services[&new.process_key()].backends.iter().map(|backend| backend.release.0).collect()
     };
 
+    world.report(ids[0], |seen| seen.address = "10.209.0.8:80".parse().ok());
     world.report(ids[1], |seen| {
         seen.phase = Phase::Starting;
         seen.address = "10.209.0.9:80".parse().ok();
@@ -148,4 +150,48 @@ fn loading_instance_gets_requests_only_if_no_other_can_take_them() {
     assert_eq!(routed(&world), [2]);
     world.report(ids[1], |seen| seen.message = "still starting: GET / answered 503".into());
     assert!(routed(&world).is_empty());
+}
+
+/// Reports `message` for the new instance, and returns that instance once the deadline is near.
+fn stall(world: &mut World, message: &str) -> rollout::Stalled {
+    for _ in 0..3 {
+        world.all_gone();
+        world.apply(&world.plan());
+    }
+    let id = world.state.instances().find(|it| it.awaited_page.is_some()).unwrap().id;
+    world.report(id, |seen| seen.message = message.into());
+
+    let mut waits = rollout::Waits::default();
+    waits.find_stalled(&world.state, world.now);
+    world.advance(Duration::from_secs(280));
+    waits.find_stalled(&world.state, world.now)[0].1
+}
+
+#[test]
+fn slow_old_release_does_not_excuse_errors() {
+    let mut world = deploying("");
+    let stalled = stall(&mut world, "its front page fails: GET / answered 500");
+    let change = rollout::decide(&world.state, &deployment(&world), stalled, Some(PageOutcome::Silent));
+    assert!(matches!(change, Some(ChangeKind::EndDeployment { .. })), "{change:?}");
+}
+
+#[test]
+fn each_warm_up_gets_the_whole_deadline() {
+    let mut world = deploying("count = 4");
+    let stalled = stall(&mut world, "still starting: GET / answered 503");
+    world.make_ready(stalled.instance);
+    assert_eq!(deployment(&world).deadline_at.since(world.now), Duration::from_secs(300));
+}
+
+#[test]
+fn new_image_that_still_starts_on_a_volume_is_not_reverted() {
+    let mut world = deploying("volumes = ['data:/data']");
+    let stalled = stall(&mut world, "still starting: GET / answered 503");
+    assert!(rollout::decide(&world.state, &deployment(&world), stalled, None).is_none());
+
+    let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(2))).unwrap();
+    Arc::make_mut(release).image =
+        nodectl_model::ids::Digest::new(&format!("sha256:{}", "b".repeat(64))).unwrap();
+    let change = rollout::decide(&world.state, &deployment(&world), stalled, None);
+    assert!(matches!(change, Some(ChangeKind::Warn { waived: Some(_), .. })), "{change:?}");
 }

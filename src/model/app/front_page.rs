@@ -159,7 +159,7 @@ mod tests {
             (80, "[[route]]\nhost = 'a.test'\npath = '/api'", local),
             (80, "[[route]]\nhost = 'a.test'\nredirect = 'https://b.test/'", local),
             (80, "[[route]]\nhost = 'a.test'\nallow = ['10.0.0.0/8']", None),
-            (80, "[[route]]\nallow = ['10.0.0.0/8']", None),
+            (80, "[[route]]\npath = '/'\nallow = ['10.0.0.0/8']", None),
             (80, "[[route]]\nhost = 'a.test'\nprotocol = 'h2c'", None),
         ] {
             let text = format!("app = 'shop'\n[process.web]\nport = {port}\n{rest}");

@@ -8,6 +8,7 @@ use crate::app::front_page::FrontPage;
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ProcessName, ReleaseNumber};
 use crate::instance::Instance;
+use crate::reason::awaits_page;
 use crate::state::ClusterState;
 use std::sync::Arc;
 
@@ -39,6 +40,24 @@ impl ClusterState {
                 ..Instance::clone(&instance)
             });
         }
+    }
+
+    /// Restarts the deadline when an instance that had to warm up becomes ready. Otherwise the warm-ups of all waves
+    /// would add up, and fail a good release. `instance` still has its previous report.
+    pub(super) fn renew_deadline(&mut self, fx: &Effects<'_>, instance: &Instance) {
+        if instance.awaited_page.is_none() || !awaits_page(&instance.observed.message) {
+            return;
+        }
+        let Some(id) = self.app(&instance.app).and_then(|app| app.deployment) else { return };
+        let Some(release) = self.release(&instance.app, instance.release) else { return };
+        let deadline_at = fx.command.at.saturating_add(release.spec.deploy.deadline);
+
+        let key = (instance.app.clone(), id);
+        let Some(old) = self.deployments.get(&key).filter(|it| it.release == instance.release) else {
+            return;
+        };
+        let deployment = Deployment { deadline_at, modified: fx.index, ..Deployment::clone(old) };
+        self.deployments.insert(key, Arc::new(deployment));
     }
 
     pub(super) fn record_warning(

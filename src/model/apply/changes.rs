@@ -268,6 +268,7 @@ impl ClusterState {
         instance.observed = seen.clone();
         if seen.ready {
             instance.awaited_page = None;
+            self.renew_deadline(fx, &old);
         }
         if seen.phase == Phase::Backoff && old.observed.phase != Phase::Backoff {
             self.extend_watch(fx, &instance);

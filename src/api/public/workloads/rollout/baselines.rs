@@ -14,8 +14,6 @@ use nodectl_model::project::main_process;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The user waits for this request, and a slow page is no fault.
-const FIRST_PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client that asks about a first deploy later than this causes no request.
 const JUST_FINISHED: Duration = Duration::from_secs(10);
 
@@ -83,8 +81,7 @@ impl Api {
 
         let process = main_process(&state.release(&deployment.app, deployment.release)?.spec)?;
         let target = Target { state, app: &deployment.app, release: deployment.release, process };
-        let PageReply { outcome, log_tail } =
-            tokio::time::timeout(FIRST_PAGE_TIMEOUT, target.request(self, 0)).await.ok()??;
+        let PageReply { outcome, log_tail } = target.request(self, 0).await?;
         outcome
             .is_error()
             .then(|| format!("{process} listens, but {outcome}{}", nodectl_scheduler::quote_log(&log_tail)))
