@@ -63,6 +63,7 @@ impl Story {
             cause: Cause { index: 1, reason: "test".into() },
             superseded: false,
             awaited_page: None,
+            checks_hangs: true,
             observed: Observed::default(),
             modified: 1,
         };

@@ -26,6 +26,9 @@ pub struct Instance {
     /// The page that it must serve before it first becomes ready.
     #[doc(hidden)]
     pub awaited_page: Option<crate::app::front_page::FrontPage>,
+    /// The default check may restart it if it hangs. False if it was placed before that could be turned off.
+    #[doc(hidden)]
+    pub checks_hangs: bool,
     pub observed: Observed,
     /// Log index of the last change of the desired part.
     pub modified: u64,

@@ -79,7 +79,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
             instance: instance.id,
             attempt: probe.attempt,
             address: probe.address?,
-            page: page.filter(|_| probe.liveness.is_none())?,
+            page: page.filter(|_| instance.checks_hangs && probe.liveness.is_none())?,
             timing: Timing {
                 poll_interval: POLL_INTERVAL,
                 request_timeout,

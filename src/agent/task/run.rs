@@ -176,6 +176,7 @@ impl Run {
             cause: Cause { index: 0, reason: String::new() },
             superseded: false,
             awaited_page: None,
+            checks_hangs: false,
             observed: Observed::default(),
             modified: 0,
         };

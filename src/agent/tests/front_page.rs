@@ -155,3 +155,11 @@ async fn instances_that_hang_together_restart_in_turn() {
     assert!(timeout(MANY_PERIODS, until_hung(&server, &turns, gap)).await.is_err());
     assert_eq!([1, 2, 3].map(|slot| hang_check(&server, slot).timing.long_check.as_secs()), [60, 75, 90]);
 }
+
+#[test]
+fn instance_from_before_the_upgrade_has_no_hang_check() {
+    let server = Arc::new(Server::default());
+    let mut story = Story::serving();
+    story.change(|instance| instance.checks_hangs = false);
+    assert!(HangCheck::of(&story.assigned.instances[0], &probe(), server.clone(), server).is_none());
+}

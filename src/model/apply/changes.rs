@@ -4,7 +4,7 @@
 use super::Effects;
 use crate::app::DeploymentStatus;
 use crate::app::config::ConfigKey;
-use crate::cluster::features::LEVEL_5;
+use crate::cluster::features::{LEVEL_5, LEVEL_7};
 use crate::cluster::node::NodeStatus;
 use crate::command::{Change, ChangeKind, Expect};
 use crate::event::EventKind;
@@ -63,6 +63,7 @@ impl ClusterState {
                     cause: Cause { index: fx.index, reason: reason.clone() },
                     superseded: false,
                     awaited_page: self.page_to_await(app, process, *release),
+                    checks_hangs: self.feature_level >= LEVEL_7,
                     observed: Observed::default(),
                     modified: fx.index,
                 };

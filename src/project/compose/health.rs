@@ -63,9 +63,12 @@ impl Service<'_> {
 
         if self.process.get("port").is_some() {
             self.process["health"] = json!({ "grace": duration(UNSTATED_GRACE_MS) });
+            if is_disabled {
+                self.process["health"]["tcp"] = true.into();
+            }
             self.manifest["deploy"]["deadline"] = duration(UNSTATED_GRACE_MS + 60_000);
         }
-        if is_disabled { Kept } else { Changed("it has no test, so only the port is checked".into()) }
+        if is_disabled { Kept } else { Changed("it has no test, so the default check applies".into()) }
     }
 }
 

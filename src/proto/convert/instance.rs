@@ -20,6 +20,7 @@ impl From<&Instance> for v1::Instance {
             cause: Some(v1::Cause { index: instance.cause.index, reason: instance.cause.reason.clone() }),
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.as_ref().map(Into::into),
+            checks_hangs: instance.checks_hangs,
             observed: Some((&instance.observed).into()),
             modified: instance.modified,
         }
@@ -43,6 +44,7 @@ impl TryFrom<v1::Instance> for Instance {
             cause: Cause { index: cause.index, reason: cause.reason },
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.map(Into::into),
+            checks_hangs: instance.checks_hangs,
             observed: required(instance.observed, "observed")?,
             modified: instance.modified,
         })

@@ -101,6 +101,7 @@ pub(super) fn instance() -> impl Strategy<Value = Instance> {
                 created_at,
                 cause: Cause { index, reason },
                 superseded,
+                checks_hangs: !superseded,
                 awaited_page: superseded.then(|| nodectl_model::app::front_page::FrontPage {
                     host: "shop.test".into(),
                     is_https: true,
