@@ -12,9 +12,12 @@ use crate::ids::AppKey;
 use crate::instance::Desired;
 use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The number of no config change, for a rollback that restored secrets but no other variables.
 const ONLY_SECRETS: u64 = 0;
+/// The uptime that ends a crash loop, as in the agent.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// By variable; `None` unsets it.
 type WantedSecrets = BTreeMap<String, Option<SecretRef>>;
@@ -82,12 +85,16 @@ impl ClusterState {
     }
 
     /// Whether a release serves, and none of its processes has only crashed instances.
-    fn has_working_release(&self, app: &App) -> bool {
+    pub(super) fn has_working_release(&self, app: &App) -> bool {
         let mut works = BTreeMap::new();
         for instance in self.instances_of(&app.key) {
             if Some(instance.release) == app.serving && instance.desired == Desired::Run {
                 let seen = &instance.observed;
-                *works.entry(&instance.process).or_insert(false) |= seen.ready || seen.failures == 0;
+                // A server that listens before it crashes is briefly ready in each attempt.
+                let is_stable = seen.failures == 1
+                    || seen.started_at.is_some_and(|at| self.now.since(at) >= STABLE_AFTER);
+                *works.entry(&instance.process).or_insert(false) |=
+                    seen.failures == 0 || (seen.ready && is_stable);
             }
         }
         app.serving.is_some() && works.into_values().all(|works| works)

@@ -8,7 +8,7 @@
 use super::Effects;
 use crate::app::volume::Source;
 use crate::app::{App, AppSpec, Deployment, DeploymentStatus, UserNamespace};
-use crate::cluster::features::LEVEL_3;
+use crate::cluster::features::{LEVEL_3, LEVEL_7};
 use crate::event::EventKind;
 use crate::ids::{AppKey, ReleaseNumber};
 use crate::instance::Instance;
@@ -32,6 +32,11 @@ impl Deployment {
 impl ClusterState {
     /// The duration of the watch after a deployment of release `number`; zero if it must not be reverted.
     pub(crate) fn watch_for(&self, app: &App, number: ReleaseNumber, spec: &AppSpec) -> Duration {
+        // A revert to a crashing release gains nothing, and would undo each variable that is added to fix it.
+        if self.feature_level >= LEVEL_7 && !self.has_working_release(app) {
+            return Duration::ZERO;
+        }
+
         let previous =
             app.serving.filter(|serving| *serving != number).and_then(|n| self.release(&app.key, n));
         let is_reversible = previous.is_some_and(|previous| {

@@ -69,6 +69,7 @@ fn broken_and_warming_releases_fail_no_request() {
             1,
             &["v1 untouched", "answered 500", "tcp = true", "HANDLER was undone", "| NameError"],
         );
+        assert!(!text(&refused.stderr).contains("is saved"));
         assert_ends(&deploy("[ $count -gt 2 ] || status=503"), 0, &["still starting", "v3 serves"]);
 
         visitors.wait_for_more(5);

@@ -307,3 +307,13 @@ fn variable_stays_if_the_app_was_down_before_its_change() {
     shop.fail_rollout();
     assert_eq!(shop.config(), "FIRST=1 MODE=good");
 }
+
+#[test]
+fn watch_does_not_return_to_a_release_that_was_crashing() {
+    let mut shop = Shop::at_level(7, "");
+    shop.crash_loop(&shop.running(1), 1, &Exit::Code(1));
+    shop.world.report(shop.running(1)[0], |seen| seen.ready = true);
+    shop.release("FIRST", "1");
+    assert_eq!(shop.serving_after_crashes(2, 1), 2);
+    assert_eq!(shop.config(), "FIRST=1 MODE=good");
+}

@@ -236,7 +236,7 @@ async fn send_change(
     requested.deploy |= args.whose.set.is_none() && !args.no_deploy;
     requested.check()?;
 
-    let message = ChangeConfigRequest { key: Some(key), roll: Some(requested.request()), ..message };
+    let message = ChangeConfigRequest { key: Some(key.clone()), roll: Some(requested.request()), ..message };
     let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         warn_of_skipped(&reply.notes);
@@ -257,11 +257,21 @@ async fn send_change(
     };
     let ended = redeploy::show(&out, &client, &reply.apps, &requested, &how).await?;
     if args.whose.set.is_none() && reply.changed && ended == ExitCode::FAILURE {
-        out.note("the change is saved and applies to the next deploy");
+        // The rollout's failure is the result, so a failed query only omits the note.
+        if latest_change(&client, key).await.is_ok_and(|latest| latest == Some(reply.number)) {
+            out.note("the change is saved and applies to the next deploy");
+        }
         out.next(format!("nodectl config history {owner} lists earlier changes"));
     }
 
     Ok(ended)
+}
+
+/// The number of the config's latest change. A failed rollout undoes a change with a further one.
+async fn latest_change(client: &Client, key: ConfigKey) -> anyhow::Result<Option<u64>> {
+    let message = ShowConfigRequest { key: Some(key) };
+    let reply = client.config().await?.history(request(message)).await?.into_inner();
+    Ok(reply.changes.iter().map(|change| change.number).max())
 }
 
 fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, set: Option<&str>) -> anyhow::Result<()> {
