@@ -53,7 +53,7 @@ fn priorities_and_schedules_keep_the_invariants_and_converge() {
     let sweep = Sweep {
         first_seeds: &[FIRST_SEED],
         covering_count: DEFAULT_SEEDS,
-        pinned_seeds: &[],
+        pinned_seeds: &[3_000_010],
         has_large_worlds: false,
         events: &["an instance was preempted", "a scaling window was open"],
     };

@@ -165,19 +165,19 @@ fn share(processes: &mut BTreeMap<ProcessName, ProcessSpec>, names: &[&str], vol
 
 #[test]
 fn volumes_keep_the_invariants_and_converge() {
-    check_seeds(FIRST_SEED);
+    check_seeds(FIRST_SEED, &[2_000_022]);
 }
 
 #[test]
 fn shared_volumes_keep_the_invariants_and_converge() {
-    check_seeds(FIRST_SHARING_SEED);
+    check_seeds(FIRST_SHARING_SEED, &[2_500_007]);
 }
 
-fn check_seeds(first: u64) {
+fn check_seeds(first: u64, pinned_seeds: &[u64]) {
     let sweep = Sweep {
         first_seeds: &[first],
         covering_count: DEFAULT_SEEDS,
-        pinned_seeds: &[],
+        pinned_seeds,
         has_large_worlds: false,
         events: &[
             "a volume passed to another process",
