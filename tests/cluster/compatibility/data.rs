@@ -131,7 +131,8 @@ fn the_operation_of_0_6_holds_its_suspended_app() {
     let refusal = state.check_holds(&start, &Default::default()).unwrap_err().to_string();
 
     assert!(refusal.contains("operation b2c69d0be026 (project-backup of notes)"), "{refusal}");
-    assert_eq!(state.kept_places(app).len(), 1);
+    assert!(state.apps[app].stopped);
+    assert_eq!(state.tenant_usage(&app.tenant).instances, 3, "the suspended app keeps its quota");
 }
 
 /// The fixtures' images are for amd64.
