@@ -245,7 +245,7 @@ impl Follower {
 
         let fetched = self.fetch(&app, &attempt.commit).await?;
         let branch = self.access.source(&self.state(), &format!("refs/heads/{}", connection.branch))?;
-        let policy = LinkPolicy { trusted_branch: Some(branch), ..LinkPolicy::default() };
+        let policy = LinkPolicy::of_app(&self.state(), parent).for_pull_request(branch);
         fetched.fetch_linked(&connection.directory, &policy).await?;
 
         let arguments = vec!["--force".to_owned()];
@@ -406,7 +406,7 @@ fn deployed(app: &AppKey, target: Target, warnings: &[String]) -> String {
         1 => "1 warning".to_owned(),
         count => format!("{count} warnings"),
     };
-    let kinds = [("submodule", " (empty submodule)"), ("Git LFS", " (Git LFS pointers)")];
+    let kinds = [("the submodule ", " (empty submodule)"), ("Git LFS", " (Git LFS pointers)")];
     let found = kinds.into_iter().filter(|(word, _)| warnings.iter().any(|warning| warning.contains(word)));
     let kinds: String = found.map(|(_, kind)| kind).collect();
 

@@ -11,29 +11,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 const SUBMODULES_MAX: usize = 100;
-/// For the packs of all submodules and all LFS files together.
-const BYTES_MAX: u64 = 2 << 30;
+/// For all submodules with their packs, and all LFS files. Both leave half of a checkout's limits to the commit.
+const BYTES_MAX: u64 = 1 << 30;
+const FILES_MAX: usize = 100_000;
+/// As many as a release keeps.
+const WARNINGS_MAX: usize = 20;
+/// In the warning of version 0.6, which fetched no submodule and named only the first.
+const NEVER_FETCHED: &str = "is not part of a push";
+const NEVER_FETCHED_LFS: &str = "a push carries no Git LFS";
+const OPT_IN: &str = "if it is private, set `update = checkout` for it in .gitmodules";
 
-/// The rules for one deploy.
-#[derive(Default)]
+/// The rules for one deploy. A release is not replaced by one that has lost content, but an app that runs without some
+/// goes on deploying.
 pub struct LinkPolicy {
     /// For a pull request: the connected branch. Only the repositories that it names are fetched.
-    pub trusted_branch: Option<Source>,
-    /// A failed fetch of this kind fails the deploy. Otherwise the deploy warns.
-    pub needs_submodules: bool,
-    pub needs_lfs: bool,
+    trusted_branch: Option<Source>,
+    /// The warnings of the app's release; `None` unless that came from a repository.
+    warnings: Option<Vec<String>>,
 }
 
 impl LinkPolicy {
-    /// A release that has all its content is not replaced by one that lacks some. An app that runs without it goes on
-    /// deploying.
     pub fn of_app(state: &ClusterState, app: &AppKey) -> Self {
         let release = state.app(app).and_then(|app| state.base_release(app));
         let source = release.and_then(|it| it.spec.metadata.source.clone()).filter(|it| !it.url.is_empty());
-        let has_all = |kind: &str| {
-            source.as_ref().is_some_and(|it| !it.warnings.iter().any(|text| text.contains(kind)))
-        };
-        Self { trusted_branch: None, needs_submodules: has_all("submodule"), needs_lfs: has_all("Git LFS") }
+        Self { trusted_branch: None, warnings: source.map(|it| it.warnings) }
+    }
+
+    pub(crate) fn for_pull_request(self, branch: Source) -> Self {
+        Self { trusted_branch: Some(branch), ..self }
+    }
+
+    /// Whether a failed fetch fails the deploy. `subject` starts the warning that it would otherwise give.
+    fn needs(&self, subject: &str) -> bool {
+        let is_missing = |text: &String| text.starts_with(subject) || text.contains(NEVER_FETCHED);
+        let has_it = |all: &Vec<String>| all.len() < WARNINGS_MAX && !all.iter().any(is_missing);
+        self.trusted_branch.is_none() && self.warnings.as_ref().is_some_and(has_it)
+    }
+
+    /// An app from version 0.6 must not begin to publish a private submodule by itself.
+    fn withholds_credentials(&self) -> bool {
+        self.warnings.iter().flatten().any(|text| text.contains(NEVER_FETCHED) || text.contains(OPT_IN))
     }
 }
 
@@ -84,6 +101,7 @@ struct Walk<'a> {
     urls: BTreeSet<String>,
     count: usize,
     bytes_left: u64,
+    files_left: usize,
     linked: Linked,
 }
 
@@ -92,7 +110,7 @@ struct Walk<'a> {
 struct Declared {
     path: PathBuf,
     url: String,
-    is_skipped: bool,
+    update: String,
 }
 
 impl<'a> Walk<'a> {
@@ -106,6 +124,7 @@ impl<'a> Walk<'a> {
             urls: BTreeSet::new(),
             count: 0,
             bytes_left: BYTES_MAX,
+            files_left: FILES_MAX,
             linked: Linked::default(),
         }
     }
@@ -132,46 +151,45 @@ impl<'a> Walk<'a> {
         }
 
         entries.retain(|entry| entry.size_bytes.is_none());
-        let sections = if entries.is_empty() { Vec::new() } else { read_gitmodules(tree).await };
+        let sections = if entries.is_empty() { BTreeMap::new() } else { read_gitmodules(tree).await };
         let mut fetched = Vec::new();
         for entry in entries {
-            self.count += 1;
-            if self.count > SUBMODULES_MAX {
-                return Err(Error::Refused(format!("the commit has more than {SUBMODULES_MAX} submodules")));
+            let path = tree.path.join(&entry.path);
+            let subject = format!("the submodule {} stays empty", path.display());
+            let Some(section) = sections.get(&entry.path) else {
+                self.warn(format!("{subject}: it has no valid entry in .gitmodules"));
+                continue;
+            };
+            if section.update == "none" {
+                continue;
             }
 
-            let path = tree.path.join(&entry.path);
-            let name = format!("the submodule {}", path.display());
-            match sections.iter().find(|section| section.path == entry.path) {
-                None => self
-                    .linked
-                    .warnings
-                    .push(format!("{name} stays empty: it has no valid entry in .gitmodules")),
-                Some(section) if section.is_skipped => {}
-                Some(section) => {
-                    match self.fetch_submodule(source, &section.url, &entry.object, path).await {
-                        Ok(submodule) => fetched.push(submodule),
-                        Err(error) if self.policy.needs_submodules => {
-                            return Err(Error::Refused(format!(
-                                "{name}: {error}; to deploy without it, set `update = none` for it in .gitmodules"
-                            )));
-                        }
-                        Err(error) => self.linked.warnings.push(format!("{name} stays empty: {error}")),
-                    }
+            let is_anonymous = self.policy.withholds_credentials() && section.update != "checkout";
+            let result = match source.submodule(&section.url, &entry.object) {
+                Ok(it) => self.fetch_submodule(if is_anonymous { it.anonymous() } else { it }, path).await,
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(submodule) => fetched.push(submodule),
+                Err(error) if self.policy.needs(&subject) => {
+                    return Err(Error::Refused(format!(
+                        "{subject}: {error}; to deploy without it, set `update = none` for it in .gitmodules"
+                    )));
                 }
+                Err(error) if is_anonymous => self.warn(format!("{subject} ({OPT_IN}): {error}")),
+                Err(error) => self.warn(format!("{subject}: {error}")),
             }
         }
         Ok(fetched)
     }
 
-    async fn fetch_submodule(
-        &mut self,
-        parent: &Source,
-        url: &str,
-        commit: &str,
-        path: PathBuf,
-    ) -> Result<(Tree, Source), Error> {
-        let source = parent.submodule(url, commit)?;
+    fn warn(&mut self, warning: String) {
+        self.linked.warnings.push(warning);
+        self.linked.warnings.truncate(WARNINGS_MAX);
+    }
+
+    async fn fetch_submodule(&mut self, source: Source, path: PathBuf) -> Result<(Tree, Source), Error> {
+        let commit = source.remote.reference.as_str();
         let url = format!("{}/{}", source.remote.origin, source.remote.path());
         if self.allowed_urls.as_ref().is_some_and(|allowed| !allowed.contains(&url)) {
             return Err(Error::Refused(
@@ -179,7 +197,8 @@ impl<'a> Walk<'a> {
             ));
         }
         self.urls.insert(url);
-        if self.bytes_left == 0 {
+        self.count += 1;
+        if self.bytes_left == 0 || self.count > SUBMODULES_MAX {
             return Err(too_large());
         }
 
@@ -190,7 +209,13 @@ impl<'a> Walk<'a> {
             result = tree.read(&["cat-file", "-e", commit], "").await.map(drop).or(result);
         }
         self.bytes_left = self.bytes_left.saturating_sub(tree.disk_bytes().await?);
-        result.map(|()| (tree, source))
+        result?;
+
+        let entries = tree.entries().await?;
+        let bytes = entries.iter().filter_map(|entry| entry.size_bytes).fold(0, u64::saturating_add);
+        let left = self.bytes_left.checked_sub(bytes).zip(self.files_left.checked_sub(entries.len()));
+        (self.bytes_left, self.files_left) = left.ok_or_else(too_large)?;
+        Ok((tree, source))
     }
 
     async fn fetch_lfs(&mut self, tree: &Tree, source: &Source, entries: &[Entry]) -> Result<(), Error> {
@@ -206,9 +231,12 @@ impl<'a> Walk<'a> {
         };
 
         let Err(error) = result else { return Ok(()) };
-        if self.policy.needs_lfs {
+        // A deploy key, or another server, is a lasting cause.
+        let can_work = source.remote.web_origin() == source.remote.origin
+            && tree.read(&["cat-file", "-e", &format!("{}:.lfsconfig", tree.commit)], "").await.is_err();
+        if can_work && self.policy.needs("Git LFS") && self.policy.needs(NEVER_FETCHED_LFS) {
             return Err(Error::Refused(format!(
-                "could not fetch the Git LFS files of {}: {error}",
+                "could not fetch the Git LFS files of {}: {error}; check the token, or run `nodectl deploy` in a full checkout",
                 source.remote.url
             )));
         }
@@ -218,14 +246,17 @@ impl<'a> Walk<'a> {
 }
 
 fn too_large() -> Error {
-    Error::Refused(format!("the content that the commit links to exceeds {} GiB", BYTES_MAX >> 30))
+    Error::Refused(format!(
+        "the content that the commit links to exceeds {} GiB, {FILES_MAX} files or {SUBMODULES_MAX} submodules",
+        BYTES_MAX >> 30
+    ))
 }
 
-/// Empty if the file is missing or invalid.
-async fn read_gitmodules(tree: &Tree) -> Vec<Declared> {
+/// The sections by path. Empty if the file is missing or invalid.
+async fn read_gitmodules(tree: &Tree) -> BTreeMap<PathBuf, Declared> {
     let blob = format!("--blob={}:.gitmodules", tree.commit);
     let Ok(listing) = tree.read(&["config", &blob, "--no-includes", "--list", "-z"], "").await else {
-        return Vec::new();
+        return BTreeMap::new();
     };
 
     let listing = String::from_utf8_lossy(&listing);
@@ -234,9 +265,28 @@ async fn read_gitmodules(tree: &Tree) -> Vec<Declared> {
         match key.rsplit_once('.') {
             Some((name, "path")) => sections.entry(name).or_default().path = value.into(),
             Some((name, "url")) => sections.entry(name).or_default().url = value.into(),
-            Some((name, "update")) => sections.entry(name).or_default().is_skipped = value == "none",
+            Some((name, "update")) => sections.entry(name).or_default().update = value.into(),
             _ => {}
         }
     }
-    sections.into_values().collect()
+    sections.into_values().map(|section| (section.path.clone(), section)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deploy_needs_only_the_submodules_that_the_release_has() {
+        for (warning, is_needed, is_anonymous) in [
+            ("submodules/theme/Dockerfile is not built", true, false),
+            ("the submodule other stays empty: it is gone", true, false),
+            ("the submodule theme stays empty: it is gone", false, false),
+            ("the submodule a and 1 more is not part of a push and stays empty", false, true),
+        ] {
+            let policy = LinkPolicy { trusted_branch: None, warnings: Some(vec![warning.to_owned()]) };
+            assert_eq!(policy.needs("the submodule theme stays empty"), is_needed, "{warning}");
+            assert_eq!(policy.withholds_credentials(), is_anonymous, "{warning}");
+        }
+    }
 }

@@ -53,6 +53,13 @@ impl Destinations {
         destinations
     }
 
+    /// Keeps only the exemptions of `host`, so that a third party cannot redirect to the others.
+    pub(super) fn for_host(&self, host: &str) -> Self {
+        let mut destinations = self.clone();
+        destinations.exempt.retain(|it| it.0 == host);
+        destinations
+    }
+
     /// The addresses of `host` that may be used.
     pub async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, Error> {
         let ips = match host.parse::<IpAddr>() {

@@ -70,11 +70,17 @@ impl Source {
         let remote = self.remote.submodule(url, commit)?;
         let is_same_server = remote.origin == self.remote.origin;
         Ok(Self {
+            destinations: self.destinations.for_host(&remote.host),
             remote,
-            destinations: self.destinations.clone(),
             certificates: self.certificates.clone().filter(|_| is_same_server),
             ssh: self.ssh.clone().filter(|_| is_same_server),
         })
+    }
+
+    pub(super) fn anonymous(mut self) -> Self {
+        self.remote.credentials = None;
+        self.ssh = None;
+        self
     }
 
     /// Empty for the system's CAs.
