@@ -121,6 +121,19 @@ impl Package {
         }
     }
 
+    /// The commands that `npm start` runs before its server, also through the script `dev`.
+    pub(crate) fn steps_before_start(&self) -> Vec<&str> {
+        let called = self.script("start").and_then(|script| called_script(&last_command(script)));
+        let mut steps = Vec::new();
+        for name in std::iter::once("start").chain(called) {
+            steps.extend(self.script(&format!("pre{name}")));
+            steps.extend(
+                self.script(name).and_then(|it| it.rsplit_once("&&")).map(|(before, _)| before.trim()),
+            );
+        }
+        steps
+    }
+
     /// The built file in a start script such as `react-router-serve build/server/index.js`.
     pub(crate) fn served_output(&self) -> Option<&str> {
         let [_, file] = self.start_words()?[..] else { return None };

@@ -37,6 +37,8 @@ pub struct Inputs {
     pub has_literal_variable: bool,
     /// A release of the app serves, so its source is known to work as it was built before.
     pub is_serving: bool,
+    /// The app is a preview of another, whose source was accepted.
+    pub is_preview: bool,
     /// The command of `web` in the app's current release.
     pub current_web: Option<Vec<String>>,
     pub current_port: Option<u16>,

@@ -37,7 +37,10 @@ impl Output {
 
 impl BuildPlan {
     pub(super) fn expect_outputs(&mut self, inputs: &Inputs, app: &Listing<'_>) {
-        let may_be_own_server = app.package("").uses_server_framework() && !serves_output(inputs);
+        let package = app.package("");
+        let is_rendered_by_vite = package.programs("build").contains("vite") && !app.has("index.html");
+        let may_be_own_server =
+            package.uses_server_framework() && !is_rendered_by_vite && !serves_output(inputs);
         for output in OUTPUTS.iter().filter(|it| !(it.has_common_name && may_be_own_server)) {
             let condition = Condition::File(format!("{}{}", self.directory(), output.file));
             self.outputs.push(self.in_app_directory(output.name, &output.line(), condition));
@@ -57,6 +60,11 @@ impl BuildPlan {
             "The start script is not run, because `{program} dev` is a development server; to run it anyway, put \
              `web: npm start` into a Procfile"
         ));
+        for step in app.package("").steps_before_start() {
+            self.warn(&format!(
+                "`{step}` is not run either; if it migrates, put it into a Procfile's `release:` line"
+            ));
+        }
         self.add_build_script(source, program, &format!("{program} build"));
 
         if program != "next" {

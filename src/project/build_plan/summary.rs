@@ -103,7 +103,7 @@ fn web(plan: &BuildPlan, inputs: &Inputs) -> Vec<String> {
             _ => return [choices, vec![start.line.clone()]].concat(),
         }
     }
-    if let Some(output) = plan.outputs.first().filter(|_| plan.builds_site && plan.framework.is_none()) {
+    if let Some(output) = plan.outputs.first().filter(|_| plan.framework.is_none()) {
         choices.push(format!("{ANY_OUTPUT} (such as `{}`)", output.line));
     }
     let is_node = plan.buildpacks == [NODE];

@@ -402,3 +402,10 @@ fn blocking_servers_get_more_workers_unless_the_app_serves_without_them() {
         assert_eq!(next(Choices::default()).worker_server, None, "{web}");
     }
 }
+
+#[test]
+fn the_steps_before_a_replaced_development_server_are_named() {
+    let package = r#"{"scripts": {"start": "npm run dev", "dev": "prisma migrate deploy && next dev"}}"#;
+    let warnings = plan(&[("package.json", package)], "x86_64").unwrap().warnings;
+    assert!(warnings[1].starts_with("`prisma migrate deploy` is not run"), "{warnings:?}");
+}

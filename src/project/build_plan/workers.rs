@@ -16,7 +16,8 @@ const WORKER_OPTIONS: [&str; 5] = [" -w", " --workers", " --threads", " -k", " -
 impl BuildPlan {
     pub(super) fn choose_workers(&mut self, inputs: &Inputs, source: &Listing<'_>) {
         // More workers need more memory and share no state, which could break an app that serves with one.
-        self.choices.adds_workers = !inputs.served_without(|it| it.adds_workers);
+        self.choices.adds_workers =
+            inputs.current_choices.as_ref().map_or(!inputs.is_serving, |it| it.adds_workers);
         let Some(server) = self.blocking_server(source).filter(|_| !inputs.has_no_web()) else { return };
         self.worker_server = Some(server).filter(|_| self.choices.adds_workers && self.builder.is_empty());
         if inputs.env.contains_key("WEB_CONCURRENCY") {
@@ -36,6 +37,13 @@ impl BuildPlan {
     fn blocking_server(&self, source: &Listing<'_>) -> Option<&'static str> {
         let line = self.procfile.get("web").or(self.starts.first().map(|start| &start.line));
         let line = line.map_or("", String::as_str);
+        if source
+            .read("gunicorn.conf.py")
+            .lines()
+            .any(|it| it.starts_with("threads") || it.starts_with("worker_class"))
+        {
+            return None;
+        }
         if line.contains("gunicorn ") {
             return (!WORKER_OPTIONS.iter().any(|option| line.contains(option))).then_some("gunicorn");
         }

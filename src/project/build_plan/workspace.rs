@@ -59,7 +59,7 @@ impl BuildPlan {
     /// Refuses a new app that would be only the front end of a server outside the workspace's members.
     pub(super) fn check_other_servers(&self, inputs: &Inputs, source: &Listing<'_>) -> Result<(), Error> {
         let is_site = self.builds_site || self.site_directory.is_some();
-        let is_guessed = inputs.workspace.is_none() && !inputs.is_serving;
+        let is_guessed = inputs.workspace.is_none() && !inputs.is_serving && !inputs.is_preview;
         let Some(member) = self.choices.workspace.clone().filter(|_| is_site && is_guessed) else {
             return Ok(());
         };

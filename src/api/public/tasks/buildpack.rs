@@ -77,6 +77,7 @@ pub(super) async fn request(
     let preview = crate::public::forge::confinement(state, &app)?;
     if let Some(preview) = &preview {
         preview.apply(&mut spec);
+        request.inputs.is_preview = true;
     }
     let configured = state.configure(&app, &spec);
     let configured =
