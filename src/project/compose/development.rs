@@ -3,7 +3,7 @@
 use super::Source;
 
 /// Parts of the names of their images.
-const BACKING_SERVICES: [&str; 20] = [
+pub(crate) const BACKING_SERVICES: [&str; 20] = [
     "adminer",
     "clickhouse",
     "elasticsearch",

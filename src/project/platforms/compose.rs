@@ -20,12 +20,20 @@ pub(super) fn read(text: &str, directory: &str, source: &Listing<'_>) -> Result<
         entries(&document["services"]).filter(|(_, it)| it["profiles"].is_null()).take(super::SERVICES_MAX)
     };
 
+    // Beside its Dockerfile, a file that builds nothing runs the app's published image.
+    let is_published =
+        source.paths().any(|path| path.ends_with("Dockerfile")) && all().all(|(_, it)| it["build"].is_null());
+    let images = all().filter_map(|(_, it)| it["image"].as_str());
+    let images: BTreeSet<&str> = images.filter(|image| !is_supporting(image)).collect();
+    let own_image = images.first().copied().filter(|_| is_published && images.len() == 1);
+
     let mut services = Vec::new();
     for (name, entry) in all() {
         let image = entry["image"].as_str();
         let of_same_image =
             all().map(|(_, other)| other).filter(|it| image.is_some() && it["image"].as_str() == image);
         let build = std::iter::once(entry).chain(of_same_image).find_map(|it| build(&it["build"], directory));
+        let build = build.or_else(|| (image.is_some() && image == own_image).then(Build::default));
         let command = shell_text(&entry["command"]);
         let is_awaited =
             all().any(|(_, it)| it["depends_on"][name]["condition"] == "service_completed_successfully");
@@ -51,6 +59,13 @@ pub(super) fn read(text: &str, directory: &str, source: &Listing<'_>) -> Result<
         });
     }
     Ok(services)
+}
+
+fn is_supporting(image: &str) -> bool {
+    crate::compose::BACKING_SERVICES
+        .iter()
+        .chain(&["caddy", "nginx", "traefik"])
+        .any(|name| image.split(':').next().is_some_and(|it| it.contains(name)))
 }
 
 /// The default file that the one at `path` overrides, if that is incomplete by itself.

@@ -37,7 +37,10 @@ pub(super) fn read(text: &str, directory: &str) -> Result<Vec<Service>, Error> {
         let role = if listener.is_some() || is_default { Role::Web } else { Role::Worker };
         services.push(Service {
             build: Some(build.clone()),
-            command: shell_text(command),
+            command: match shell_text(&document["experimental"]["entrypoint"]) {
+                Some(entrypoint) => shell_text(command).map(|command| format!("{entrypoint} {command}")),
+                None => shell_text(command),
+            },
             port: listener.and_then(|table| port(&table["internal_port"])),
             health_path: listener.and_then(health_path),
             volumes: mounts.filter_map(volume).collect(),

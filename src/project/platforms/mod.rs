@@ -48,6 +48,8 @@ pub enum Error {
     Toml { line: usize, problem: String },
     #[error("{0}")]
     Yaml(String),
+    #[error("the service {name} has the unknown type {kind:?}")]
+    ServiceType { name: String, kind: String },
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
@@ -127,6 +129,8 @@ impl Format {
         match self {
             Self::Other => Ok(Vec::new()),
             _ if text.is_empty() => Err(Error::NoText),
+            // In a directory such as `deploy`, it describes the app at the top.
+            Self::Fly if !has_project(&source.below(directory)) => fly::read(text, ""),
             Self::Fly => fly::read(text, directory),
             Self::Render => render::read(text, directory),
             Self::Procfile => heroku::read_procfile(text),
@@ -161,6 +165,10 @@ impl Role {
             Self::AddOn
         }
     }
+}
+
+fn has_project(directory: &Listing<'_>) -> bool {
+    directory.paths().any(|path| path == "Dockerfile" || crate::languages::of_file(path).is_some())
 }
 
 fn string(value: &Value) -> Option<String> {

@@ -4,6 +4,8 @@ use super::{Build, Error, Role, Service, Volume, join, string};
 use crate::compose::syntax::yaml::{Reader, items};
 use serde_json::Value;
 
+/// Render has no type `static`, but people write it for a site.
+const TYPES: [&str; 8] = ["cron", "keyvalue", "pserv", "redis", "static", "web", "worker", "workflow"];
 /// The directory of the source in Render's own runtimes. Buildpacks use `/app`.
 const SOURCE_DIRECTORY: &str = "/opt/render/project/src/";
 
@@ -20,6 +22,10 @@ pub(super) fn read(text: &str, directory: &str) -> Result<Vec<Service>, Error> {
 
     let mut services = Vec::new();
     for entry in all("services") {
+        if let Some(kind) = string(&entry["type"]).filter(|kind| !TYPES.contains(&kind.as_str())) {
+            return Err(Error::ServiceType { name: name(entry).to_owned(), kind });
+        }
+
         let own = items(&entry["envVars"]);
         let groups =
             all("envVarGroups").filter(|group| own.iter().any(|it| it["fromGroup"] == group["name"]));

@@ -156,7 +156,10 @@ impl Survey<'_> {
             } else {
                 self.set(&[("web.command".into(), command)])
             };
-            found.push(Declaration::new("a start command", advice));
+            let built = self.deploy.dockerfile().map(|file| &file.path);
+            let declared = service.build.as_ref().and_then(|build| build.dockerfile.as_ref());
+            let fits_image = declared.is_none() || declared == built;
+            found.push(Declaration::new("a start command", fits_image.then_some(advice)));
         }
 
         if let Some((port, file)) = service.port.zip(self.deploy.dockerfile()) {

@@ -179,3 +179,12 @@ fn an_argument_that_the_app_has_as_a_variable_gets_a_hint() {
     let report = report(&with_manifest(dockerfile, manifest), &[]);
     assert_has(&report, &["ARG API, KEY in Dockerfile", "--build-arg API=", "KEY is a secret"]);
 }
+
+#[test]
+fn the_volume_of_a_published_image_or_a_nested_file_is_the_apps_own() {
+    let compose = "services: { shop: { image: me/shop, volumes: ['./data:/data'] }, db: { image: redis } }";
+    for file in [("compose.yaml", compose), ("deploy/fly.toml", FLY)] {
+        let report = report(&with_manifest(with_dockerfile(""), ""), &[file, ("Dockerfile", "")]);
+        assert_has(&report, &["a volume at /data: every restart loses this data"]);
+    }
+}

@@ -20,5 +20,5 @@ pub(crate) mod repo;
 pub(crate) mod site;
 mod static_choice;
 pub(crate) mod traffic;
-mod unused;
+pub(crate) mod unused;
 pub(crate) mod validate;

@@ -127,7 +127,7 @@ impl Report {
     }
 }
 
-fn find(root: &Path, deploy: &Deploy) -> Vec<Unused> {
+pub(crate) fn find(root: &Path, deploy: &Deploy) -> Vec<Unused> {
     unused::find(&Listing::of_directory_without(root, unused::is_skipped), deploy)
 }
 

@@ -176,6 +176,12 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
         );
     }
 
+    // A deploy of the image sees no source, and so could not warn.
+    let (root, deploy) = project.outline(&args.options)?;
+    let unused = crate::commands::deployments::unused::find(&root, &deploy);
+    let of_procfile = unused.into_iter().find(|it| it.file == "Procfile").map(|it| it.summary);
+    crate::confirm::warn(of_procfile.as_slice());
+
     let task = submit(&client, &project, &args.options, &args.tag, args.limits).await?;
     if out.is_json() {
         return out.json(&task::to_json(&task));
