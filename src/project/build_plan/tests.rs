@@ -360,6 +360,7 @@ fn a_new_workspace_is_not_published_without_its_backend() {
     for file in ["backend/pyproject.toml", "apps/api/go.mod", "Cargo.toml"] {
         assert_shows(&Inputs::default(), &with(file), &format!("{file} may belong to a server"));
         assert_shows(&selected, &with(file), "a static site");
+        assert_shows(&Inputs { is_preview: true, ..Inputs::default() }, &with(file), "a static site");
         assert_shows(&deployed, &with(file), "a static site");
     }
     assert_shows(&Inputs::default(), &with("docs/requirements.txt"), "a static site");
@@ -400,6 +401,9 @@ fn blocking_servers_get_more_workers_unless_the_app_serves_without_them() {
         assert_eq!(first.worker_server, expected, "{web}");
         assert_eq!(next(first.choices).worker_server, expected, "{web}");
         assert_eq!(next(Choices::default()).worker_server, None, "{web}");
+
+        let unreadable = Inputs { current_choices: None, ..serving(Choices::default(), "") };
+        assert!(!shown(&unreadable, &files).contains("2 workers"), "{web}");
     }
 }
 
