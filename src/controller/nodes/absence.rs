@@ -48,7 +48,7 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
 }
 
 async fn check(store: &Handle, peers: &Peers, state: &ClusterState, node: &Node, window: Duration) {
-    let addresses = [node.mesh_addresses(), node.hop_addresses(state.feature_level)].concat();
+    let addresses = state.unshared_addresses(node);
     let servers: Vec<NodeId> =
         state.servers().filter(|server| server.status == NodeStatus::Up).map(|server| server.id).collect();
     let probes: Vec<_> = servers.iter().map(|server| contact(peers, *server, &addresses, window)).collect();

@@ -71,25 +71,46 @@ impl Node {
         with_public(&self.hops, &self.public_ips())
     }
 
-    /// As [`Node::mesh_addresses`], with the public ones first.
+    /// As [`Node::mesh_addresses`], in the order in which clients try them.
     pub fn login_addresses(&self) -> Vec<String> {
         let mut addresses = self.mesh_addresses();
-        addresses.sort_by_key(|address| is_private_endpoint(address));
+        addresses.sort_by_key(|address| self.is_login_fallback(address));
         addresses
+    }
+
+    /// Public addresses come first only if `node add` reached one. The operator's label may be open only to visitors.
+    fn is_login_fallback(&self, address: &str) -> bool {
+        if self.labels.contains_key(DETECTED_LABEL) {
+            is_private_endpoint(address)
+        } else {
+            !self.addresses.iter().any(|advertised| advertised == address)
+        }
     }
 }
 
 #[doc(hidden)]
 impl ClusterState {
-    /// The API addresses for clients: those of servers that are up first, and among them the public ones.
+    /// The API addresses for clients: those of servers that are up first, and among them the fallbacks last.
     pub fn login_addresses(&self) -> Vec<String> {
         let mut ranked = Vec::new();
         for server in self.servers() {
             let is_down = server.status != NodeStatus::Up;
-            ranked.extend(server.mesh_addresses().into_iter().map(|address| (is_down, address)));
+            for address in server.mesh_addresses() {
+                ranked.push(((is_down, server.is_login_fallback(&address)), address));
+            }
         }
-        ranked.sort_by_key(|(is_down, address)| (*is_down, is_private_endpoint(address)));
+        ranked.sort_by_key(|(rank, _)| *rank);
         ranked.into_iter().map(|(_, address)| address).collect()
+    }
+
+    /// The addresses at which an open port shows that the node is alive. Another node may answer at a shared one.
+    pub fn unshared_addresses(&self, node: &Node) -> Vec<String> {
+        let mut public = node.public_ips();
+        for other in self.nodes.values().filter(|other| other.id != node.id) {
+            let shared = other.public_ips();
+            public.retain(|ip| !shared.contains(ip));
+        }
+        [with_public(&node.addresses, &public), with_public(&node.hops, &public)].concat()
     }
 }
 
@@ -105,7 +126,8 @@ fn with_public(advertised: &[String], public: &[IpAddr]) -> Vec<String> {
         && is_private(own.ip())
         && !own.ip().is_loopback()
     {
-        let global = public.iter().filter(|ip| !is_private(**ip));
+        // A node with an IPv4 cluster address does not listen on IPv6.
+        let global = public.iter().filter(|ip| !is_private(**ip) && (own.is_ipv6() || ip.is_ipv4()));
         addresses.extend(global.map(|ip| SocketAddr::new(*ip, own.port()).to_string()));
     }
     addresses
@@ -114,6 +136,39 @@ fn with_public(advertised: &[String], public: &[IpAddr]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::{Action, Command, NodeFacts};
+    use crate::ids::NodeId;
+
+    /// Node N advertises 10.0.0.N, and has the Nth label.
+    fn cluster(labels: &[(&str, &str)]) -> ClusterState {
+        let mut actions = vec![Action::InitCluster { cluster_id: 1, timing: Default::default() }];
+        for (id, (key, value)) in (1..).zip(labels) {
+            let mut facts = NodeFacts::plain(NodeId(id), &format!("node-{id}"));
+            facts.addresses = vec![format!("10.0.0.{id}:7400")];
+            facts.labels.insert((*key).to_owned(), (*value).to_owned());
+            actions.push(Action::RegisterNode(facts));
+        }
+
+        let mut state = ClusterState::default();
+        for action in actions {
+            let (outcome, _) = state.apply(state.index + 1, &Command::new(state.now, "test", action));
+            outcome.into_result().unwrap();
+        }
+        state
+    }
+
+    #[test]
+    fn logins_prefer_a_public_address_only_if_node_add_reached_it() {
+        let state = cluster(&[(ADDRESS_LABEL, "203.0.113.1"), (DETECTED_LABEL, "203.0.113.2")]);
+        assert_eq!(state.nodes[&NodeId(1)].login_addresses(), ["10.0.0.1:7400", "203.0.113.1:7400"]);
+        assert_eq!(state.nodes[&NodeId(2)].login_addresses(), ["203.0.113.2:7400", "10.0.0.2:7400"]);
+    }
+
+    #[test]
+    fn a_shared_public_address_does_not_show_that_a_node_is_alive() {
+        let state = cluster(&[(ADDRESS_LABEL, "203.0.113.1,203.0.113.9"), (ADDRESS_LABEL, "203.0.113.9")]);
+        assert_eq!(state.unshared_addresses(&state.nodes[&NodeId(1)]), ["10.0.0.1:7400", "203.0.113.1:7400"]);
+    }
 
     #[test]
     fn operators_label_wins_and_a_detected_address_only_fills_a_gap() {
@@ -134,7 +189,7 @@ mod tests {
     fn only_an_address_on_a_private_network_has_alternatives() {
         let public = ["203.0.113.1", "10.9.9.9", "2001:db8::1"].map(|ip| ip.parse().unwrap());
         for (advertised, expected) in [
-            ("10.0.0.1:7500", "10.0.0.1:7500 203.0.113.1:7500 [2001:db8::1]:7500"),
+            ("10.0.0.1:7500", "10.0.0.1:7500 203.0.113.1:7500"),
             ("192.0.2.1:7400", "192.0.2.1:7400"),
             ("127.0.0.1:7400", "127.0.0.1:7400"),
         ] {

@@ -89,5 +89,5 @@ fn has_address(node: &Node, ip: IpAddr) -> bool {
 
     is_reported
         || advertised.any(|text| text.parse::<SocketAddr>().is_ok_and(|address| address.ip() == ip))
-        || node.labelled_ips().contains(&ip)
+        || node.public_ips().contains(&ip)
 }

@@ -154,14 +154,14 @@ fn login_lifetime(token: &v1::Token) -> String {
     lifetime.map(|lifetime| format!(", logins last {lifetime}")).unwrap_or_default()
 }
 
-/// The server's address in the command that uses a token. A machine that joins may be inside or outside the servers'
-/// private network, so it gets an address for each case.
+/// The server's address in the command that uses a token. Its user may be inside or outside the servers'
+/// private network, so a private address is followed by a public one.
 pub(super) fn server_argument(reply: &v1::CreateTokenReply) -> String {
     let Some(first) = reply.addresses.first() else { return "ADDR".into() };
     let kind = reply.record.as_ref().map(v1::Token::kind);
-    let is_for_join = matches!(kind, Some(v1::TokenKind::Server | v1::TokenKind::Worker));
+    let takes_list = kind != Some(v1::TokenKind::Push);
     match reply.addresses.iter().find(|address| !is_private_endpoint(address)) {
-        Some(public) if is_for_join && public != first => format!("{first},{public}"),
+        Some(public) if takes_list && public != first => format!("{first},{public}"),
         _ => first.clone(),
     }
 }
