@@ -196,7 +196,9 @@ impl Fetcher<'_> {
         let origin = Origin::of(reference);
         let url = match origin {
             Some(Origin::Registry) => {
-                pins::registry_url(&self.downloads.mirror, reference).map_err(|error| Failure::of(&error))?
+                let is_ipv6_only = nodectl_base::outbound::routes::is_ipv6_only();
+                pins::registry_url(&self.downloads.mirror, reference, is_ipv6_only)
+                    .map_err(|error| Failure::of(&error))?
             }
             _ => reference.to_owned(),
         };

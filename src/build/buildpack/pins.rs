@@ -8,7 +8,10 @@ use std::io::{self, Read};
 
 /// A JSON list of [`Pin`].
 pub(super) const LABEL: &str = "nodectl.buildpacks";
-const REGISTRY: &str = "https://buildpack-registry.s3.dualstack.us-east-1.amazonaws.com/buildpacks";
+const REGISTRY: &str = "https://buildpack-registry.s3.amazonaws.com/buildpacks";
+/// The same bucket, by the only name that has IPv6 addresses. Allowlists may know only the other.
+const DUAL_STACK_REGISTRY: &str =
+    "https://buildpack-registry.s3.dualstack.us-east-1.amazonaws.com/buildpacks";
 /// Replaces the registry's URL, in the environment of a server.
 pub const MIRROR_VARIABLE: &str = "NODECTL_BUILDPACK_MIRROR";
 /// Bound the search for a version: the unpacked part of the archive, and the part of its changelog.
@@ -60,8 +63,9 @@ impl fmt::Display for Pin {
 pub(super) struct InvalidMirror;
 
 /// The URL of a registry name. An empty `mirror` selects Heroku's registry.
-pub(super) fn registry_url(mirror: &str, name: &str) -> Result<String, InvalidMirror> {
-    let base = if mirror.is_empty() { REGISTRY } else { mirror.trim_end_matches('/') };
+pub(super) fn registry_url(mirror: &str, name: &str, is_ipv6_only: bool) -> Result<String, InvalidMirror> {
+    let registry = if is_ipv6_only { DUAL_STACK_REGISTRY } else { REGISTRY };
+    let base = if mirror.is_empty() { registry } else { mirror.trim_end_matches('/') };
     // The download runs in the tenant's image, which would see any credentials.
     if !(base.starts_with("http://") || base.starts_with("https://")) || base.contains(['@', '?', '#', ' ']) {
         return Err(InvalidMirror);
@@ -123,11 +127,12 @@ mod tests {
 
     #[test]
     fn a_mirror_replaces_the_registry() {
-        let url = |mirror| registry_url(mirror, "heroku/go");
+        let url = |mirror| registry_url(mirror, "heroku/go", false);
         assert_eq!(
-            url("").unwrap(),
+            registry_url("", "heroku/go", true).unwrap(),
             "https://buildpack-registry.s3.dualstack.us-east-1.amazonaws.com/buildpacks/heroku/go.tgz"
         );
+        assert_eq!(url("").unwrap(), "https://buildpack-registry.s3.amazonaws.com/buildpacks/heroku/go.tgz");
         assert_eq!(url("http://mirror/packs/").unwrap(), "http://mirror/packs/heroku/go.tgz");
         for mirror in ["mirror", "https://", "https://me:secret@mirror", "https://mirror?token"] {
             assert_eq!(url(mirror), Err(InvalidMirror), "{mirror}");
