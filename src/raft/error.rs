@@ -65,7 +65,7 @@ impl Error {
     /// Converts the error to [`Error::Full`] if a full disk caused it.
     pub(super) fn or_full(self, dir: &Path) -> Error {
         let what = match &self {
-            Error::Io { what, source } if is_full(&format!("{source:?} {source}")) => what.clone(),
+            Error::Io { what, source } if is_out_of_space(source) => what.clone(),
             Error::Start(what) if is_full(what) => "write to the store".to_owned(),
             _ => return self,
         };
@@ -78,6 +78,10 @@ pub fn is_full(cause: &str) -> bool {
     ["StorageFull", "QuotaExceeded", "No space left", "quota exceeded"]
         .iter()
         .any(|sign| cause.contains(sign))
+}
+
+pub(super) fn is_out_of_space(error: &std::io::Error) -> bool {
+    is_full(&format!("{error:?} {error}"))
 }
 
 /// Why a proposed command failed.

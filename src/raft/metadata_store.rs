@@ -10,10 +10,12 @@
 
 use super::disk::Name;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Mutex;
 use tokio::sync::oneshot;
 
 /// Many times the size of the stored data.
@@ -21,11 +23,18 @@ const CACHE_BYTES: u64 = 256 << 10;
 const SEGMENT_BYTES: usize = 64 << 10;
 
 pub(super) struct MetadataStore {
-    db: sled::Db,
-    /// Sled's file, for the sync that sled leaves out.
-    file: File,
+    backend: Backend,
     /// Dropped last, to notify the receiver that the files are closed.
     _released: oneshot::Sender<()>,
+}
+
+enum Backend {
+    /// `file` is sled's, for the sync that sled leaves out.
+    Sled {
+        db: sled::Db,
+        file: File,
+    },
+    Memory(Mutex<BTreeMap<Name, Bytes>>),
 }
 
 impl MetadataStore {
@@ -56,20 +65,44 @@ impl MetadataStore {
         }
 
         let (_released, released) = oneshot::channel();
-        Ok((Self { db, file, _released }, released))
+        Ok((Self { backend: Backend::Sled { db, file }, _released }, released))
+    }
+
+    /// An empty store that saves nothing, for a start on a full disk.
+    pub fn in_memory() -> (Self, oneshot::Receiver<()>) {
+        let (_released, released) = oneshot::channel();
+        (Self { backend: Backend::Memory(Mutex::default()), _released }, released)
     }
 
     pub fn get(&self, name: Name) -> io::Result<Option<Bytes>> {
-        guarded(|| Ok(self.db.get(name.as_str())?.map(|value| Bytes::copy_from_slice(&value))))
+        match &self.backend {
+            Backend::Sled { db, .. } => {
+                guarded(|| Ok(db.get(name.as_str())?.map(|value| Bytes::copy_from_slice(&value))))
+            }
+            Backend::Memory(records) => {
+                Ok(records.lock().expect("no panic while it is locked").get(&name).cloned())
+            }
+        }
     }
 
-    /// Durable when this returns.
+    /// Durable when this returns, unless the store is in memory.
     pub fn put(&self, name: Name, record: &[u8]) -> io::Result<()> {
-        guarded(|| {
-            self.db.insert(name.as_str(), record)?;
-            self.db.flush().map(drop)
-        })?;
-        self.file.sync_data()
+        match &self.backend {
+            Backend::Sled { db, file } => {
+                guarded(|| {
+                    db.insert(name.as_str(), record)?;
+                    db.flush().map(drop)
+                })?;
+                file.sync_data()
+            }
+            Backend::Memory(records) => {
+                records
+                    .lock()
+                    .expect("no panic while it is locked")
+                    .insert(name, Bytes::copy_from_slice(record));
+                Ok(())
+            }
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::disk::{Disk, Name, Op};
 use super::envelope::{Fault, Kind, open, seal};
+use super::error::is_out_of_space;
 use super::metadata_store::MetadataStore;
 use super::snapshot;
 use super::wal::Wal;
@@ -15,11 +16,17 @@ use nodectl_proto::v1;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
+
+/// How often a busy log checks that it has its reserve.
+const RESERVE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Parts {
     wal: Wal,
     names: MetadataStore,
+    reserve_due_at: Mutex<Instant>,
 }
 
 /// An opened disk.
@@ -51,14 +58,21 @@ impl Parts {
             check_names(&names, is_old)?;
             Ok((names, released))
         });
-        let (names, released) = match opened {
+        let opened = match opened {
             Err(e) if e.kind() == io::ErrorKind::InvalidData && (is_old || no_snapshots(dir)?) => {
                 tracing::warn!(
                     error = %e,
                     "the list of snapshots can't be read: rebuilding it and keeping the \
                      old one as `names.damaged`"
                 );
-                made_anew(dir, &names, &record)?
+                made_anew(dir, &names, &record)
+            }
+            other => other,
+        };
+        let (names, released) = match opened {
+            Err(e) if is_old && is_out_of_space(&e) => {
+                tracing::warn!(error = %e, "the disk is full: keeping the list of snapshots in memory");
+                in_memory(dir, &names, &record)?
             }
             other => other?,
         };
@@ -70,7 +84,11 @@ impl Parts {
             names.put(Name::Identity, &record)?;
         }
 
-        Ok(Opened { disk: Parts { wal, names }, identity, released })
+        Ok(Opened {
+            disk: Parts { wal, names, reserve_due_at: Mutex::new(Instant::now()) },
+            identity,
+            released,
+        })
     }
 }
 
@@ -117,7 +135,6 @@ fn made_anew(
     identity: &Bytes,
 ) -> io::Result<(MetadataStore, oneshot::Receiver<()>)> {
     let aside = dir.join("names.damaged");
-    let pointers = v1::SnapshotPointers { snapshots: snapshot::sound_ones(&dir.join("snapshots"))? };
     match std::fs::remove_dir_all(&aside) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -128,12 +145,32 @@ fn made_anew(
     }
 
     let (names, released) = MetadataStore::open(place)?;
+    rebuild(&names, dir, identity)?;
+    Ok((names, released))
+}
+
+/// sled writes whenever it opens. Its files are deleted, since they would fall behind; the next start rebuilds them.
+fn in_memory(
+    dir: &Path,
+    place: &Path,
+    identity: &Bytes,
+) -> io::Result<(MetadataStore, oneshot::Receiver<()>)> {
+    match std::fs::remove_dir_all(place) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => nodectl_base::durable::sync_dir(dir)?,
+    }
+
+    let (names, released) = MetadataStore::in_memory();
+    rebuild(&names, dir, identity)?;
+    Ok((names, released))
+}
+
+fn rebuild(names: &MetadataStore, dir: &Path, identity: &Bytes) -> io::Result<()> {
+    let pointers = v1::SnapshotPointers { snapshots: snapshot::sound_ones(&dir.join("snapshots"))? };
     let sealed = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &pointers);
     names.put(Name::Snapshots, &sealed)?;
     // Written last: if the identity is missing, the rebuild runs again.
-    names.put(Name::Identity, identity)?;
-
-    Ok((names, released))
+    names.put(Name::Identity, identity)
 }
 
 fn is_seldom(name: Name) -> bool {
@@ -161,7 +198,15 @@ impl Disk for Parts {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.wal.sync()
+        self.wal.sync()?;
+
+        // Not on opening, because a failed start must change nothing.
+        let mut due_at = self.reserve_due_at.lock().expect("no panic while it is locked");
+        if Instant::now() >= *due_at {
+            self.wal.replenish_reserve();
+            *due_at = Instant::now() + RESERVE_INTERVAL;
+        }
+        Ok(())
     }
 
     fn get(&self, name: Name) -> io::Result<Option<Bytes>> {

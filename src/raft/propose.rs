@@ -113,6 +113,9 @@ impl Handle {
                 }
                 Err(failed) => failed,
             };
+            if let Some(message) = self.full_disk_message() {
+                return Err(ProposeError::Storage(message));
+            }
             is_unknown |= failed == ProposeError::Unknown;
 
             let may_come = is_unknown || matches!(failed, ProposeError::NoLeader { .. });

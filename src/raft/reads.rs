@@ -61,7 +61,8 @@ impl Handle {
             // A separate task, so that cancelling this caller does not affect the others.
             tokio::spawn(run_rounds(self.clone()));
         }
-        result.await.unwrap_or(Err(ReadError::ShuttingDown))?;
+        let result = result.await.unwrap_or(Err(ReadError::ShuttingDown));
+        result.map_err(|error| self.full_disk_message().map_or(error, ReadError::Storage))?;
         Ok(self.view())
     }
 

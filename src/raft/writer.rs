@@ -11,7 +11,7 @@ use openraft::storage::IOFlushed;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -54,6 +54,8 @@ pub(super) struct Queue {
     jobs: Sender<Job>,
     /// Entries before this index are on the disk, where readers find them.
     pub written: Arc<AtomicU64>,
+    /// The cause of the first failed write.
+    pub failed: Arc<OnceLock<String>>,
     committed: Arc<Mutex<Option<Committed>>>,
 }
 
@@ -98,9 +100,14 @@ pub(super) fn spawn(
     let (jobs, inbox) = channel();
     let written = Arc::new(AtomicU64::new(written));
     let committed = Arc::default();
-    let queue = Queue { jobs, written: written.clone(), committed: Arc::clone(&committed) };
-    let mut writer =
-        Writer { disk, mark, written, committed, put_off: Vec::new(), failed: None, unsettled: false };
+    let failed = Arc::default();
+    let queue = Queue {
+        jobs,
+        failed: Arc::clone(&failed),
+        written: written.clone(),
+        committed: Arc::clone(&committed),
+    };
+    let mut writer = Writer { disk, mark, written, committed, put_off: Vec::new(), failed, unsettled: false };
     let thread = std::thread::Builder::new().name("store-writer".into()).spawn(move || writer.run(&inbox))?;
     Ok((queue, thread))
 }
@@ -114,7 +121,7 @@ struct Writer {
     /// Operations with no waiter, in order, deferred until the next write.
     put_off: Vec<Op>,
     /// After a failed write the disk's state is unknown, so every later job fails too.
-    failed: Option<String>,
+    failed: Arc<OnceLock<String>>,
     unsettled: bool,
 }
 
@@ -130,7 +137,8 @@ impl Writer {
             match first {
                 Ok(Job { done: Done::Close(reply), .. }) => {
                     self.settle();
-                    let result = self.failed.clone().map_or(Ok(()), |reason| Err(io::Error::other(reason)));
+                    let result =
+                        self.failed.get().cloned().map_or(Ok(()), |reason| Err(io::Error::other(reason)));
                     return drop(reply.send(result));
                 }
                 Ok(job) => {
@@ -147,7 +155,7 @@ impl Writer {
     /// Writes and syncs the deferred operations, and syncs the watermark.
     fn settle(&mut self) {
         self.unsettled = false;
-        if self.failed.is_some() {
+        if self.failed.get().is_some() {
             return;
         }
 
@@ -161,7 +169,7 @@ impl Writer {
         };
         if let Err(e) = written.and_then(|()| self.mark.sync()) {
             tracing::error!(error = %e, "could not sync the store");
-            self.failed = Some(e.to_string());
+            self.failed.get_or_init(|| e.to_string());
         }
     }
 
@@ -177,13 +185,13 @@ impl Writer {
 
     fn carry_out(&mut self, mut group: Vec<Job>) {
         self.unsettled = true;
-        let result = match &self.failed {
+        let result = match self.failed.get() {
             Some(reason) => Err(reason.clone()),
             None => self.write(&mut group).map_err(|e| e.to_string()),
         };
-        if let (Err(reason), None) = (&result, &self.failed) {
+        if let (Err(reason), None) = (&result, self.failed.get()) {
             tracing::error!(error = %reason, "could not write to the store");
-            self.failed = Some(reason.clone());
+            self.failed.get_or_init(|| reason.clone());
         }
 
         for job in group {

@@ -136,6 +136,8 @@ pub(super) struct Inner {
     pub(super) snapshots: Arc<Snapshots>,
     leadership: watch::Receiver<Leadership>,
     disk: Weak<dyn Disk>,
+    /// See [`Queue::failed`].
+    write_failure: Arc<OnceLock<String>>,
     /// Taken by `shutdown`.
     open: Mutex<Option<Open>>,
 }
@@ -174,6 +176,7 @@ impl Handle {
         let (leader_sender, leader) = watch::channel(None);
         let notifiers = Notifiers { leadership: sender, leader: leader_sender };
         let maintenance_task = tokio::spawn(take_care(raft.clone(), snapshots.clone(), too_much, notifiers));
+        let write_failure = held.queue.failed.clone();
         let open = Mutex::new(Some(Open { held, maintenance_task }));
         let broken = Arc::new(Notify::new());
         let agreed = Mutex::default();
@@ -200,6 +203,7 @@ impl Handle {
             snapshots,
             leadership,
             disk,
+            write_failure,
             open,
         });
         tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
@@ -258,6 +262,15 @@ impl Handle {
         tokio::time::timeout(timeout, explained)
             .await
             .unwrap_or_else(|_| Err(format!("the log was not applied within {} s", timeout.as_secs())))
+    }
+
+    /// The error for callers, if a full disk has stopped the store. Raft itself may report only that it stopped.
+    pub(super) fn full_disk_message(&self) -> Option<String> {
+        let cause = self.inner.write_failure.get().filter(|cause| super::error::is_full(cause))?;
+        Some(format!(
+            "this server's disk is full, so its Raft log cannot grow ({cause}): free some space on it, start the \
+             node again, and check whether the change was applied"
+        ))
     }
 
     pub(super) fn of(inner: Arc<Inner>) -> Handle {

@@ -85,6 +85,28 @@ fn older_snapshot_and_its_log_give_way_to_a_new_one() {
     });
 }
 
+#[test]
+fn store_starts_and_outgrows_a_segment_without_a_free_block() {
+    on_small_disk(async |at: &Path| {
+        let config = Config { segment_bytes: 1 << 20, ..Config::new(at.join("raft")) };
+        open(config.clone()).await.expect("a new store").shutdown().await;
+
+        let mut other = std::fs::File::create(at.join("other")).expect("created");
+        for round in 0..3 {
+            std::io::copy(&mut std::io::repeat(1), &mut other).expect_err("the disk fills");
+            let store = open(config.clone()).await.expect("it starts");
+            std::io::copy(&mut std::io::repeat(1), &mut other).expect_err("the disk fills");
+            store.propose("test", deploy(&format!("app-{round}"), round, 450_000)).await.expect("deployed");
+            store.shutdown().await;
+        }
+
+        other.set_len(0).expect("emptied");
+        let store = open(config).await.expect("it starts with space");
+        assert_eq!(store.view().state.apps.len(), 3);
+        store.shutdown().await;
+    });
+}
+
 pub(super) fn leave_free(at: &Path, free_bytes: u64) {
     let mut filler = std::fs::File::create(at.join("filler")).expect("created");
     let disk = nix::sys::statvfs::statvfs(at).expect("a disk");
@@ -110,6 +132,7 @@ async fn fill_and_start_again(at: &Path) {
             }
         };
         assert!(acknowledged > 10, "round {round}: {refused}");
+        assert!(refused.contains("this server's disk is full"), "round {round}: {refused}");
 
         store.shutdown().await;
         for _ in 0..3 {

@@ -166,7 +166,9 @@ async fn log_purge_deletes_old_segments() {
     let before = store.view().state;
     store.shutdown().await;
     let files = std::fs::read_dir(dir.path().join("log")).expect("the log's folder");
-    let bytes: u64 = files.map(|file| file.expect("a file").metadata().expect("there").len()).sum();
+    // The reserve has a fixed size, and holds no entries.
+    let segments = files.map(|file| file.expect("a file")).filter(|file| file.file_name() != "reserve");
+    let bytes: u64 = segments.map(|file| file.metadata().expect("there").len()).sum();
     assert!(bytes < 6 << 20, "{bytes} bytes are left of six large commands and their purge");
 
     let store = open(config).await.expect("the same store");

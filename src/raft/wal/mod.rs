@@ -239,6 +239,13 @@ impl Wal {
         self.reclaim(&mut tail)
     }
 
+    /// Allocates a segment for a full disk, if none is left and there is space.
+    pub fn replenish_reserve(&self) {
+        if let Err(error) = segment::replenish_reserve(&self.dir, self.segment_bytes) {
+            tracing::debug!(%error, "could not reserve disk space for the Raft log");
+        }
+    }
+
     /// Removes the oldest segments whose entries are no longer needed. Their named records are repeated at
     /// the start of a later segment.
     fn reclaim(&self, tail: &mut Tail) -> io::Result<()> {

@@ -13,6 +13,7 @@
 
 use super::group::Key;
 use crate::envelope::Fault;
+use crate::error::is_out_of_space;
 use bytes::Bytes;
 use nodectl_base::{clock, durable};
 use std::fs::File;
@@ -29,6 +30,11 @@ const IDENTITY_AT: usize = 66;
 /// File name of an unused segment kept for reuse. Its blocks are already allocated, so each sync has less
 /// metadata to write.
 pub(super) const SPARE: &str = "spare";
+/// File name of an allocated segment that is used only when the disk has no space for a new one. It is renamed
+/// and never freed, so no other writer can take its blocks.
+const RESERVE: &str = "reserve";
+/// The reserve is created only while this many times its size is free.
+const RESERVE_HEADROOM: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Segment {
@@ -91,10 +97,18 @@ pub(super) fn create(
     let place = path(dir, number);
     let temporary = place.with_extension("new");
     let spare = dir.join(SPARE);
-    let reused = std::fs::metadata(&spare).is_ok_and(|meta| meta.len() == length)
-        && std::fs::rename(&spare, &temporary).is_ok();
+    let reused = has_length(&spare, length) && std::fs::rename(&spare, &temporary).is_ok();
 
-    let made = fill(&temporary, reused, number, follows, length, identity).and_then(|segment| {
+    let mut filled = fill(&temporary, reused, number, follows, length, identity);
+    if filled.as_ref().is_err_and(is_out_of_space)
+        && has_length(&dir.join(RESERVE), length)
+        && std::fs::rename(dir.join(RESERVE), &temporary).is_ok()
+    {
+        tracing::warn!("the disk is full, so the Raft log is using its reserve: free some space");
+        filled = fill(&temporary, true, number, follows, length, identity);
+    }
+
+    let made = filled.and_then(|segment| {
         durable::rename(&temporary, &place)?;
         Ok(segment)
     });
@@ -103,6 +117,33 @@ pub(super) fn create(
     }
 
     Ok((made?, if reused { length } else { START }))
+}
+
+/// Creates the reserve, unless it exists or the disk is short of space.
+pub(super) fn replenish_reserve(dir: &Path, length: u64) -> io::Result<()> {
+    let reserve = dir.join(RESERVE);
+    if has_length(&reserve, length) {
+        return Ok(());
+    }
+    let disk = nix::sys::statvfs::statvfs(dir)?;
+    if disk.blocks_available().saturating_mul(disk.fragment_size()) / RESERVE_HEADROOM < length {
+        return Ok(());
+    }
+
+    let allocated = allocate(&File::create(&reserve)?, length);
+    if allocated.is_err() {
+        let _ = std::fs::remove_file(&reserve);
+    }
+    allocated
+}
+
+fn has_length(path: &Path, length: u64) -> bool {
+    std::fs::metadata(path).is_ok_and(|meta| meta.len() == length)
+}
+
+fn allocate(file: &File, length: u64) -> io::Result<()> {
+    let length = i64::try_from(length).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
+    Ok(nix::fcntl::posix_fallocate(file.as_fd(), 0, length)?)
 }
 
 fn fill(
@@ -115,8 +156,7 @@ fn fill(
 ) -> io::Result<Segment> {
     let file = File::options().read(true).write(true).create(true).truncate(!reused).open(path)?;
     if !reused {
-        let whole = i64::try_from(length).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
-        nix::fcntl::posix_fallocate(file.as_fd(), 0, whole)?;
+        allocate(&file, length)?;
     }
 
     let mut key = Key::default();
