@@ -59,6 +59,8 @@ pub use manager::{Config, Error, Runtime};
 #[doc(hidden)]
 pub use network::remove_host_network;
 #[doc(hidden)]
+pub use reclaim::remove_dead_layers;
+#[doc(hidden)]
 pub use rootfs::remove::remove_all;
 
 // Paths of version 0.1.

@@ -4,8 +4,19 @@ use crate::cgroup::CgroupPath;
 use crate::host::ids::Pool;
 use crate::rootfs::remove::remove_all;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// Deletes the writable layers in `data_dir` whose containers have no directory in `run_dir`, as after a reboot.
+/// Needs no free space. Blocks.
+pub fn remove_dead_layers(data_dir: &Path, run_dir: &Path) {
+    for layer in std::fs::read_dir(data_dir.join("scratch")).into_iter().flatten().flatten() {
+        let is_dead = run_dir.join(layer.file_name()).try_exists().is_ok_and(|exists| !exists);
+        if is_dead && let Err(error) = remove_all(&layer.path()) {
+            tracing::warn!(%error, path = %layer.path().display(), "could not delete a dead container's layer");
+        }
+    }
+}
 
 /// The resources that a container may have left behind.
 #[derive(Clone, Debug)]

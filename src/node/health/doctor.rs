@@ -12,7 +12,7 @@ use nodectl_runtime::SealedExe;
 use nodectl_runtime::cgroup::{self, Layout};
 use nodectl_runtime::host::preflight;
 use nodectl_runtime::network;
-use nodectl_runtime::volumes::DiskSpace;
+use nodectl_runtime::volumes::{DiskSpace, is_full, is_low_on_inodes};
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -199,6 +199,9 @@ fn swap(swaps: &str) -> Check {
 }
 
 async fn user_namespaces(dir: &Path) -> Check {
+    if is_full(dir) {
+        return Check::new("userns", "not checked, because the disk is full");
+    }
     let problem = preflight::why_no_user_namespaces(dir).await.unwrap_or_else(|error| Some(chain(error)));
     Check::new("userns", problem.as_deref().unwrap_or("user namespaces and idmapped mounts work"))
         .fail_if(problem.is_some(), Kind::NoUserNamespaces.fix())
@@ -264,13 +267,24 @@ fn clock() -> Check {
 
 fn disk(dir: &Path) -> Check {
     const FIX: &str = "free some space, or choose another directory with --data-dir";
-    match DiskSpace::of(dir) {
-        Ok(space) => Check::new("disk", format!("{} free in {}", Bytes(space.free_bytes), dir.display()))
-            .warn_if(space.is_low(false), FIX),
+    const FIX_IF_FULL: &str = "start the node, which deletes the files of dead containers and runs on a full disk; \
+        then delete what `nodectl node show` lists as largest, or enlarge the disk";
+    let space = match DiskSpace::of(dir) {
+        Ok(space) => space,
         Err(error) => {
-            Check::new("disk", format!("cannot measure {}: {error}", dir.display())).fail_if(true, FIX)
+            return Check::new("disk", format!("cannot measure {}: {error}", dir.display()))
+                .fail_if(true, FIX);
         }
+    };
+
+    let lacks_inodes = is_low_on_inodes(dir, false);
+    let inodes = if lacks_inodes { ", but too few inodes (see `df -i`)" } else { "" };
+    let check = Check::new("disk", format!("{} free in {}{inodes}", Bytes(space.free_bytes), dir.display()));
+    if is_full(dir) {
+        let has_node = dir.join("identity").exists();
+        return check.fail_if(true, if has_node { FIX_IF_FULL } else { FIX });
     }
+    check.warn_if(space.is_low(false) || lacks_inodes, FIX)
 }
 
 #[cfg(test)]

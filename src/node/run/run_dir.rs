@@ -6,6 +6,9 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::path::{Path, PathBuf};
 
+/// The subdirectory with the run directories of containers.
+pub const CONTAINERS: &str = "containers";
+
 /// Creates the run directory of a node. Mounts a tmpfs on it in the rare case that `/run` is
 /// not in memory.
 ///
@@ -13,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The directory cannot be created or mounted.
 pub fn make(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     let is_trial = nodectl_base::trial::is_enabled();
-    let path = if is_trial { trial_path(&data_dir.path) } else { path(&data_dir.tag()) };
+    let path = of(data_dir);
     std::fs::create_dir_all(&path).with_context(|| format!("could not create {}", path.display()))?;
     if !is_trial && !is_in_memory(&path) {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -21,6 +24,10 @@ pub fn make(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
             .with_context(|| format!("could not keep {} in memory", path.display()))?;
     }
     Ok(path)
+}
+
+pub fn of(data_dir: &DataDir) -> PathBuf {
+    if nodectl_base::trial::is_enabled() { trial_path(&data_dir.path) } else { path(&data_dir.tag()) }
 }
 
 pub fn path(tag: &str) -> PathBuf {

@@ -73,6 +73,7 @@ pub(super) async fn open(options: &Options) -> anyhow::Result<Opened> {
     }
 
     let data_dir = open_data_dir(options)?;
+    remove_dead_layers(&data_dir).await?;
     let unlocked = keys::wait_and_unlock(&data_dir.path, systemd::report_waiting_for_keys).await?;
     data_dir.mark_keys(unlocked.is_some())?;
     if unlocked.is_some() {
@@ -223,6 +224,13 @@ fn open_data_dir(options: &Options) -> anyhow::Result<DataDir> {
         ),
         _ => Ok(DataDir::open(&options.data_dir)?),
     }
+}
+
+/// Comes before every write, because those layers may be what fills the disk.
+async fn remove_dead_layers(data_dir: &DataDir) -> anyhow::Result<()> {
+    let path = data_dir.path.clone();
+    let containers = run_dir::of(data_dir).join(run_dir::CONTAINERS);
+    Ok(tokio::task::spawn_blocking(move || nodectl_runtime::remove_dead_layers(&path, &containers)).await?)
 }
 
 fn open_keyring(data_dir: &Path, unlocked: Option<Keyring>) -> Result<Keyring, nodectl_pki::Error> {

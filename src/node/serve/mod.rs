@@ -185,7 +185,15 @@ fn bind_socket(directory: &Path, name: &str) -> std::io::Result<tokio::net::Unix
         _ => {}
     }
 
-    let listener = std::os::unix::net::UnixListener::bind(&path)?;
+    let listener = loop {
+        match std::os::unix::net::UnixListener::bind(&path) {
+            // The socket is the only file that a start must create.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::StorageFull
+                    && crate::setup::reserve::release_inode(directory) => {}
+            bound => break bound?,
+        }
+    };
     // The directory is 0700, so no other user can connect before the mode is set.
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;

@@ -126,7 +126,9 @@ impl DataDir {
             .map_err(io("set the permissions of", &path))?;
         let mut made = Made { dir: made_dir, identity: false };
         // The process id only improves an error message, so a full disk must not stop an existing node here.
-        if let Err(error) = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()))
+        // It is overwritten in place, which needs no new block.
+        let pid = std::process::id().to_string();
+        if let Err(error) = lock.write_all(pid.as_bytes()).and_then(|()| lock.set_len(pid.len() as u64))
             && !(error.kind() == io::ErrorKind::StorageFull && identity.exists())
         {
             made.identity = made_lock && !identity.exists();

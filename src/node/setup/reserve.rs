@@ -1,47 +1,84 @@
-//! Disk space that a node holds back in its data directory and releases when it starts on a full disk. A
-//! node must be able to write to start, and it must run to delete images and volumes.
+//! Disk space and inodes that a node holds back in its data directory, and releases when it starts on a full disk.
+//! The node itself starts without them, but the containers of its instances need both.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
 const FILE_NAME: &str = "reserve";
-/// Four segments of the Raft log.
-const RESERVE_BYTES: u64 = 32 << 20;
+/// Empty files.
+const INODES_DIRECTORY: &str = "reserve-inodes";
+const RESERVE_BYTES: u64 = 16 << 20;
+/// The writable layers of about ten containers, and as many again for the next start.
+const RESERVE_INODES: u64 = 256;
+/// A reserve is created once this many times its size is free.
+const HEADROOM: u64 = 4;
 
-/// Deletes the reserve if less than its size is free.
+/// Deletes the reserved space if less than its size is free, and likewise half of the reserved inodes.
 pub(crate) fn release_if_full(data_dir: &Path) {
-    let is_full = Space::of(data_dir).is_ok_and(|space| space.free_bytes < space.reserve_bytes());
-    if is_full && fs::remove_file(data_dir.join(FILE_NAME)).is_ok() {
-        tracing::warn!("the disk is full: released the reserve so that the node can run; free some space");
+    let Ok(space) = Space::of(data_dir) else { return };
+    if space.free_bytes < space.reserve_bytes() && fs::remove_file(data_dir.join(FILE_NAME)).is_ok() {
+        tracing::warn!("the disk is full: released the reserve so that instances can start; free some space");
+    }
+
+    if space.free_inodes.is_some_and(|free| free < RESERVE_INODES / 2) {
+        let count = fs::read_dir(data_dir.join(INODES_DIRECTORY)).map_or(0, Iterator::count);
+        for _ in 0..count / 2 {
+            release_inode(data_dir);
+        }
     }
 }
 
-/// Creates a missing reserve once that leaves ample space.
-pub(crate) fn replenish(data_dir: &Path) -> io::Result<()> {
-    let path = data_dir.join(FILE_NAME);
+/// Frees one inode. Returns whether any was left.
+pub(crate) fn release_inode(data_dir: &Path) -> bool {
+    let mut files = fs::read_dir(data_dir.join(INODES_DIRECTORY)).into_iter().flatten().flatten();
+    files.next().is_some_and(|file| fs::remove_file(file.path()).is_ok())
+}
+
+/// Creates what is missing of the reserve, if that leaves ample space. Returns whether it is complete.
+pub(crate) fn replenish(data_dir: &Path) -> io::Result<bool> {
     let space = Space::of(data_dir)?;
     let size = space.reserve_bytes();
-    if space.free_bytes < 4 * size || fs::metadata(&path).is_ok_and(|file| file.len() >= size) {
-        return Ok(());
+    if space.free_bytes < HEADROOM * size {
+        return Ok(false);
     }
 
-    Ok(rustix::fs::fallocate(File::create(path)?, rustix::fs::FallocateFlags::empty(), 0, size)?)
+    let path = data_dir.join(FILE_NAME);
+    if !fs::metadata(&path).is_ok_and(|file| file.len() >= size) {
+        rustix::fs::fallocate(File::create(path)?, rustix::fs::FallocateFlags::empty(), 0, size)?;
+    }
+
+    let Some(free_inodes) = space.free_inodes else { return Ok(true) };
+    if free_inodes < HEADROOM * RESERVE_INODES {
+        return Ok(false);
+    }
+    let directory = data_dir.join(INODES_DIRECTORY);
+    fs::create_dir_all(&directory)?;
+    for number in 0..RESERVE_INODES {
+        File::create(directory.join(number.to_string()))?;
+    }
+    Ok(true)
 }
 
 struct Space {
     total_bytes: u64,
     free_bytes: u64,
+    /// `None` if the file system allocates inodes on demand.
+    free_inodes: Option<u64>,
 }
 
 impl Space {
     fn of(path: &Path) -> io::Result<Self> {
         let stat = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Self { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
+        Ok(Self {
+            total_bytes: bytes(stat.f_blocks),
+            free_bytes: bytes(stat.f_bavail),
+            free_inodes: (stat.f_files > 0).then_some(stat.f_favail),
+        })
     }
 
     fn reserve_bytes(&self) -> u64 {
-        RESERVE_BYTES.min(self.total_bytes / 16)
+        RESERVE_BYTES.min(self.total_bytes / 64)
     }
 }

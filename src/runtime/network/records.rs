@@ -173,7 +173,12 @@ pub fn is_key(key: &str) -> bool {
     (1..=128).contains(&key.len()) && !key.starts_with('.') && key.bytes().all(plain)
 }
 
+/// Leaves an unchanged file alone, so that a node can start on a full disk.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
+    if has_content(path, text) {
+        return Ok(());
+    }
+
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let temporary = path.with_file_name(format!(".{name}"));
     fs::write(&temporary, text)
@@ -192,8 +197,16 @@ fn read_json<T: DeserializeOwned + Default>(path: &Path) -> Result<T, Error> {
 
 /// Unlike `write`, this survives a power cut.
 fn write_json(path: &Path, value: &serde_json::Value) -> Result<(), Error> {
-    durable::replace(path, &path.with_extension("new"), 0o600, value.to_string().as_bytes())
+    let text = value.to_string();
+    if has_content(path, &text) {
+        return Ok(());
+    }
+    durable::replace(path, &path.with_extension("new"), 0o600, text.as_bytes())
         .map_err(|source| error(path, source))
+}
+
+fn has_content(path: &Path, text: &str) -> bool {
+    fs::read(path).is_ok_and(|content| content == text.as_bytes())
 }
 
 fn remove(path: &Path) -> Result<(), Error> {

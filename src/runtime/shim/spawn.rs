@@ -6,6 +6,7 @@ use crate::host::sys;
 use crate::manager::{Error, io_error};
 use crate::shim;
 use crate::shim::protocol::{self, Snapshot, Verb};
+use crate::volumes::is_full;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -66,7 +67,18 @@ pub async fn connect(directory: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)
 }
 
 /// Probes the host's capabilities in a helper process; `Some` is the reason that id mapping fails.
+///
+/// On a full disk the probe cannot create its directories, and proves nothing. The host is then taken to be capable,
+/// and a container that cannot start names the cause.
 pub async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
+    let was_full = is_full(data_dir);
+    match run_probe(exe, data_dir).await {
+        Ok(Some(_)) | Err(_) if was_full || is_full(data_dir) => Ok(None),
+        result => result,
+    }
+}
+
+async fn run_probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
     let dir = data_dir.join(format!("probe-{}", std::process::id()));
     let lower = dir.join("lower");
     fs::create_dir_all(&lower).map_err(io_error("create the directory", &lower))?;

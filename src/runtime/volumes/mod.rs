@@ -20,7 +20,7 @@ mod staging;
 mod trash;
 
 #[doc(hidden)]
-pub use inodes::is_low_on_inodes;
+pub use {inodes::is_low_on_inodes, space::is_full};
 #[doc(hidden)]
 pub use {ledger::Presence, space::DiskSpace, staging::Incoming, staging::Scratch, trash::TrashEntry};
 

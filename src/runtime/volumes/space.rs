@@ -1,13 +1,34 @@
 //! The free space of a file system, and the threshold of disk pressure.
 
 use super::Volumes;
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
 /// Pressure begins below the smaller of these: a share suits small disks, an amount large ones.
 const LOW_PERCENT: u64 = 15;
 const LOW_BYTES: u64 = 5_000_000_000;
+
+/// Several times what the directories of a writable layer and of a container's log take.
+const LAYER_BYTES: u64 = 256 << 10;
+const LAYER_INODES: u64 = 32;
+
+/// Whether even root has no space or inodes for a new container on the file system of `path`.
+pub fn is_full(path: &Path) -> bool {
+    let Ok(stat) = rustix::fs::statvfs(path) else { return false };
+    if stat.f_files > 0 && stat.f_ffree < LAYER_INODES {
+        return true;
+    }
+    if stat.f_bavail.saturating_mul(stat.f_frsize) >= LAYER_BYTES {
+        return false;
+    }
+
+    // Only a write tells: the count of root's free blocks includes some that ext4 keeps for itself.
+    let written =
+        tempfile::tempfile_in(path).and_then(|mut file| file.write_all(&vec![1; LAYER_BYTES as usize]));
+    written
+        .is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
 
 pub struct DiskSpace {
     pub free_bytes: u64,
