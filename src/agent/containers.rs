@@ -13,6 +13,7 @@ mod shutdown;
 mod tasks;
 mod uptests;
 mod usage;
+mod writers;
 
 #[doc(hidden)]
 mod environment;
@@ -102,6 +103,7 @@ pub struct Host {
     volumes: Volumes,
     leases: Leases,
     pauses: Arc<pause::Pauses>,
+    disk: Arc<crate::disk::SharedStatus>,
 }
 
 /// A container, and whether its watcher has cleaned up after it.
@@ -112,12 +114,14 @@ struct WatchedContainer {
     link: member::Link,
     listeners: Arc<listeners::Listeners>,
     has_answered: Arc<AtomicBool>,
+    restraint: Arc<writers::Restraint>,
     /// The failure of its `pre_stop` command, once that has run.
     pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
 }
 
 impl WatchedContainer {
     async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) {
+        self.restraint.resume();
         self.container.stop(signal, grace).await;
         // The channel closes without a value only when the node shuts down.
         let _ = self.removed.clone().wait_for(|removed| *removed).await;
@@ -147,6 +151,7 @@ impl Host {
             volumes,
             leases,
             pauses: Arc::default(),
+            disk: Arc::default(),
             ended,
             is_closed: Arc::default(),
             closing: CancellationToken::new(),
@@ -288,7 +293,9 @@ impl Host {
     fn watch(&self, container: Container) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
+        let restraint = Arc::<writers::Restraint>::default();
         let watched = WatchedContainer {
+            restraint: restraint.clone(),
             container: container.clone(),
             removed,
             link: Arc::default(),
@@ -300,12 +307,14 @@ impl Host {
 
         let host = self.clone();
         background::spawn(async move {
-            let exit = container.wait().await;
+            let exit = exit_of(container.wait().await);
+            restraint.resume();
+            let exit = restraint.lock().stop_reason.take().map_or(exit, Exit::Unhealthy);
             let log_tail = host.last_words_of(&container);
             remove(&container).await;
             host.running.lock().expect("no panic while it is held").remove(&key);
             tell_removed.send_replace(true);
-            let _ = host.ended.send(Ended { instance: key.0, attempt: key.1, exit: exit_of(exit), log_tail });
+            let _ = host.ended.send(Ended { instance: key.0, attempt: key.1, exit, log_tail });
         });
     }
 
@@ -507,9 +516,9 @@ impl Containers for Host {
         }
 
         self.await_lent_volumes(assignment).await?;
-        super::volumes::overrun::check_within_size(&self.volumes, assignment)
-            .await
-            .map_err(|error| error.to_string())?;
+        if let Some(reason) = self.disk.lock().refusals.get(&assignment.instance.id) {
+            return Err(reason.clone());
+        }
         let (launch, mounting) = self.launch(assignment, attempt).await?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {
@@ -544,11 +553,13 @@ impl Containers for Host {
 
     async fn pre_stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) -> Option<String> {
         let watched = self.get(instance, attempt)?;
+        watched.restraint.resume();
         self.run_pre_stop(&watched, policy.pre_stop.as_ref()).await
     }
 
     async fn kill(&self, instance: InstanceId, attempt: u32) {
         if let Some(watched) = self.get(instance, attempt) {
+            watched.restraint.resume();
             watched.container.kill().await;
         }
     }
@@ -568,7 +579,11 @@ impl Containers for Host {
         address: Option<SocketAddr>,
         health: &Health,
     ) -> Answer {
-        self.run_probe(instance, attempt, address, health).await
+        if let Some(reason) = self.pause_reason(instance) {
+            return Answer::Maintenance(reason);
+        }
+        let answer = self.run_probe(instance, attempt, address, health).await;
+        self.pause_reason(instance).map_or(answer, Answer::Maintenance)
     }
 
     async fn request_page(
@@ -603,7 +618,9 @@ impl Containers for Host {
     }
 
     fn paused_until(&self, instance: InstanceId) -> Option<std::time::Instant> {
-        self.pauses.end(instance)
+        // The pause of a disk's writer has no known end.
+        let soon = || std::time::Instant::now() + Duration::from_secs(1);
+        self.is_writer_paused(instance).then(soon).or_else(|| self.pauses.end(instance))
     }
 }
 

@@ -11,6 +11,8 @@ mod answer;
 mod busy;
 mod check;
 pub mod containers;
+#[doc(hidden)]
+pub mod disk;
 pub mod engine;
 mod front_page;
 pub mod leases;

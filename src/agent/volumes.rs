@@ -9,7 +9,6 @@
 
 #[cfg(test)]
 mod disk_tests;
-pub(crate) mod overrun;
 #[cfg(test)]
 mod tests;
 
@@ -126,10 +125,6 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
         }
         was_failing = error.is_some();
         stop_users(&host, &view, &missing).await;
-        // After the pass, which has emptied the trash.
-        if needs_space {
-            overrun::stop_largest(&host, &view).await;
-        }
 
         let changed = tokio::time::timeout(CHECK_INTERVAL, views.changed()).await;
         if matches!(changed, Ok(Err(_))) {

@@ -17,7 +17,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 pub(super) struct Pauses {
     /// One pause at a time, so that none thaws the container of another.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    pub(super) turn: Arc<tokio::sync::Mutex<()>>,
     /// The end of each instance's latest pause, which is in the future while it lasts.
     ends: Mutex<BTreeMap<InstanceId, Instant>>,
     /// Counts the volumes that starts have claimed.
@@ -110,6 +110,9 @@ impl Host {
             return Err("it is starting".into());
         }
         let users = self.volume_users(keys);
+        if users.iter().any(|user| self.is_writer_paused(user.instance())) {
+            return Err("it is paused, because it was filling the disk".into());
+        }
         // The volumes of a project have several users, and those of a stopped service can get one at any time.
         let counts: Vec<usize> =
             keys.iter().map(|key| self.volume_users(std::slice::from_ref(key)).len()).collect();

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const KILLED_STATUS: i32 = 128 + libc::SIGKILL;
-const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Free space kept for the Raft log and the apps.
 const DISK_RESERVE_BYTES: u64 = 1_000_000_000;
 
@@ -194,6 +194,7 @@ struct DiskQuota {
     directories: Vec<PathBuf>,
     max_bytes: u64,
     reserve_bytes: u64,
+    free_inodes_at_start: u64,
 }
 
 impl DiskQuota {
@@ -206,7 +207,9 @@ impl DiskQuota {
         // On a disk that is already nearly full, a task may use half of the remainder.
         let reserve_bytes = DISK_RESERVE_BYTES.min(free_bytes(&directories[0])? / 2);
         let max_bytes = used_bytes(directories.clone()).await?.saturating_add(allowed_bytes);
-        Ok(Self { directories, max_bytes, reserve_bytes })
+        let free_inodes_at_start =
+            rustix::fs::statvfs(&directories[0]).map_err(std::io::Error::from)?.f_favail;
+        Ok(Self { directories, max_bytes, reserve_bytes, free_inodes_at_start })
     }
 
     /// Returns only when a limit is exceeded.
@@ -223,6 +226,9 @@ impl DiskQuota {
             }
             if free_bytes(&self.directories[0])? < self.reserve_bytes {
                 fail!("the node's disk is almost full; `nodectl node show` lists what uses it");
+            }
+            if crate::disk::lacks_inodes(&self.directories[0], self.free_inodes_at_start)? {
+                fail!("the node's disk is almost out of inodes; create fewer files");
             }
 
             let now = Instant::now();

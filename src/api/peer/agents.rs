@@ -6,7 +6,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault};
 use nodectl_model::cluster::Session;
 use nodectl_model::cluster::condition::{Kind, Observer};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::command::{Action, NodeFacts, Report};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project;
@@ -192,6 +192,8 @@ impl v1::agents_server::Agents for Api {
         let newer = [
             (Kind::ContainerNetwork, report.network_finding),
             (Kind::MemoryPressure, report.memory_finding),
+            (Kind::DiskFull, report.disk_full_finding),
+            (Kind::DiskFloor, report.disk_floor_finding),
             (Kind::PortUnavailable, report.port_finding),
             (Kind::AddressChanged, report.address_finding),
         ];
@@ -208,10 +210,18 @@ impl v1::agents_server::Agents for Api {
             self.record_keys_wrapped(node, report.wraps_keys).await?;
         }
 
-        let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));
+        let state = self.store.view().state;
+        if let Some(action) =
+            report.disk_capacity_bytes.and_then(|bytes| state.plan_disk_capacity(node, bytes))
+        {
+            self.store.propose("node", Action::Maintain(action)).await.map_err(Fault::from)?;
+        }
+
+        let keep = will_collect.then(|| state.images_to_keep_under_pressure(node));
         Ok(Response::new(v1::ReportFindingsReply {
             keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
             stored_network,
+            stored_disk: feature_level >= LEVEL_7,
         }))
     }
 

@@ -7,7 +7,7 @@ use super::periods::Symptom;
 use super::reliance::Reliance;
 use super::{Entry, Point};
 use nodectl_model::app::App;
-use nodectl_model::cluster::condition::{Kind, LARGEST_VOLUMES};
+use nodectl_model::cluster::condition::{Kind, disk_users_start};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::event::EventKind;
 use nodectl_model::ids::{NodeId, TenantName};
@@ -125,7 +125,7 @@ fn condition(kind: Kind, entry: &Entry, later: &[Entry], audience: Audience) -> 
     let mut mark = Mark::of(entry, "node", weight).noticed_after(DETECTION_MS).until(later, is_end);
 
     // The largest volumes may be those of any tenant.
-    let volumes = mark.message.find(LARGEST_VOLUMES).filter(|_| audience != Audience::Cluster);
+    let volumes = disk_users_start(&mark.message).filter(|_| audience != Audience::Cluster);
     if let Some(end) = volumes.or_else(|| mark.message.find("; fix: ")) {
         mark.message.truncate(end);
     }

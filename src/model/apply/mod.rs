@@ -316,7 +316,7 @@ impl ClusterState {
             zone: facts.zone.clone(),
             pool: facts.pool.clone(),
             labels: old.map_or_else(|| facts.labels.clone(), |old| old.labels.clone()),
-            capacity: facts.capacity,
+            capacity: self.capacity_to_register(facts),
             platform: facts.platform.clone(),
             version: facts.version.clone(),
             addresses: facts.addresses.clone(),

@@ -4,7 +4,7 @@
 //! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
-use super::features::{LEVEL_3, LEVEL_4, LEVEL_5};
+use super::features::{LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_7};
 use super::node_event;
 use crate::app::volume::{VolumeKey, start_failure};
 use crate::apply::Effects;
@@ -24,6 +24,18 @@ pub type Findings = BTreeMap<Kind, String>;
 /// Precedes the names of volumes at the end of a finding of disk pressure. They may be of any tenant.
 #[doc(hidden)]
 pub const LARGEST_VOLUMES: &str = "; its largest volumes: ";
+/// Precedes the names of instances with large writable layers, in the same finding.
+#[doc(hidden)]
+pub const LARGEST_LAYERS: &str = "; its largest writable layers: ";
+/// Precedes the instances that a node has stopped at its disk floor.
+#[doc(hidden)]
+pub const WRITERS: &str = "; the cause: ";
+
+/// The position from which a message about a disk names the apps of any tenant.
+#[doc(hidden)]
+pub fn disk_users_start(message: &str) -> Option<usize> {
+    [LARGEST_VOLUMES, LARGEST_LAYERS, WRITERS].iter().filter_map(|separator| message.find(separator)).min()
+}
 
 /// The source of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +54,14 @@ pub enum Kind {
     VolumeStranded,
     VolumeMissing,
     AddressUnavailable,
+    #[doc(hidden)]
+    DiskFull,
+    #[doc(hidden)]
+    DiskFloor,
     LinkBlocked,
     NodeFlapping,
+    #[doc(hidden)]
+    ServerBehind,
     AddressChanged,
     PortUnavailable,
     ContainerNetwork,
@@ -102,6 +120,9 @@ impl Kind {
             Kind::AddressChanged,
             Kind::PortUnavailable,
             Kind::MemoryPressure,
+            Kind::DiskFull,
+            Kind::DiskFloor,
+            Kind::ServerBehind,
             Kind::ContainerNetwork,
             Kind::KeysNotWrapped,
             Kind::Rehearsal,
@@ -135,6 +156,9 @@ impl Kind {
             Kind::CommitStatusFailing => "commit-status-failing",
             Kind::BuildFailed => "build-failed",
             Kind::DiskPressure => "disk-pressure",
+            Kind::DiskFull => "disk-full",
+            Kind::DiskFloor => "disk-floor",
+            Kind::ServerBehind => "server-behind",
             Kind::MemoryPressure => "memory-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
             Kind::KeysNotWrapped => "keys-not-wrapped",
@@ -214,7 +238,14 @@ impl Kind {
                 "see `nodectl repo ls` or `nodectl build logs`, correct the cause, then push or deploy again"
             }
             Kind::DiskPressure => {
-                "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
+                "delete files of its largest users (see `nodectl node show`), or enlarge the disk; unneeded images are deleted automatically"
+            }
+            Kind::DiskFull => {
+                "delete files on that machine (see `nodectl node show`), or enlarge the disk; its instances are not replaced until then"
+            }
+            Kind::DiskFloor => "make the app write less, or enlarge the disk",
+            Kind::ServerBehind => {
+                "free space on its disk (see `nodectl node show`); if it has enough, its log names the cause"
             }
             Kind::MemoryPressure => {
                 "stop the programs that use its memory (`nodectl top` lists the apps), or add memory"
@@ -233,16 +264,25 @@ impl Kind {
     pub fn is_stored_at(self, feature_level: u32) -> bool {
         match self {
             Kind::ContainerNetwork => feature_level >= LEVEL_3,
+            Kind::DiskFull | Kind::DiskFloor | Kind::ServerBehind => feature_level >= LEVEL_7,
             Kind::MemoryPressure => feature_level >= LEVEL_4,
             Kind::AddressChanged | Kind::PortUnavailable => feature_level >= LEVEL_5,
             _ => true,
         }
     }
 
+    /// Whether the kind reports a lack of disk space.
+    #[doc(hidden)]
+    pub fn is_about_disk(self) -> bool {
+        matches!(self, Kind::DiskPressure | Kind::DiskFull | Kind::DiskFloor)
+    }
+
     /// `None` for kinds that are derived and never stored.
     fn observer(self) -> Option<Observer> {
         match self {
             Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
+            Kind::ServerBehind => Some(Observer::Leader),
+            Kind::DiskFull | Kind::DiskFloor => Some(Observer::Node),
             Kind::AddressChanged | Kind::PortUnavailable => Some(Observer::Node),
             Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure | Kind::MemoryPressure => {
                 Some(Observer::Node)
@@ -335,8 +375,10 @@ impl ClusterState {
         for node in self.nodes.values() {
             all.extend(node.is_flapping(now).then(|| Condition::flapping(node)));
             if node.status == NodeStatus::Down {
-                // Its findings are out of date.
                 all.push(Condition::of_node(Kind::NodeDown, node, "is down"));
+                // Its other findings are out of date. A disk stays full, and may be why the node is down.
+                let of_disk = node.health.findings.iter().filter(|(kind, _)| kind.is_about_disk());
+                all.extend(of_disk.map(|(kind, text)| Condition::of_node(*kind, node, text)));
                 continue;
             }
             all.extend(node.health.findings.iter().map(|(kind, text)| Condition::of_node(*kind, node, text)));

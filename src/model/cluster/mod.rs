@@ -9,6 +9,7 @@ mod completed;
 pub mod condition;
 mod deciding_records;
 mod deploy_failures;
+mod disk_capacity;
 #[doc(hidden)]
 pub mod endpoints;
 #[doc(hidden)]
@@ -97,6 +98,9 @@ pub enum Maintenance {
     /// Replaces the addresses and public ports that a node reports.
     #[doc(hidden)]
     SetEndpoints { node: NodeId, endpoints: Endpoints },
+    /// Replaces the disk space that sized volumes may reserve on a node.
+    #[doc(hidden)]
+    SetDiskCapacity { node: NodeId, bytes: u64 },
     /// Replaces the ranges from which nodes get their container subnets.
     #[doc(hidden)]
     SetSubnetPools { pools: Vec<String>, may_renumber: bool },
@@ -140,6 +144,7 @@ impl ClusterState {
                 self.set_findings(fx, *node, *observer, findings)
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
+            Maintenance::SetDiskCapacity { node, bytes } => self.set_disk_capacity(fx, *node, *bytes),
             Maintenance::SetSubnetPools { pools, may_renumber } => {
                 self.set_subnet_pools(fx, pools, *may_renumber)
             }

@@ -145,6 +145,7 @@ fn of_maintenance(maintenance: &Maintenance) -> Vec<Subject> {
         | Maintenance::DeclareGone(_)
         | Maintenance::SetFindings { .. }
         | Maintenance::SetEndpoints { .. }
+        | Maintenance::SetDiskCapacity { .. }
         | Maintenance::SetSubnetPools { .. }
         | Maintenance::ForgetImages(_)
         | Maintenance::SetKeysWrapped { .. }

@@ -6,7 +6,7 @@ use crate::state::source::StateSource;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_runtime::Runtime;
@@ -23,6 +23,8 @@ pub(crate) struct Monitor {
     state_source: StateSource,
     data_dir: PathBuf,
     runtime: Runtime,
+    containers: nodectl_agent::containers::Host,
+    disk_capacity_bytes: Option<u64>,
     findings: Findings,
     network: HostNetwork,
     /// `None` on a standalone node.
@@ -57,6 +59,8 @@ impl Monitor {
             state_source: host.state_source.clone(),
             data_dir: host.data_dir.clone(),
             runtime: runtime.clone(),
+            containers: host.containers.clone(),
+            disk_capacity_bytes: None,
             findings: kernel_findings(runtime),
             network,
             advertised,
@@ -70,12 +74,20 @@ impl Monitor {
     pub async fn run(mut self) -> anyhow::Result<()> {
         let mut reported: Option<(Findings, Instant)> = None;
         let mut is_complete = true;
+        let mut has_reserve = false;
         loop {
             self.check_memory();
             self.check_address();
-            let is_low = self.check_disk();
-            if !is_low && let Err(error) = crate::setup::reserve::replenish(&self.data_dir) {
-                tracing::debug!(%error, "could not reserve disk space");
+            let disk = self.containers.disk_status();
+            let is_low = self.check_disk(&disk);
+            if !is_low && !has_reserve {
+                match crate::setup::reserve::replenish(&self.data_dir) {
+                    Ok(is_whole) => has_reserve = is_whole,
+                    Err(error) => tracing::debug!(%error, "could not reserve disk space"),
+                }
+            }
+            if std::mem::replace(&mut self.disk_capacity_bytes, disk.capacity_bytes) != disk.capacity_bytes {
+                reported = None;
             }
 
             if self.check_network().await
@@ -93,8 +105,8 @@ impl Monitor {
             };
             if reported.as_ref().is_none_or(is_due) {
                 match self.report().await {
-                    Ok(stored_network) => {
-                        is_complete = stored_network;
+                    Ok(stored_all) => {
+                        is_complete = stored_all;
                         reported = Some((self.findings.clone(), Instant::now()));
                     }
                     Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
@@ -153,10 +165,18 @@ impl Monitor {
         }
     }
 
-    /// Updates the finding, and returns whether the disk is under pressure.
-    fn check_disk(&mut self) -> bool {
+    /// Updates the findings, and returns whether the disk is under pressure.
+    fn check_disk(&mut self, disk: &nodectl_agent::disk::Status) -> bool {
+        self.findings.remove(&Kind::DiskFloor);
+        self.findings.extend(disk.finding.clone().map(|text| (Kind::DiskFloor, text)));
+
+        self.findings.remove(&Kind::DiskFull);
+        if nodectl_runtime::volumes::is_full(&self.data_dir) {
+            self.findings.insert(Kind::DiskFull, "has a full disk, and cannot create containers".to_owned());
+        }
+
         let was_low = self.findings.contains_key(&Kind::DiskPressure);
-        let Some(text) = self.pressure.check(was_low) else {
+        let Some(text) = self.pressure.check(was_low, &disk.layers) else {
             self.findings.remove(&Kind::DiskPressure);
             return false;
         };
@@ -169,11 +189,14 @@ impl Monitor {
         true
     }
 
-    /// Stores the findings and endpoints. Returns whether the feature level allowed the network's part.
+    /// Stores the findings and endpoints. Returns whether the feature level allowed all of it.
     async fn report(&self) -> anyhow::Result<bool> {
         let store = match &self.state_source {
             StateSource::Worker(link) => {
-                return link.report_findings(&self.findings, &self.endpoints, self.wraps_keys).await;
+                let capacity_bytes = self.disk_capacity_bytes;
+                return link
+                    .report_findings(&self.findings, &self.endpoints, self.wraps_keys, capacity_bytes)
+                    .await;
             }
             StateSource::Server(store) => store,
         };
@@ -195,6 +218,7 @@ impl Monitor {
         if stores_network && stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {
             actions.push(Maintenance::SetKeysWrapped { node, is_wrapped: self.wraps_keys });
         }
+        actions.extend(self.disk_capacity_bytes.and_then(|bytes| state.plan_disk_capacity(node, bytes)));
 
         for action in actions {
             let proposed = store.propose("node", Action::Maintain(action)).await;
@@ -204,6 +228,6 @@ impl Monitor {
             }
         }
 
-        Ok(stores_network)
+        Ok(state.feature_level >= LEVEL_7 && stored.is_some())
     }
 }

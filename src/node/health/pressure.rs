@@ -1,8 +1,8 @@
-//! Detects disk pressure, and names the volumes that cause it. Start with [`DiskPressure::check`].
+//! Detects disk pressure, and names the volumes and writable layers that cause it. Start with [`DiskPressure::check`].
 
 use futures_util::FutureExt;
 use nodectl_model::backup::Subject;
-use nodectl_model::cluster::condition::LARGEST_VOLUMES;
+use nodectl_model::cluster::condition::{LARGEST_LAYERS, LARGEST_VOLUMES};
 use nodectl_model::resources::Bytes;
 use nodectl_runtime::volumes::{DiskSpace, Usage, Volumes, is_low_on_inodes};
 use std::io;
@@ -12,6 +12,8 @@ use tokio::task::JoinHandle;
 const NAMED_MAX: usize = 3;
 /// A smaller volume is not worth naming.
 const NOTABLE: Usage = Usage { bytes: 1_000_000, files: 100 };
+/// Nor is one with less than this fraction of the largest.
+const NOTABLE_DIVISOR: u64 = 10;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
 /// A measurement visits every file, so the next one waits this many times as long as it took.
 const REST_FACTOR: u32 = 20;
@@ -33,20 +35,21 @@ impl DiskPressure {
     }
 
     /// Returns the text of the finding, if there is pressure. It names volumes once they have been measured.
-    pub fn check(&mut self, was_low: bool) -> Option<String> {
+    pub fn check(&mut self, was_low: bool, layers: &[(String, Usage)]) -> Option<String> {
         let volumes = self.volumes.clone();
-        for (path, place) in
-            [(volumes.data_dir(), "its data directory"), (volumes.directory(), "the disk of its volumes")]
-        {
+        for (path, place, layers) in [
+            (volumes.data_dir(), "its data directory", layers),
+            (volumes.directory(), "the disk of its volumes", &[]),
+        ] {
             if let Some(space) = DiskSpace::of(path).ok().filter(|space| space.is_low(was_low)) {
-                let largest = self.largest(|usage| usage.bytes);
+                let largest = self.largest(layers, |usage| usage.bytes);
                 return Some(format!(
                     "is low on disk space: {place} has less than {} free{largest}",
                     Bytes(space.low_bytes)
                 ));
             }
             if is_low_on_inodes(path, was_low) {
-                let largest = self.largest(|usage| usage.files);
+                let largest = self.largest(layers, |usage| usage.files);
                 return Some(format!("is low on inodes: {place} has too many files{largest}"));
             }
         }
@@ -56,13 +59,29 @@ impl DiskPressure {
     }
 
     /// Has no sizes, because every change of a finding is a log entry.
-    fn largest(&mut self, size_of: fn(&Usage) -> u64) -> String {
+    fn largest(&mut self, layers: &[(String, Usage)], size_of: fn(&Usage) -> u64) -> String {
         self.update_sizes();
-        self.sizes.sort_by_key(|(_, usage)| std::cmp::Reverse(size_of(usage)));
+        let mut lists =
+            [(LARGEST_VOLUMES, &self.sizes[..]), (LARGEST_LAYERS, layers)].map(|(label, sizes)| {
+                let mut sizes: Vec<_> =
+                    sizes.iter().map(|(name, usage)| (size_of(usage), name.as_str())).collect();
+                sizes.sort_by_key(|(size, _)| std::cmp::Reverse(*size));
+                (label, sizes)
+            });
+        lists.sort_by_key(|(_, sizes)| std::cmp::Reverse(sizes.first().map(|(size, _)| *size)));
 
-        let notable = self.sizes.iter().filter(|(_, usage)| size_of(usage) >= size_of(&NOTABLE));
-        let names: Vec<&str> = notable.take(NAMED_MAX).map(|(name, _)| name.as_str()).collect();
-        if names.is_empty() { String::new() } else { format!("{LARGEST_VOLUMES}{}", names.join(", ")) }
+        let largest = lists[0].1.first().map_or(0, |(size, _)| *size);
+        let least = size_of(&NOTABLE).max(largest / NOTABLE_DIVISOR);
+        let mut text = String::new();
+        for (label, sizes) in lists {
+            let notable = sizes.into_iter().filter(|(size, _)| *size >= least);
+            let names: Vec<&str> = notable.take(NAMED_MAX).map(|(_, name)| name).collect();
+            if !names.is_empty() {
+                text.push_str(label);
+                text.push_str(&names.join(", "));
+            }
+        }
+        text
     }
 
     fn update_sizes(&mut self) {

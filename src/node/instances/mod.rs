@@ -52,7 +52,7 @@ impl Instances {
             // Trial mode takes no ids, and cannot write to the host's pool.
             None => config.id_pool_dir = context.run_dir.join("ids"),
         }
-        config.run_dir = context.run_dir.join("containers");
+        config.run_dir = context.run_dir.join(crate::run::run_dir::CONTAINERS);
         config.exe = Some(context.program.clone());
         let runtime = Runtime::open(config).await?;
 
@@ -82,7 +82,7 @@ impl Instances {
         Ok(Self { runtime, containers, leases, adopted, exits })
     }
 
-    /// Starts the agent, and the loops for its assignments, volumes and leases.
+    /// Starts the agent, and the loops for its assignments, volumes, disks and leases.
     pub fn spawn(self, tasks: &mut Tasks, context: &Context, agent_shutdown: CancellationToken) -> Agent {
         let Self { containers, leases, adopted, exits, .. } = self;
         let (node, source) = (context.node, &context.state_source);
@@ -92,6 +92,13 @@ impl Instances {
         let volumes = nodectl_agent::volumes::keep(containers.clone(), assignments.clone());
         tasks.spawn_until_shutdown("volumes", Policy::Essential, async move {
             volumes.await;
+            Ok(())
+        });
+        let floor =
+            context.cluster.as_ref().map(|cluster| cluster.settings().disk_floor()).unwrap_or_default();
+        let disk = nodectl_agent::disk::keep(containers.clone(), floor, assignments.clone());
+        tasks.spawn_until_shutdown("disk floor", Policy::Essential, async move {
+            disk.await;
             Ok(())
         });
         let dialer = context.cluster.as_ref().map(|cluster| cluster.dialer.clone());

@@ -386,6 +386,7 @@ pub(crate) fn settings(
         listen: listen_address(choice.listen, advertise),
         container_subnet: choice.container_subnet.clone(),
         advertise,
+        disk_floor: None,
         http: choice.http,
         https: choice.https,
         hop: listen_address(choice.hop, advertise),

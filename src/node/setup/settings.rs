@@ -2,12 +2,14 @@
 //! may edit it while the node is stopped.
 
 use anyhow::bail;
+use nodectl_agent::disk::Floor;
 use nodectl_base::durable;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::ids::{NodeId, NodeName, RaftId, Zone};
+use nodectl_model::syntax::quantity::parse_bytes;
 use nodectl_runtime::network::Addressing;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -40,6 +42,9 @@ pub struct Settings {
     /// The containers' IPv4 network in CIDR notation; absent: a free private one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_subnet: Option<String>,
+    /// The disk space that no instance may take, as a size or `off`; absent: 5 %, and at most 2 GB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_floor: Option<String>,
     /// `lan` or `wan`, matching the cluster.
     pub timing: String,
     /// On a server: the incarnation of its store.
@@ -124,7 +129,21 @@ impl Settings {
         if !matches!(self.timing.as_str(), "lan" | "wan") {
             return Err(format!("invalid timing {:?}: use lan or wan", self.timing));
         }
-        Ok(())
+        self.parse_disk_floor().map(drop)
+    }
+
+    pub fn disk_floor(&self) -> Floor {
+        self.parse_disk_floor().expect("the settings were checked when they were read")
+    }
+
+    fn parse_disk_floor(&self) -> Result<Floor, String> {
+        match self.disk_floor.as_deref() {
+            None => Ok(Floor::default()),
+            Some("off") => Ok(Floor::of_bytes(0)),
+            Some(size) => parse_bytes(size).map(Floor::of_bytes).map_err(|_| {
+                format!("invalid disk_floor {size:?}: use a size such as \"500MB\", or \"off\"")
+            }),
+        }
     }
 
     /// Writes the file atomically.

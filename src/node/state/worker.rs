@@ -190,12 +190,13 @@ impl Link {
         Ok(reply.instances.into_iter().map(InstanceId).collect())
     }
 
-    /// Returns whether the cluster's feature level allowed it to store the endpoints and the network finding.
+    /// Returns whether the cluster's feature level allowed it to store the whole report.
     pub(crate) async fn report_findings(
         &self,
         findings: &Findings,
         endpoints: &Endpoints,
         wraps_keys: bool,
+        disk_capacity_bytes: Option<u64>,
     ) -> anyhow::Result<bool> {
         let reply = self.call_any_server(|mut client| {
             let mut findings = findings.clone();
@@ -204,6 +205,9 @@ impl Link {
                 memory_finding: findings.remove(&Kind::MemoryPressure).unwrap_or_default(),
                 address_finding: findings.remove(&Kind::AddressChanged).unwrap_or_default(),
                 port_finding: findings.remove(&Kind::PortUnavailable).unwrap_or_default(),
+                disk_full_finding: findings.remove(&Kind::DiskFull).unwrap_or_default(),
+                disk_floor_finding: findings.remove(&Kind::DiskFloor).unwrap_or_default(),
+                disk_capacity_bytes,
                 findings: findings_to_wire(&findings),
                 endpoints: endpoints_to_wire(endpoints),
                 wraps_keys,
@@ -211,7 +215,8 @@ impl Link {
             async move { client.report_findings(message).await }
         });
 
-        Ok(reply.await?.stored_network)
+        let reply = reply.await?;
+        Ok(reply.stored_network && reply.stored_disk)
     }
 
     /// This node's volumes, as a quorum confirms them now.

@@ -37,6 +37,9 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 endpoints: endpoints_to_wire(endpoints),
             }),
+            Maintenance::SetDiskCapacity { node, bytes } => {
+                Wire::SetDiskCapacity(v1::SetDiskCapacity { node_id: node.to_string(), bytes: *bytes })
+            }
             Maintenance::SetSubnetPools { pools, may_renumber } => {
                 Wire::SetSubnetPools(v1::SetSubnetPools { pools: pools.clone(), may_renumber: *may_renumber })
             }
@@ -92,6 +95,10 @@ impl TryFrom<v1::Maintenance> for Maintenance {
             Wire::SetEndpoints(a) => Self::SetEndpoints {
                 node: node_id(&a.node_id, "set_endpoints.node_id")?,
                 endpoints: endpoints_from_wire(a.endpoints)?,
+            },
+            Wire::SetDiskCapacity(a) => Self::SetDiskCapacity {
+                node: node_id(&a.node_id, "set_disk_capacity.node_id")?,
+                bytes: a.bytes,
             },
             Wire::SetSubnetPools(a) => Self::SetSubnetPools { pools: a.pools, may_renumber: a.may_renumber },
             Wire::ForgetImages(a) => {

@@ -5,7 +5,7 @@ use crate::peer::identity::member;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::condition::{Condition, Findings, Kind, LARGEST_VOLUMES, Observer};
+use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer, disk_users_start};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::Unreadable;
@@ -134,7 +134,7 @@ pub(crate) fn concerns(state: &ClusterState, condition: &Condition, subject: &Su
 
 /// The condition as the caller may see it. Only administrators learn of other apps' volumes.
 pub(crate) fn describe(mut condition: Condition) -> String {
-    if let Some(end) = condition.message.find(LARGEST_VOLUMES).filter(|_| !crate::auth::is_administrator()) {
+    if let Some(end) = disk_users_start(&condition.message).filter(|_| !crate::auth::is_administrator()) {
         condition.message.truncate(end);
     }
     condition.to_string()

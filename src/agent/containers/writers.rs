@@ -1,0 +1,108 @@
+//! Pauses and stops the containers that are filling the disk. `crate::disk` decides which.
+
+use super::{Host, WatchedContainer};
+use crate::disk::{SharedStatus, Status};
+use nodectl_base::background;
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::Container;
+use nodectl_runtime::pause::Paused;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// The pause lasts until there is space, or the node process ends.
+const PAUSE_LIMIT: Duration = Duration::from_secs(365 * 86_400);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the disk floor has done to one container.
+#[derive(Default)]
+pub(super) struct Restraint(Mutex<Restrained>);
+
+#[derive(Default)]
+pub(super) struct Restrained {
+    pub pause: Option<Paused>,
+    /// Replaces the results of health checks during the pause.
+    pub pause_reason: Option<String>,
+    /// Replaces the container's exit status.
+    pub stop_reason: Option<String>,
+}
+
+impl Restraint {
+    pub fn lock(&self) -> MutexGuard<'_, Restrained> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn resume(&self) {
+        let mut restrained = self.lock();
+        restrained.pause = None;
+        restrained.pause_reason = None;
+    }
+}
+
+impl Host {
+    #[doc(hidden)]
+    pub fn disk_status(&self) -> Status {
+        self.disk.lock().clone()
+    }
+
+    pub(crate) fn disk(&self) -> &SharedStatus {
+        &self.disk
+    }
+
+    /// Deletes the images and caches that the node's disk budget allows.
+    pub(crate) async fn reclaim_disk_space(&self) {
+        let images = self.images.clone();
+        _ = tokio::task::spawn_blocking(move || images.make_room(0)).await;
+    }
+
+    pub(crate) async fn pause_writer(&self, container: &Container) -> io::Result<()> {
+        let pause = async {
+            let _turn = self.pauses.turn.lock().await;
+            let paused = container.pause(PAUSE_LIMIT).await?;
+            if let Some(watched) = self.get(container.instance(), container.attempt()) {
+                watched.restraint.lock().pause = Some(paused);
+            }
+            Ok(())
+        };
+        tokio::time::timeout(FREEZE_TIMEOUT, pause).await?
+    }
+
+    pub(crate) fn explain_pause(&self, instance: InstanceId, reason: String) {
+        if let Some(watched) = self.newest(instance) {
+            watched.restraint.lock().pause_reason = Some(reason);
+        }
+    }
+
+    pub(crate) fn is_writer_paused(&self, instance: InstanceId) -> bool {
+        self.newest(instance).is_some_and(|watched| watched.restraint.lock().pause.is_some())
+    }
+
+    pub(super) fn pause_reason(&self, instance: InstanceId) -> Option<String> {
+        self.newest(instance)?.restraint.lock().pause_reason.clone()
+    }
+
+    pub(crate) fn resume_writer(&self, instance: InstanceId) {
+        if let Some(watched) = self.newest(instance) {
+            watched.restraint.resume();
+        }
+    }
+
+    /// Waits for the pause's helper to exit, since it would otherwise thaw a pause that follows at once.
+    pub(crate) async fn end_brief_pause(&self, instance: InstanceId) {
+        let pause = self.newest(instance).and_then(|watched| watched.restraint.lock().pause.take());
+        if let Some(pause) = pause {
+            pause.resume().await;
+        }
+    }
+
+    /// Does not wait for the stop, because another writer may be next.
+    pub(crate) fn stop_writer(&self, instance: InstanceId, reason: String, grace: Duration) {
+        let Some(watched) = self.newest(instance) else { return };
+        watched.restraint.lock().stop_reason = Some(reason);
+        background::spawn(async move { watched.stop(None, Some(grace)).await });
+    }
+
+    fn newest(&self, instance: InstanceId) -> Option<WatchedContainer> {
+        self.get(instance, self.running(instance)?.attempt())
+    }
+}

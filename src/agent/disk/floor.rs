@@ -1,0 +1,339 @@
+//! Decides whether a disk is below its floor, and which directory has taken the space. See [`Gauge::record`].
+
+use nodectl_runtime::volumes::Usage;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The default floor is the smaller of a share and an amount. Both are well below those of disk pressure.
+const BYTES_PERCENT: u64 = 5;
+const BYTES_MAX: u64 = 2_000_000_000;
+const INODES_PERCENT: u64 = 2;
+const INODES_MAX: u64 = 40_000;
+/// Growth counts from the last time that this many floors were free.
+const WATCH_FACTOR: u64 = 3;
+/// A writer that is about to fill the disk is stopped even if others have taken most of it.
+const IMMINENT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL_IDLE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+
+/// The space that a node keeps free. The default follows the size of the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Floor {
+    bytes: Option<u64>,
+}
+
+impl Floor {
+    /// Zero turns the floor off, for inodes too.
+    pub fn of_bytes(bytes: u64) -> Self {
+        Self { bytes: Some(bytes) }
+    }
+
+    /// The levels of bytes and of inodes, on the file system of `path`.
+    pub(super) fn levels(self, path: &Path) -> io::Result<[Level; 2]> {
+        let stat = rustix::fs::statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        let default_bytes = (bytes(stat.f_blocks) / 100 * BYTES_PERCENT).min(BYTES_MAX);
+        let inodes =
+            if self.bytes == Some(0) { 0 } else { (stat.f_files / 100 * INODES_PERCENT).min(INODES_MAX) };
+
+        Ok([
+            Level {
+                resource: Resource::Bytes,
+                free: bytes(stat.f_bavail),
+                used: bytes(stat.f_blocks.saturating_sub(stat.f_bfree)),
+                floor: self.bytes.unwrap_or(default_bytes),
+            },
+            Level {
+                resource: Resource::Inodes,
+                free: stat.f_favail,
+                used: stat.f_files.saturating_sub(stat.f_ffree),
+                floor: inodes,
+            },
+        ])
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resource {
+    Bytes,
+    Inodes,
+}
+
+impl Resource {
+    pub fn of(self, usage: Usage) -> u64 {
+        match self {
+            Resource::Bytes => usage.bytes,
+            Resource::Inodes => usage.files,
+        }
+    }
+
+    /// The most that a writer is assumed to take in a millisecond.
+    fn rate_max(self) -> u64 {
+        match self {
+            Resource::Bytes => 1_000_000,
+            Resource::Inodes => 200,
+        }
+    }
+}
+
+/// How much of one resource a disk has.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Level {
+    pub resource: Resource,
+    pub free: u64,
+    /// Still grows when `free` is zero, because writable layers may use the blocks that are reserved for root.
+    pub used: u64,
+    /// Zero if there is none.
+    pub floor: u64,
+}
+
+impl Level {
+    pub fn is_below_floor(&self) -> bool {
+        self.free < self.floor
+    }
+
+    pub fn is_near_floor(&self) -> bool {
+        self.free < self.watched()
+    }
+
+    /// Whether a stopped writer may run again. The margin keeps it from stopping at once.
+    pub fn has_recovered(&self) -> bool {
+        self.free >= self.floor.saturating_mul(2)
+    }
+
+    fn watched(&self) -> u64 {
+        self.floor.saturating_mul(WATCH_FACTOR)
+    }
+}
+
+/// The directory that is taking the floor.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Writer<P> {
+    pub place: P,
+    /// Until the disk is full, at the present rate.
+    pub time_left: Duration,
+}
+
+#[derive(Clone)]
+struct Sample<P> {
+    at: Instant,
+    level: Level,
+    /// `None` while a large directory is being measured for the first time.
+    amounts: BTreeMap<P, Option<u64>>,
+}
+
+/// Follows one resource of one disk.
+pub(super) struct Gauge<P> {
+    /// The last sample far above the floor, or the emptiest one since.
+    baseline: Option<Sample<P>>,
+    last: Option<Sample<P>>,
+    polled_used: u64,
+}
+
+impl<P> Default for Gauge<P> {
+    fn default() -> Self {
+        Self { baseline: None, last: None, polled_used: 0 }
+    }
+}
+
+impl<P: Clone + Ord> Gauge<P> {
+    /// The time in which the fastest writer could not get far below the floor.
+    pub fn poll_interval(&mut self, level: Level) -> Duration {
+        if level.floor == 0 {
+            return Duration::MAX;
+        }
+
+        let before = std::mem::replace(&mut self.polled_used, level.used);
+        let is_busy = level.used.saturating_sub(before) > level.floor / 100;
+        let headroom =
+            Duration::from_millis(level.free.saturating_sub(level.floor) / level.resource.rate_max());
+        headroom.max(if is_busy { POLL_INTERVAL_BUSY } else { POLL_INTERVAL_IDLE })
+    }
+
+    /// Whether the level has changed enough to measure the directories. The steps shrink towards the floor.
+    pub fn needs_sample(&self, level: Level) -> bool {
+        let Some(Sample { level: last, .. }) = &self.last else { return true };
+        let step = (level.free.min(last.free).saturating_sub(level.floor) / 2).max(level.floor / 8).max(1);
+        level.used.abs_diff(last.used) >= step
+            || (level.is_below_floor() && !last.is_below_floor() && level.used > last.used)
+    }
+
+    /// Records the size of each directory, and returns the one to stop. `starts_empty` tells whether all of a new
+    /// directory is growth; a new volume may have been restored. `period_of` is the time over which a directory
+    /// has changed, if that is longer than the time since the last sample.
+    pub fn record(
+        &mut self,
+        at: Instant,
+        level: Level,
+        amounts: BTreeMap<P, Option<u64>>,
+        starts_empty: fn(&P) -> bool,
+        period_of: impl Fn(&P) -> Duration,
+    ) -> Option<Writer<P>> {
+        let sample = Sample { at, level, amounts };
+        for earlier in self.baseline.iter_mut().chain(&mut self.last) {
+            earlier.amounts.retain(|place, _| sample.amounts.contains_key(place));
+            for (place, amount) in &sample.amounts {
+                let first = earlier.amounts.entry(place.clone()).or_insert(starts_empty(place).then_some(0));
+                *first = first.or(*amount);
+            }
+        }
+
+        let earlier = self.baseline.as_ref().zip(self.last.as_ref()).filter(|_| level.is_below_floor());
+        let writer = earlier.and_then(|(baseline, last)| find_writer(baseline, last, &sample, period_of));
+        if !level.is_near_floor() || self.baseline.as_ref().is_none_or(|it| level.used < it.level.used) {
+            self.baseline = Some(sample.clone());
+        }
+        self.last = Some(sample);
+        writer
+    }
+}
+
+/// A writer must be among those that grow fastest now. Apps must also have taken most of the space since the
+/// baseline, or be about to take the rest. Otherwise another program has filled the disk, and nobody is stopped.
+fn find_writer<P: Clone + Ord>(
+    baseline: &Sample<P>,
+    last: &Sample<P>,
+    now: &Sample<P>,
+    period_of: impl Fn(&P) -> Duration,
+) -> Option<Writer<P>> {
+    let level = now.level;
+    let elapsed = now.at.saturating_duration_since(last.at);
+    let overall = Growth::between(baseline, now, |_| 1.0);
+    let recent = Growth::between(last, now, |place| match period_of(place) {
+        period if period > elapsed => elapsed.div_duration_f64(period),
+        _ => 1.0,
+    });
+
+    // What was missing at the baseline already is not the doing of these directories.
+    let missing_before = level.watched().saturating_sub(baseline.level.free);
+    let took_most = overall.total >= overall.loss.saturating_add(missing_before) / 2;
+
+    let seconds_left = elapsed.as_secs_f64() * level.free as f64 / recent.total.max(1) as f64;
+    let time_left = Duration::try_from_secs_f64(seconds_left).unwrap_or(Duration::MAX);
+    let is_imminent = time_left < IMMINENT && recent.total >= recent.loss / 2;
+
+    let is_writer = |place: &&P| {
+        recent.stands_out(place)
+            && overall.of(place) >= level.floor / 4
+            && (is_imminent || (took_most && overall.stands_out(place)))
+    };
+    let place = now.amounts.keys().filter(is_writer).max_by_key(|place| overall.of(place))?;
+    Some(Writer { place: place.clone(), time_left })
+}
+
+/// The change between two samples.
+struct Growth<'a, P> {
+    by_place: BTreeMap<&'a P, u64>,
+    total: u64,
+    largest: u64,
+    /// What the disk has lost, to anybody.
+    loss: u64,
+}
+
+impl<'a, P: Ord> Growth<'a, P> {
+    /// Counts `share_of` the growth of each directory.
+    fn between(earlier: &Sample<P>, later: &'a Sample<P>, share_of: impl Fn(&P) -> f64) -> Self {
+        let growth = |(place, amount): (&'a P, &Option<u64>)| {
+            let growth = (*amount)?.saturating_sub((*earlier.amounts.get(place)?)?);
+            Some((place, (growth as f64 * share_of(place)).ceil() as u64))
+        };
+        let by_place: BTreeMap<&P, u64> = later.amounts.iter().filter_map(growth).collect();
+        Self {
+            total: by_place.values().sum(),
+            largest: by_place.values().copied().max().unwrap_or(0),
+            loss: later.level.used.saturating_sub(earlier.level.used),
+            by_place,
+        }
+    }
+
+    fn of(&self, place: &P) -> u64 {
+        self.by_place.get(place).copied().unwrap_or(0)
+    }
+
+    fn stands_out(&self, place: &P) -> bool {
+        self.of(place) > self.largest / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Seconds, free space, and the size of each directory.
+    type Step<'a> = (u64, u64, &'a [(&'static str, u64)]);
+
+    /// The verdict after each step, on a disk of 2,000 with a floor of 100. A dash is none.
+    fn verdicts(steps: &[Step<'_>]) -> String {
+        let start = Instant::now();
+        let mut gauge = Gauge::default();
+        let verdicts = steps.iter().map(|(seconds, free, sizes)| {
+            let level = Level { resource: Resource::Bytes, free: *free, used: 2000 - free, floor: 100 };
+            let amounts = sizes.iter().map(|(place, size)| (*place, Some(*size))).collect();
+            let at = start + Duration::from_secs(*seconds);
+            let period_of = |place: &&str| Duration::from_secs(if *place == "large" { 9000 } else { 0 });
+            gauge
+                .record(at, level, amounts, |place| *place == "layer", period_of)
+                .map_or("-", |writer| writer.place)
+        });
+        verdicts.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn directory_that_grew_is_blamed_instead_of_the_largest() {
+        let steps: [Step<'_>; 3] = [
+            (0, 500, &[("db", 1500)]),
+            (9000, 110, &[("db", 1505), ("layer", 385)]),
+            (9900, 95, &[("db", 1506), ("layer", 399)]),
+        ];
+        assert_eq!(verdicts(&steps), "- - layer");
+    }
+
+    #[test]
+    fn slow_writer_is_not_blamed_for_the_files_of_another_program() {
+        let steps: [Step<'_>; 4] = [
+            (0, 900, &[("db", 0)]),
+            (1, 105, &[("db", 0)]),
+            (600, 90, &[("db", 15)]),
+            (3000, 40, &[("db", 65)]),
+        ];
+        assert_eq!(verdicts(&steps), "- - - -");
+    }
+
+    #[test]
+    fn writer_is_not_blamed_while_another_program_writes_faster() {
+        let steps: [Step<'_>; 3] = [(0, 900, &[("db", 0)]), (1, 290, &[("db", 60)]), (2, 0, &[("db", 90)])];
+        assert_eq!(verdicts(&steps), "- - -");
+    }
+
+    #[test]
+    fn node_that_starts_below_its_floor_stops_only_a_writer_that_is_about_to_fill_it() {
+        let steps: [Step<'_>; 3] =
+            [(0, 90, &[("db", 1900)]), (60, 78, &[("db", 1912)]), (61, 50, &[("db", 1940)])];
+        assert_eq!(verdicts(&steps), "- - db");
+    }
+
+    #[test]
+    fn several_writers_are_stopped_in_turn_and_their_neighbour_is_not() {
+        let steps: [Step<'_>; 4] = [
+            (0, 700, &[("a", 0), ("b", 0), ("db", 0)]),
+            (1000, 90, &[("a", 310), ("b", 290), ("db", 10)]),
+            (2000, 75, &[("a", 310), ("b", 305), ("db", 10)]),
+            (9000, 45, &[("a", 310), ("b", 305), ("db", 40)]),
+        ];
+        assert_eq!(verdicts(&steps), "- a b -");
+    }
+
+    #[test]
+    fn late_measurement_of_a_large_directory_is_not_a_burst() {
+        let steps: [Step<'_>; 3] =
+            [(0, 900, &[("large", 0)]), (9000, 50, &[("large", 0)]), (9001, 50, &[("large", 60)])];
+        assert_eq!(verdicts(&steps), "- - -");
+    }
+
+    #[test]
+    fn restored_volume_is_not_growth() {
+        assert_eq!(verdicts(&[(0, 900, &[]), (1, 50, &[("db", 850)])]), "- -");
+    }
+}

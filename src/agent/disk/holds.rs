@@ -1,0 +1,234 @@
+//! Stops a writer at the floor, and lets it run again once there is space. Start at [`Holds::stop`].
+
+use super::floor::{Level, Resource};
+use super::layer;
+use super::ledger::{Account, Place, Sizes};
+use crate::containers::Host;
+use nodectl_model::app::copies::program;
+use nodectl_model::cluster::condition::WRITERS;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Desired, Instance};
+use nodectl_model::project::Assignments;
+use nodectl_model::resources::Bytes;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// In the data directory: the instances that stay stopped, so that a restart of the node does not start them.
+const FILE_NAME: &str = "disk-holds.json";
+/// A replaced container is reported for this long, so that an alert is sent, and one that repeats keeps firing.
+const REPORTED_FOR: Duration = Duration::from_secs(600);
+/// How long a paused writer waits for the deletion of images and caches.
+const RECLAIM_PATIENCE: Duration = Duration::from_millis(500);
+/// A finding has at most 1,024 bytes.
+const TEXT_BYTES_MAX: usize = 900;
+const PATH_CHARACTERS_MAX: usize = 100;
+
+/// The reason to stop the writer of a directory.
+pub(super) struct Cause<'a> {
+    pub account: &'a Account,
+    pub level: Level,
+    /// By how much a volume exceeds its `size`.
+    pub excess_bytes: Option<u64>,
+    /// Until the disk is full.
+    pub time_left: Duration,
+}
+
+/// The volume that is furthest above its `size`, if the disk would not be almost full without the excess. This needs
+/// no history, so it also finds a volume that grew in one step.
+pub(super) fn largest_excess<'a>(accounts: &'a [Account], sizes: &Sizes, level: Level) -> Option<Cause<'a>> {
+    let almost_full_bytes = level.floor / 4;
+    let excesses = accounts.iter().filter_map(|account| Some((account, account.excess_bytes(sizes)?)));
+    let (account, excess_bytes) = excesses.max_by_key(|(_, excess_bytes)| *excess_bytes)?;
+
+    let cause = Cause { account, level, excess_bytes: Some(excess_bytes), time_left: Duration::ZERO };
+    (level.free < almost_full_bytes && excess_bytes >= almost_full_bytes).then_some(cause)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Measure {
+    /// Its container was killed at this time, which deleted the layer. It restarts.
+    Replaced(Instant),
+    /// It does not start until there is space.
+    Stopped,
+    /// It is frozen until there is space, because its layer may hold data.
+    Paused,
+}
+
+pub(super) struct Holds {
+    host: Host,
+    /// Each with the text for operators.
+    held: BTreeMap<InstanceId, (Measure, String)>,
+}
+
+impl Holds {
+    pub fn load(host: Host) -> Self {
+        let mut holds = Self { host, held: BTreeMap::new() };
+        // Without the file, a writer starts and is stopped again.
+        let stored = fs::read(holds.path()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let stored: BTreeMap<u64, String> = stored.unwrap_or_default();
+        holds.held =
+            stored.into_iter().map(|(id, text)| (InstanceId(id), (Measure::Stopped, text))).collect();
+        holds.publish();
+        holds
+    }
+
+    /// Pauses the writer while the node deletes what it may. If the disk `is_short` still, the writer stays paused,
+    /// stops or is replaced.
+    pub async fn stop(&mut self, cause: Cause<'_>, is_short: impl Fn() -> bool) {
+        // Among the writers of a shared volume, none stands out.
+        let [assignment] = &cause.account.writers[..] else { return };
+        let instance = &assignment.instance;
+        let Some(container) = self.host.running(instance.id) else { return };
+        if self.held.get(&instance.id).is_some_and(|(measure, _)| !matches!(measure, Measure::Replaced(_))) {
+            return;
+        }
+
+        let paused = self.host.pause_writer(&container).await;
+        _ = tokio::time::timeout(RECLAIM_PATIENCE, self.host.reclaim_disk_space()).await;
+        if !is_short() {
+            return self.host.end_brief_pause(instance.id).await;
+        }
+
+        let layer = container.writable_layer();
+        let resource = cause.level.resource;
+        let scan = move || layer::scan(&layer, resource, layer::ENTRIES_MAX);
+        let Ok(contents) = tokio::task::spawn_blocking(scan).await else { return };
+
+        // An instance that is being stopped loses its layer anyway.
+        let keeps_layer = contents.may_hold_data && instance.desired == Desired::Run;
+        let measure = match (&paused, &cause.account.place) {
+            (Err(error), _) if keeps_layer => {
+                return tracing::warn!(%error, container = container.name(), "could not pause a disk's writer");
+            }
+            _ if keeps_layer => Measure::Paused,
+            (_, Place::Layer(..)) => Measure::Replaced(Instant::now()),
+            (_, Place::Volume(_)) => Measure::Stopped,
+        };
+
+        let problem = describe_problem(&cause, contents.largest.as_deref());
+        let reason = format!(
+            "{problem}; {}",
+            advice(measure, &cause.account.place, instance, &container.writable_layer())
+        );
+        let text = format!("{} {reason}", instance.qualified_name());
+        tracing::error!("the disk is at its floor: {text}");
+        self.held.insert(instance.id, (measure, text));
+        self.publish();
+
+        let grace = match measure {
+            Measure::Paused => return self.host.explain_pause(instance.id, format!("it {reason}")),
+            Measure::Replaced(_) => Duration::ZERO,
+            // It may go on writing, so it gets a part of the time that the disk has left.
+            Measure::Stopped => container.stop_grace().min(cause.time_left / 4),
+        };
+        self.host.stop_writer(instance.id, format!("it {problem}"), grace);
+        self.save();
+    }
+
+    /// Releases the instances that are gone, and all of them if the disks have space.
+    pub fn review(&mut self, view: &Assignments, has_space: bool) {
+        let count = self.held.len();
+        self.held.retain(|id, (measure, _)| {
+            let mut instances = view.instances.iter().map(|assignment| &assignment.instance);
+            let is_wanted = instances.any(|instance| instance.id == *id && instance.desired == Desired::Run);
+            let is_held = is_wanted
+                && match measure {
+                    Measure::Replaced(at) => at.elapsed() < REPORTED_FOR,
+                    Measure::Stopped => !has_space,
+                    Measure::Paused => !has_space && self.host.is_writer_paused(*id),
+                };
+            if !is_held {
+                tracing::info!(instance = id.0, "the disk floor no longer holds an instance back");
+                self.host.resume_writer(*id);
+            }
+            is_held
+        });
+
+        if self.held.len() != count {
+            self.publish();
+            self.save();
+        }
+    }
+
+    fn publish(&self) {
+        let mut texts = self.held.values().map(|(_, text)| text);
+        let finding = texts.next().map(|first| {
+            let mut text = first.replace(char::is_control, " ");
+            while text.len() > TEXT_BYTES_MAX {
+                text.pop();
+            }
+            let others = match texts.len() {
+                0 => String::new(),
+                count => format!("; {count} more did the same"),
+            };
+            format!("has reached the floor of its disk{WRITERS}{text}{others}")
+        });
+
+        let mut status = self.host.disk().lock();
+        status.finding = finding;
+        status.refusals = self.stopped().map(|(id, text)| (id, text.clone())).collect();
+    }
+
+    fn stopped(&self) -> impl Iterator<Item = (InstanceId, &String)> {
+        let stopped = self.held.iter().filter(|(_, (measure, _))| *measure == Measure::Stopped);
+        stopped.map(|(id, (_, text))| (*id, text))
+    }
+
+    fn save(&self) {
+        let stopped: BTreeMap<u64, &String> = self.stopped().map(|(id, text)| (id.0, text)).collect();
+        if let Err(error) = fs::write(self.path(), serde_json::json!(stopped).to_string()) {
+            tracing::debug!(%error, "could not record the instances that the disk floor has stopped");
+        }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.host.volumes().data_dir().join(FILE_NAME)
+    }
+}
+
+/// Follows the name of the instance.
+fn describe_problem(cause: &Cause<'_>, largest: Option<&Path>) -> String {
+    let place = match (&cause.account.place, largest) {
+        (Place::Volume(key), _) => format!("its volume {key}"),
+        (Place::Layer(..), Some(path)) => {
+            let path: String = path.to_string_lossy().chars().take(PATH_CHARACTERS_MAX).collect();
+            format!("{} in its container", path.replace(char::is_control, " "))
+        }
+        (Place::Layer(..), None) => "its container".to_owned(),
+    };
+    let excess = match cause.excess_bytes.zip(cause.account.size_bytes) {
+        Some((excess, size)) => format!(", which is {} above its size of {}", Bytes(excess), Bytes(size)),
+        None => String::new(),
+    };
+
+    match cause.level.resource {
+        Resource::Bytes => format!("was filling the disk by writing to {place}{excess}"),
+        Resource::Inodes => format!("was using up the disk's inodes by creating files in {place}"),
+    }
+}
+
+fn advice(measure: Measure, place: &Place, instance: &Instance, layer: &Path) -> String {
+    let nodectl = program(&instance.app);
+    let app = &instance.app;
+    let stop = format!("`{nodectl} app stop {app}`");
+    let remedy = match place {
+        Place::Layer(..) => format!("discard the rest with `{nodectl} restart {app}`"),
+        Place::Volume(_) => {
+            format!("run {stop}, and delete files with `{nodectl} run -a {app} --volumes -- sh`")
+        }
+    };
+
+    match measure {
+        Measure::Replaced(_) => {
+            format!("its container was replaced, which freed the space; if that repeats, stop it with {stop}")
+        }
+        Measure::Stopped => format!("it stays stopped until there is space; {remedy}"),
+        Measure::Paused => format!(
+            "it is paused until there is space, because its container may hold data; copy what you need from {} on \
+             its node, then {remedy}",
+            layer.display()
+        ),
+    }
+}

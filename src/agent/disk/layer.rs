@@ -1,0 +1,102 @@
+//! Finds out whether a writable layer may hold data, which replacing its container would delete.
+
+use super::floor::Resource;
+use super::walk::walk;
+use nodectl_runtime::volumes::Usage;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// A few seconds, during which the container is paused.
+pub(super) const ENTRIES_MAX: usize = 500_000;
+const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
+const DISPOSABLE_DIRECTORIES: [&str; 8] =
+    ["tmp", "temp", "cache", ".cache", "log", "logs", "run", "__pycache__"];
+const DISPOSABLE_EXTENSIONS: [&str; 5] = ["log", "pid", "pyc", "tmp", "lock"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// Also true if some files could not be examined.
+    pub may_hold_data: bool,
+    /// The container's path of the largest file, or of the directory with the most files.
+    pub largest: Option<PathBuf>,
+}
+
+pub(super) fn scan(layer: &Path, resource: Resource, entries_max: usize) -> Contents {
+    let mut has_data = false;
+    let mut amounts: BTreeMap<PathBuf, u64> = BTreeMap::new();
+    let is_complete = walk(layer, &[], entries_max, |path, metadata| {
+        let inside = Path::new("/").join(path.strip_prefix(layer).unwrap_or(path));
+        if metadata.is_file() && metadata.len() > 0 && !has_data {
+            has_data = !is_disposable(&inside) || is_sqlite(path).unwrap_or(true);
+        }
+
+        let charged = if resource == Resource::Inodes { inside.parent().unwrap_or(&inside) } else { &inside };
+        let usage = Usage { bytes: metadata.blocks() * 512, files: 1 };
+        *amounts.entry(charged.to_owned()).or_default() += resource.of(usage);
+    });
+
+    let largest = amounts.into_iter().max_by_key(|(_, amount)| *amount).map(|(path, _)| path);
+    Contents { may_hold_data: has_data || !is_complete, largest }
+}
+
+fn is_disposable(path: &Path) -> bool {
+    let mut directories = path.parent().into_iter().flatten();
+    directories.any(|name| DISPOSABLE_DIRECTORIES.iter().any(|known| name == *known))
+        || path
+            .extension()
+            .is_some_and(|extension| DISPOSABLE_EXTENSIONS.iter().any(|known| extension == *known))
+}
+
+fn is_sqlite(path: &Path) -> io::Result<bool> {
+    let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let mut header = Vec::new();
+    file.take(SQLITE_HEADER.len() as u64).read_to_end(&mut header)?;
+    Ok(header == SQLITE_HEADER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    fn layer_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let layer = tempfile::tempdir().unwrap();
+        for (path, content) in files {
+            let path = layer.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+        layer
+    }
+
+    #[test]
+    fn data_is_a_database_anywhere_or_a_file_outside_the_temporary_directories() {
+        for (path, content, expected) in [
+            ("tmp/out", "line", false),
+            ("app/server.log", "line", false),
+            ("app/mount-point", "", false),
+            ("app/uploads/photo", "pixels", true),
+            ("tmp/orders", "SQLite format 3\0pages", true),
+        ] {
+            let layer = layer_with(&[(path, content)]);
+            assert_eq!(scan(layer.path(), Resource::Bytes, 100).may_hold_data, expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn incomplete_scan_counts_as_data() {
+        let layer = layer_with(&[("tmp/a", "x"), ("tmp/b", "x"), ("tmp/c", "x")]);
+        assert_eq!([3, 4].map(|most| scan(layer.path(), Resource::Bytes, most).may_hold_data), [true, false]);
+    }
+
+    #[test]
+    fn largest_path_follows_the_resource() {
+        let layer =
+            layer_with(&[("log/big", &"x".repeat(99_000)), ("tmp/a", ""), ("tmp/b", ""), ("tmp/c", "")]);
+        let largest = |resource| scan(layer.path(), resource, 100).largest.unwrap();
+        assert_eq!([Resource::Bytes, Resource::Inodes].map(largest), ["/log/big", "/tmp"].map(PathBuf::from));
+    }
+}

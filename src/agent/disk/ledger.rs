@@ -1,0 +1,189 @@
+//! Charges writable layers and volumes to their instances, and measures them.
+//!
+//! A large directory is measured in the background, so that it does not hide the growth of a small one.
+
+use super::walk;
+use crate::containers::Host;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::volume::{Source, VolumeKey};
+use nodectl_model::database::layout::PROGRAM;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::{Assignment, Assignments};
+use nodectl_runtime::volumes::Usage;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+
+/// About 20 ms of reading.
+const SMALL_ENTRIES_MAX: usize = 5_000;
+/// Far from the floor, a large directory rests for this many times as long as its measurement took.
+const REST_FACTOR: u32 = 20;
+
+/// A directory that instances write to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Place {
+    /// The writable layer of an instance's attempt.
+    Layer(InstanceId, u32),
+    Volume(VolumeKey),
+}
+
+impl Place {
+    pub fn is_layer(&self) -> bool {
+        matches!(self, Place::Layer(..))
+    }
+}
+
+pub(super) struct Account {
+    pub place: Place,
+    /// The qualified name of its first writer.
+    pub name: String,
+    pub directory: PathBuf,
+    /// Only a shared volume has more than one.
+    pub writers: Vec<Assignment>,
+    pub size_bytes: Option<u64>,
+}
+
+impl Account {
+    /// By how much a volume exceeds its `size`; `None` if it does not.
+    pub fn excess_bytes(&self, sizes: &Sizes) -> Option<u64> {
+        (*sizes.get(&self.place)?)?.bytes.checked_sub(self.size_bytes?)
+    }
+}
+
+/// `None` while a large directory is being measured for the first time.
+pub(super) type Sizes = BTreeMap<Place, Option<Usage>>;
+
+/// The directories of the assigned instances. Managed Postgres has none, because its supervisor handles a full disk.
+pub(super) fn accounts(host: &Host, view: &Assignments) -> Vec<Account> {
+    let mut accounts: BTreeMap<Place, Account> = BTreeMap::new();
+    for assignment in &view.instances {
+        if assignment.process().is_none_or(is_postgres) {
+            continue;
+        }
+
+        let instance = &assignment.instance;
+        let mut charge = |place: Place, directory, size_bytes| {
+            let name = instance.qualified_name();
+            let new = Account { place: place.clone(), name, directory, writers: Vec::new(), size_bytes };
+            accounts.entry(place).or_insert(new).writers.push(assignment.clone());
+        };
+
+        if let Some(container) = host.running(instance.id) {
+            charge(Place::Layer(instance.id, container.attempt()), container.writable_layer(), None);
+        }
+        for (key, size_bytes) in written_volumes(assignment) {
+            charge(Place::Volume(key.clone()), host.volumes().folder(key), size_bytes);
+        }
+    }
+    accounts.into_values().collect()
+}
+
+/// The volumes that the instance can write to, each with its `size`.
+pub(super) fn written_volumes(assignment: &Assignment) -> impl Iterator<Item = (&VolumeKey, Option<u64>)> {
+    let mounts = assignment.process().into_iter().flat_map(|process| &process.mounts);
+    mounts.filter(|mount| !mount.read_only).filter_map(|mount| {
+        let (name, size_bytes) = match &mount.source {
+            Source::Volume { name, size_bytes, .. } => (name, *size_bytes),
+            Source::Shared { name, .. } => (name, None),
+            Source::Host { .. } | Source::Tmpfs { .. } => return None,
+        };
+        let record = assignment.volumes.iter().find(|record| record.key.name == *name)?;
+        Some((&record.key, size_bytes))
+    })
+}
+
+fn is_postgres(process: &ProcessSpec) -> bool {
+    process.container.entrypoint.iter().flatten().next().is_some_and(|program| program == PROGRAM)
+}
+
+/// The sizes of the directories on one file system.
+#[derive(Default)]
+pub(super) struct Ledger {
+    sizes: Sizes,
+    /// When the small directories were last measured.
+    measured_at: Option<Instant>,
+    large: BTreeMap<Place, Large>,
+}
+
+struct Large {
+    /// Returns the usage, and the end of the rest that follows.
+    measurement: Option<JoinHandle<(Usage, Instant)>>,
+    rests_until: Instant,
+    measured_at: Instant,
+    /// The time between its last two measurements.
+    period: Duration,
+}
+
+impl Ledger {
+    /// Whether a measurement in the background has ended.
+    pub fn has_news(&self) -> bool {
+        self.large.values().any(|large| large.measurement.as_ref().is_some_and(JoinHandle::is_finished))
+    }
+
+    /// The time over which a large directory's last change accumulated; zero for a small one.
+    pub fn period(&self, place: &Place) -> Duration {
+        self.large.get(place).map_or(Duration::ZERO, |large| large.period)
+    }
+
+    /// Measures the small directories on `device`, and adds the last known sizes of the large ones. Those are
+    /// measured again only if the disk `has_changed`, and without a rest only if that `is_urgent`.
+    pub async fn measure(
+        &mut self,
+        accounts: &[Account],
+        device: u64,
+        has_changed: bool,
+        is_urgent: bool,
+    ) -> Sizes {
+        let directories: BTreeMap<&Place, &PathBuf> =
+            accounts.iter().map(|it| (&it.place, &it.directory)).collect();
+        self.large.retain(|place, _| directories.contains_key(place));
+        self.sizes.retain(|place, _| directories.contains_key(place));
+
+        let small = accounts.iter().filter(|account| !self.large.contains_key(&account.place));
+        let small: Vec<_> = small.map(|account| (account.place.clone(), account.directory.clone())).collect();
+        let measured = tokio::task::spawn_blocking(move || {
+            let here =
+                small.into_iter().filter(|(_, path)| path.metadata().is_ok_and(|it| it.dev() == device));
+            here.map(|(place, path)| (place, walk::measure(&path, &[], SMALL_ENTRIES_MAX)))
+                .collect::<Vec<_>>()
+        });
+        let now = Instant::now();
+        let measured_at = self.measured_at.replace(now).unwrap_or(now);
+        // It fails only when the node shuts down.
+        for (place, (usage, is_small)) in measured.await.unwrap_or_default() {
+            if is_small {
+                self.sizes.insert(place, Some(usage));
+            } else {
+                self.sizes.entry(place.clone()).or_insert(None);
+                self.large.insert(
+                    place,
+                    Large { measurement: None, rests_until: now, measured_at, period: Duration::ZERO },
+                );
+            }
+        }
+
+        for (place, large) in &mut self.large {
+            if let Some(finished) = large.measurement.take_if(|task| task.is_finished())
+                && let Ok((usage, rests_until)) = finished.await
+            {
+                self.sizes.insert(place.clone(), Some(usage));
+                large.rests_until = rests_until;
+                large.period = now - std::mem::replace(&mut large.measured_at, now);
+            }
+            if large.measurement.is_none()
+                && has_changed
+                && (is_urgent || Instant::now() >= large.rests_until)
+            {
+                let directory = directories[place].clone();
+                large.measurement = Some(tokio::task::spawn_blocking(move || {
+                    let started = Instant::now();
+                    let (usage, _) = walk::measure(&directory, &[], usize::MAX);
+                    (usage, Instant::now() + started.elapsed() * REST_FACTOR)
+                }));
+            }
+        }
+        self.sizes.clone()
+    }
+}

@@ -1,0 +1,180 @@
+//! Keeps a floor of free space under the node's disks, by stopping the instance that takes it. Start at [`keep`].
+//!
+//! ```text
+//!  free space ─► ledger (sizes of layers and volumes) ─► floor (who took it?) ─► holds (stop, replace or pause)
+//! ```
+//!
+//! This is a guard and not a quota: one large `fallocate` is faster. While the free space does not change, no
+//! directory is read.
+
+mod capacity;
+mod floor;
+mod holds;
+mod layer;
+mod ledger;
+mod walk;
+
+use crate::containers::Host;
+use floor::{Gauge, Level};
+use holds::Holds;
+use ledger::{Ledger, Place};
+use nodectl_base::clock;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignments;
+use nodectl_runtime::volumes::Usage;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+pub use floor::Floor;
+
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// The results of the guard, for the node's reports and for starts.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Status {
+    /// The name of each instance, with the last known size of its writable layer.
+    pub layers: Vec<(String, Usage)>,
+    /// The text of the `disk-floor` finding.
+    pub finding: Option<String>,
+    /// The space that sized volumes may reserve; `None` until it is measured.
+    pub capacity_bytes: Option<u64>,
+    /// The instances that must not start, with the reason.
+    pub(crate) refusals: BTreeMap<InstanceId, String>,
+}
+
+#[derive(Default)]
+pub(crate) struct SharedStatus(Mutex<Status>);
+
+impl SharedStatus {
+    pub fn lock(&self) -> MutexGuard<'_, Status> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Guards the disks of the data directory and of the volumes. The instances that an earlier node process stopped
+/// are refused from this call on.
+pub fn keep(
+    host: Host,
+    floor: Floor,
+    views: watch::Receiver<Assignments>,
+) -> impl Future<Output = ()> + Send {
+    let holds = Holds::load(host.clone());
+    let guard = Guard { host: host.clone(), floor, views: views.clone(), holds, disks: BTreeMap::new() };
+    async move {
+        tokio::join!(guard.run(), capacity::keep(host, views));
+    }
+}
+
+struct Guard {
+    host: Host,
+    floor: Floor,
+    views: watch::Receiver<Assignments>,
+    holds: Holds,
+    /// By device number.
+    disks: BTreeMap<u64, Disk>,
+}
+
+/// The state of one file system.
+#[derive(Default)]
+struct Disk {
+    ledger: Ledger,
+    /// For bytes, and for inodes.
+    gauges: [Gauge<Place>; 2],
+}
+
+impl Guard {
+    async fn run(mut self) {
+        if self.views.wait_for(|view| view.version.incarnation > 0).await.is_err() {
+            return;
+        }
+
+        loop {
+            let roots = self.roots();
+            self.disks.retain(|device, _| roots.contains_key(device));
+
+            let mut interval = POLL_INTERVAL_MAX;
+            for (device, root) in &roots {
+                // A disk that cannot be measured stops nothing.
+                let Ok(levels) = self.floor.levels(root) else { continue };
+                interval = interval.min(self.check(*device, root, levels).await);
+            }
+
+            // Read again: a fast writer may have been stopped since the readings above.
+            let has_recovered =
+                |root: &PathBuf| self.floor.levels(root).is_ok_and(|it| it.iter().all(Level::has_recovered));
+            let has_space = roots.values().all(has_recovered);
+            self.holds.review(&self.views.borrow(), has_space);
+            clock::tick(interval).await;
+        }
+    }
+
+    /// A directory on each file system that instances write to.
+    fn roots(&self) -> BTreeMap<u64, PathBuf> {
+        let volumes = self.host.volumes();
+        let roots = [volumes.directory(), volumes.data_dir()].into_iter();
+        roots.filter_map(|root| Some((root.metadata().ok()?.dev(), root.to_owned()))).collect()
+    }
+
+    /// Stops the writer if the disk is below its floor. Returns the time until the next check.
+    async fn check(&mut self, device: u64, root: &Path, levels: [Level; 2]) -> Duration {
+        let disk = self.disks.entry(device).or_default();
+        let mut interval = POLL_INTERVAL_MAX;
+        let mut has_changed = false;
+        for (gauge, level) in disk.gauges.iter_mut().zip(levels) {
+            interval = interval.min(gauge.poll_interval(level));
+            has_changed |= gauge.needs_sample(level);
+        }
+        if !has_changed && !disk.ledger.has_news() {
+            return interval;
+        }
+
+        let accounts = ledger::accounts(&self.host, &self.views.borrow());
+        let is_urgent = levels.iter().any(Level::is_near_floor);
+        let sizes = disk.ledger.measure(&accounts, device, has_changed, is_urgent).await;
+        let layers = accounts.iter().filter(|account| account.place.is_layer());
+        let layers: Vec<_> =
+            layers.filter_map(|it| Some((it.name.clone(), (*sizes.get(&it.place)?)?))).collect();
+        if root == self.host.volumes().data_dir() {
+            self.host.disk().lock().layers = layers;
+        }
+
+        // Read again, so that the figures are of the same moment as the sizes.
+        let levels = self.floor.levels(root).unwrap_or(levels);
+        let mut verdict = None;
+        for (gauge, level) in disk.gauges.iter_mut().zip(levels) {
+            let amounts =
+                sizes.iter().map(|(place, usage)| (place.clone(), usage.map(|it| level.resource.of(it))));
+            let writer = gauge.record(Instant::now(), level, amounts.collect(), Place::is_layer, |place| {
+                disk.ledger.period(place)
+            });
+            verdict = verdict.or(writer.map(|writer| (writer, level)));
+        }
+
+        let writer = verdict.and_then(|(writer, level)| {
+            let account = accounts.iter().find(|account| account.place == writer.place)?;
+            Some(holds::Cause {
+                account,
+                level,
+                excess_bytes: account.excess_bytes(&sizes),
+                time_left: writer.time_left,
+            })
+        });
+        let [bytes, _] = levels;
+        if let Some(cause) = writer.or_else(|| holds::largest_excess(&accounts, &sizes, bytes)) {
+            let is_short = || self.floor.levels(root).is_ok_and(|now| now.iter().any(Level::is_below_floor));
+            self.holds.stop(cause, is_short).await;
+        }
+        interval
+    }
+}
+
+/// Whether the file system of `path` has fewer free inodes than its default floor, and than half of `before`.
+pub(crate) fn lacks_inodes(path: &Path, before: u64) -> std::io::Result<bool> {
+    let [_, inodes] = Floor::default().levels(path)?;
+    Ok(inodes.free < inodes.floor.min(before / 2))
+}
