@@ -26,6 +26,7 @@ pub(crate) enum No {
     Down,
     Unreachable,
     Kernel,
+    DiskFull,
     Draining,
     Cordoned,
     Relation(usize),
@@ -37,7 +38,7 @@ type Filter = fn(&PlacementRequirements<'_>, &Offer<'_>) -> Result<(), No>;
 
 /// Ordered by how useful the reason is to report: the node's attributes, then its current status, then its
 /// capacity.
-pub(crate) const CHAIN: [Filter; 14] = [
+pub(crate) const CHAIN: [Filter; 15] = [
     runs_instances,
     runs_the_image,
     is_in_pool,
@@ -47,6 +48,7 @@ pub(crate) const CHAIN: [Filter; 14] = [
     is_up,
     is_reachable,
     has_kernel_support,
+    can_create_a_layer,
     is_not_draining,
     is_not_cordoned,
     is_related,
@@ -95,6 +97,10 @@ fn is_reachable(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), 
 
 fn has_kernel_support(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
     or(No::Kernel, !(requirements.needs_user_namespace && offer.node.has_finding(Kind::NoUserNamespaces)))
+}
+
+fn can_create_a_layer(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::DiskFull, !offer.node.has_finding(Kind::DiskFull))
 }
 
 fn is_not_draining(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {

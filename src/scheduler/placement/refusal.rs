@@ -56,6 +56,7 @@ impl Reason {
             No::Down => Reason::Down,
             No::Unreachable => Reason::Unreachable,
             No::Kernel => Reason::Kernel,
+            No::DiskFull => Reason::Constraint("disk space for a new container".into()),
             No::Draining => Reason::Draining,
             No::Cordoned => Reason::Cordoned,
             No::Relation(at) => {
@@ -269,7 +270,8 @@ fn remedy<'a>(
     }
 
     let faulty = |o: &Offer<'_>| {
-        check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Unreachable, No::Kernel])
+        check(requirements, o).is_err()
+            && only_lacks(requirements, o, &[No::Unreachable, No::Kernel, No::DiskFull])
     };
     if let Some(faulty) = offers.clone().find(faulty) {
         return Remedy::Repair(name(&faulty));
