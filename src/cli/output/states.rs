@@ -153,10 +153,14 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
 pub fn node_state(node: &v1::Node) -> (String, Tone) {
     let down = node.status == v1::NodeStatus::Down as i32;
     let mut text = node_status(node.status).to_owned();
-    let is_unreachable =
-        !down && node.health.as_ref().is_some_and(|health| health.findings.contains_key("node-unreachable"));
-    if is_unreachable {
-        text.push_str(", unreachable");
+    let mut is_faulty = false;
+    for (kind, fault) in
+        [("node-unreachable", ", unreachable"), ("disk-full", ", disk full"), ("server-behind", ", behind")]
+    {
+        if !down && node.health.as_ref().is_some_and(|health| health.findings.contains_key(kind)) {
+            text.push_str(fault);
+            is_faulty = true;
+        }
     }
 
     if node.draining {
@@ -165,7 +169,7 @@ pub fn node_state(node: &v1::Node) -> (String, Tone) {
         text.push_str(", cordoned");
     }
 
-    let tone = match (down || is_unreachable, node.draining || node.cordoned) {
+    let tone = match (down || is_faulty, node.draining || node.cordoned) {
         (true, _) => Tone::Bad,
         (false, true) => Tone::Warn,
         (false, false) => Tone::Good,

@@ -1,5 +1,5 @@
-//! On the leader: checks that nodes which send heartbeats can also be reached, and that their clocks
-//! agree.
+//! On the leader: checks that nodes which send heartbeats can also be reached, that their clocks
+//! agree, and that voters store the log.
 //!
 //! The leader dials each node's cluster port itself. Proxy ports are probed by the other nodes in
 //! turn, which covers the leader's own port and, over time, every pair. A second prober tells a
@@ -31,6 +31,8 @@ const RELAXED_ROUNDS: usize = 3;
 const NODES_PER_ROUND: usize = 32;
 /// Far above network delay, and well below the skew at which certificates are rejected.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
+/// A voter stores an entry within milliseconds, and an ordinary snapshot within seconds.
+const LAG_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct History {
@@ -40,6 +42,8 @@ struct History {
     last: Findings,
     /// Consecutive checks without a finding.
     passes: usize,
+    /// A log index that the voter lacks, and since when.
+    awaited: Option<(u64, Instant)>,
 }
 
 pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
@@ -65,10 +69,21 @@ pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
             workers: Mutex::default(),
         };
         let checks: Vec<_> = due.iter().map(|node| round.check(node, &histories[&node.id])).collect();
-        for (node, findings) in due.iter().zip(join_all(checks).await) {
-            if histories.entry(node.id).or_default().confirms(&findings)
-                && findings != node.findings_by(Observer::Leader)
-            {
+        let results = join_all(checks).await;
+        let metrics = store.metrics();
+        for (node, mut findings) in due.iter().zip(results) {
+            let history = histories.entry(node.id).or_default();
+            let voter = node.raft_id.filter(|id| id.0 != metrics.raft_id && metrics.voters.contains(&id.0));
+            let stored_index = voter.map_or(u64::MAX, |id| metrics.matched.get(&id.0).copied().unwrap_or(0));
+            let lag = history.lag(stored_index, metrics.last_log_index, Instant::now());
+            // A new leader has no history, and must not report a recovery that it has not seen.
+            let is_behind = lag.is_some_and(|lag| lag >= LAG_MAX || node.has_finding(Kind::ServerBehind));
+            if is_behind && Kind::ServerBehind.is_stored_at(state.feature_level) {
+                let text = "does not store the cluster's changes, so it cannot help to form a quorum";
+                findings.insert(Kind::ServerBehind, text.into());
+            }
+
+            if history.confirms(&findings) && findings != node.findings_by(Observer::Leader) {
                 let action = Maintenance::SetFindings { node: node.id, observer: Observer::Leader, findings };
                 if let Err(error) = store.propose_as_leader("controller", Action::Maintain(action)).await {
                     tracing::debug!(%error, node = %node.name, "could not store findings");
@@ -79,6 +94,18 @@ pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
 }
 
 impl History {
+    /// How long the voter has lacked an entry of the leader's log; `None` if it has caught up since the last call.
+    fn lag(&mut self, stored_index: u64, last_index: u64, now: Instant) -> Option<Duration> {
+        let has_caught_up = self.awaited.take_if(|(index, _)| stored_index >= *index).is_some();
+        if stored_index >= last_index {
+            self.awaited = None;
+            return None;
+        }
+
+        let (_, since) = *self.awaited.get_or_insert((last_index, now));
+        (!has_caught_up).then(|| now - since)
+    }
+
     /// Records a result. A problem counts once it is seen twice in a row, a recovery at once.
     fn confirms(&mut self, findings: &Findings) -> bool {
         self.checked_at = Some(Instant::now());
@@ -199,5 +226,26 @@ impl ProbeRound<'_> {
             Duration::from_millis(beat.clock(Instant::now()).unix_ms.abs_diff(self.store.now().unix_ms))
                 > CLOCK_SKEW_MAX
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voter_lags_only_while_it_lacks_the_same_entry() {
+        let start = Instant::now();
+        let mut history = History::default();
+        let mut lag = |stored, last, seconds| {
+            history.lag(stored, last, start + Duration::from_secs(seconds)).map(|lag| lag.as_secs())
+        };
+
+        assert_eq!(lag(5, 5, 0), None);
+        assert_eq!(lag(5, 9, 2), Some(0));
+        assert_eq!(lag(5, 20, 14), Some(12));
+        // Under load, a healthy voter always lacks the newest entries.
+        assert_eq!(lag(29, 30, 16), None);
+        assert_eq!(lag(39, 40, 30), None);
     }
 }
