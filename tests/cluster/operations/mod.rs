@@ -3,6 +3,7 @@
 mod accidents;
 pub mod addresses;
 mod database_identity;
+mod disk_floor;
 mod interruptions;
 mod joins;
 mod keys;
