@@ -36,6 +36,10 @@ pub struct Task {
     pub image: String,
     pub command: Vec<String>,
     pub revision: String,
+    /// The hash of a build's inputs, if its client gave one for the source.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub inputs: String,
     pub limits: Limits,
     /// The part of the memory limit that placement counts; `None` is all of it.
     #[doc(hidden)]

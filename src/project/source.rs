@@ -11,6 +11,8 @@ use std::path::{Component, Path, PathBuf};
 
 const CONTEXT_BYTES_MAX: u64 = 4 << 30;
 const TEXT_BYTES_MAX: u64 = 1 << 20;
+/// The difference between checkouts under the two usual umasks, 022 and 002.
+const GROUP_WRITE_BIT: u32 = 0o020;
 
 /// The files to upload.
 pub struct Context {
@@ -19,6 +21,13 @@ pub struct Context {
     pub size_bytes: u64,
     /// A reason why files may be missing.
     pub warning: Option<String>,
+}
+
+/// The result of [`Context::content_hashes`].
+pub struct ContentHashes {
+    /// Leaves out the permissions that depend on the machine which made the checkout.
+    pub portable: blake3::Hash,
+    pub exact: blake3::Hash,
 }
 
 pub fn check_context_size(size_bytes: u64) -> io::Result<()> {
@@ -149,12 +158,13 @@ impl Context {
 
     /// Hashes the names, modes and contents of the files, but not their times or owners, nor `.git`, which
     /// differs between clones.
-    pub fn content_hash(&self) -> io::Result<blake3::Hash> {
+    pub fn content_hashes(&self) -> io::Result<ContentHashes> {
         let is_history = |name: &Path| name.iter().any(|part| part == ".git");
         let mut entries: Vec<_> = self.entries.iter().filter(|(name, _)| !is_history(name)).collect();
         entries.sort_by(|one, other| one.0.cmp(&other.0));
 
-        let mut hasher = blake3::Hasher::new();
+        let mut portable = blake3::Hasher::new();
+        let mut exact = blake3::Hasher::new();
         for (name, metadata) in entries {
             let path = self.root.join(name);
             let mut content = blake3::Hasher::new();
@@ -163,11 +173,16 @@ impl Context {
             } else if metadata.is_file() {
                 content.update_reader(File::open(&path).map_err(at(&path))?).map_err(at(&path))?;
             }
-            hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
-            hasher.update(&metadata.mode().to_le_bytes()).update(content.finalize().as_bytes());
+
+            let mode = metadata.mode();
+            let ignored_bits = if metadata.is_symlink() { 0o777 } else { GROUP_WRITE_BIT };
+            for (hasher, mode) in [(&mut portable, mode & !ignored_bits), (&mut exact, mode)] {
+                hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
+                hasher.update(&mode.to_le_bytes()).update(content.finalize().as_bytes());
+            }
         }
 
-        Ok(hasher.finalize())
+        Ok(ContentHashes { portable: portable.finalize(), exact: exact.finalize() })
     }
 
     /// Writes a tar archive. Symbolic links are stored, never followed.

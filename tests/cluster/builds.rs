@@ -2,6 +2,7 @@
 
 mod frameworks;
 mod pins;
+mod reuse;
 mod sites;
 mod stacks;
 mod unused;

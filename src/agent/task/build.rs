@@ -12,7 +12,7 @@ use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
 use nodectl_build::{buildpack, layer, stack};
 use nodectl_images::{Imported, Pin};
 use nodectl_model::ids::{Digest, InstanceId};
-use nodectl_model::manifest::built::REVISION_LABEL;
+use nodectl_model::manifest::built::{INPUTS_LABEL, REVISION_LABEL};
 use nodectl_model::routes::policy::Caller;
 use nodectl_model::syntax::quantity::parse_bytes;
 use nodectl_proto::v1::exec_input::Input as Message;
@@ -40,6 +40,8 @@ pub struct Build {
     pub method: Method,
     pub options: Options,
     pub revision: String,
+    /// The value of [`INPUTS_LABEL`]; empty for none.
+    pub inputs: String,
     /// The build is that of a preview, so its steps reach none of the tenant's apps.
     pub is_isolated: bool,
     /// The first line of its log.
@@ -131,9 +133,11 @@ impl Job {
             Method::Stack { script } => stack::build(workspace, script, &options)?,
         };
 
-        // The revision of a base image must not pass for that of this source.
-        if !revision.is_empty() || image.config.fields["Labels"][REVISION_LABEL].is_string() {
-            image.config.insert("Labels", REVISION_LABEL, revision);
+        // The labels of a base image must not pass for those of this source.
+        for (label, value) in [(REVISION_LABEL, revision), (INPUTS_LABEL, self.build.inputs.as_str())] {
+            if !value.is_empty() || image.config.fields["Labels"][label].is_string() {
+                image.config.insert("Labels", label, value);
+            }
         }
         self.log("exporting the image");
         self.runner.images.make_room(headroom_bytes);

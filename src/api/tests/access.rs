@@ -47,7 +47,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         | "Projects"
         | "Templates" => operators,
         "Stacks" | "Subnets" | "UnreadableRecords" => operators,
-        "Tasks" if method == "List" => operators,
+        "Tasks" if ["List", "FindBuild"].contains(&method) => operators,
         "Tasks" | "Upgrades" | "Reboots" => {
             [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()
         }

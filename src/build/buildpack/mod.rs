@@ -46,6 +46,8 @@ pub struct Request {
     pub secrets: BTreeMap<String, SecretRef>,
     /// Stand for those values in the cache key, because a bundler may compile one into its output.
     pub secret_versions: Vec<String>,
+    /// The app's variables, as far as a change of them makes the image outdated.
+    pub compared_variables: Vec<String>,
     /// Set if the release that serves is a static site.
     pub current_site: Option<CurrentSite>,
 }

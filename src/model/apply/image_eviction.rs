@@ -122,7 +122,7 @@ impl ClusterState {
     }
 }
 
-/// `APP:source-HASH` is the name by which `app apply` and Compose projects skip the build of unchanged source.
+/// `APP:source-HASH` is the name by which `apply` and Compose projects skip a build below feature level 7.
 fn is_cache_name(name: &str, record: &ImageRecord) -> bool {
     let is_hash = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     record.variants.is_pulled || name.rsplit_once(":source-").is_some_and(|(_, hash)| is_hash(hash))

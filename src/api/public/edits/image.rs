@@ -8,7 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::variants::Variants;
 use nodectl_model::command::ImageRecord;
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{Digest, TenantName};
 use std::sync::Arc;
 
 /// An image's record, with the name by which it is known.
@@ -35,16 +35,23 @@ impl Api {
         }
     }
 
-    /// The release that an exported `reference` stands for, if no named image has its digest.
+    /// The release that a digest or an exported `reference` stands for, if no named image has that digest.
     pub(crate) async fn release_with_image(
         &self,
         tenant: &TenantName,
         reference: &str,
     ) -> Result<Option<Arc<Release>>, Fault> {
-        let Some((_, digest)) = reference.split_once('@') else { return Ok(None) };
-        let state = self.view(false).await?.state;
-        if self.find_image(&state, &ImageScope::of_caller(tenant.clone()), reference).is_ok() {
+        let digest = reference.split_once('@').map_or(reference, |(_, digest)| digest);
+        if Digest::new(digest).is_err() {
             return Ok(None);
+        }
+        let state = self.view(false).await?.state;
+        let scope = ImageScope::of_caller(tenant.clone());
+        if self.find_image(&state, &scope, reference).is_ok() {
+            return Ok(None);
+        }
+        if digest == reference {
+            return Ok(scope.release_of_digest(&state, digest).cloned());
         }
 
         let mut releases = target::visible_apps(&state, tenant).flat_map(|app| state.releases_of(&app.key));

@@ -92,7 +92,11 @@ impl v1::images_server::Images for Api {
         let view = self.view(false).await?;
         let find = |written: &str| self.find_own_image(&view.state, &scope, written);
         let local_name = super::registry::in_own_registry(&view.state, &request.image);
-        let (name, record) = find(&request.image).or_else(|error| local_name.map_or(Err(error), find))?;
+        let named = find(&request.image).or_else(|error| local_name.map_or(Err(error), find));
+        let (name, record) = match (named, scope.release_of_digest(&view.state, &request.image)) {
+            (Err(_), Some(release)) => self.image_of_release(release).await?,
+            (named, _) => named?,
+        };
         let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
 
         let layer = |layer: crate::host::Layer| v1::LayerInfo {

@@ -8,6 +8,7 @@ use crate::{Fault, auth};
 use nodectl_forge::records::Preview;
 use nodectl_images::Reuse;
 use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
@@ -113,6 +114,15 @@ impl ImageScope {
     pub fn check_may_pull(&self, state: &ClusterState, name: &str) -> Result<(), Fault> {
         let is_new = !state.images.contains_key(&(self.tenant.clone(), name.to_owned()));
         if is_new && self.may_use(state, name) { Ok(()) } else { self.check_owns(name) }
+    }
+
+    /// A current release of the caller's apps that has the image. A later build may have taken the image's name.
+    pub fn release_of_digest<'a>(&self, state: &'a ClusterState, digest: &str) -> Option<&'a Arc<Release>> {
+        let apps = state.apps_of(&self.tenant).filter(|app| self.owns(app.key.app.as_str()));
+        let mut releases = apps.flat_map(|app| {
+            [state.base_release(app), app.serving.and_then(|number| state.release(&app.key, number))]
+        });
+        releases.find_map(|release| release.filter(|it| it.image.as_str() == digest))
     }
 
     pub fn own_images<'a>(

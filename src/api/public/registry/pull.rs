@@ -102,7 +102,13 @@ impl Api {
         policy: PullPolicy,
         progress: &Progress,
     ) -> Result<Fetched, Fault> {
-        let (_, record) = self.ensure_in_scope(scope, reference, policy, progress).await?;
+        let release = scope.release_of_digest(&self.store.view().state, reference).cloned();
+        let (_, record) = match release {
+            Some(release) if self.find_current(scope, reference).is_err() => {
+                self.image_of_release(&release).await?
+            }
+            _ => self.ensure_in_scope(scope, reference, policy, progress).await?,
+        };
         let image = record.image_for(&Platform::of_this_machine().to_string());
         Ok(self.host.fetch_image(image).await?)
     }

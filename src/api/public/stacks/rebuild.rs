@@ -253,8 +253,8 @@ impl Api {
         Ok(spec)
     }
 
-    /// Points the names that deploys gave the old image at the new one. `apply` and Compose find the image of
-    /// unchanged source by such a name, and would otherwise return to the outdated stack.
+    /// Points the names that deploys gave the old image at the new one. `apply` and Compose recognize an
+    /// image from before version 0.7 by such a name, and would otherwise build it again.
     async fn move_build_names(&self, state: &ClusterState, base: &Release, record: &ImageRecord) {
         let (tenant, app) = (&base.app.tenant, &base.app.app);
         let (latest, by_source) = (format!("{app}:nodectl-build"), format!("{app}:source-"));

@@ -82,6 +82,7 @@ pub(super) async fn request(
     let configured = state.configure(&app, &spec);
     let configured =
         configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?;
+    request.compared_variables = super::inputs::variables(state, tenant, &configured.spec);
     request.inputs.env = configured.spec.env;
 
     // A manifest can name any secret or database, so it counts only if the caller could also deploy it.

@@ -11,6 +11,7 @@ mod app_secrets;
 mod buildpack;
 mod delegate;
 mod executors;
+mod inputs;
 pub mod machine;
 mod prepare;
 mod reservation;
@@ -18,12 +19,14 @@ mod start;
 mod volumes;
 
 use crate::public::images::ImageScope;
+use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, CALLER, Fault, tenant};
 use futures_util::{Stream, StreamExt, stream};
 use nodectl_agent::task::Runner;
 use nodectl_model::ClusterState;
-use nodectl_model::ids::NodeId;
+use nodectl_model::cluster::features::LEVEL_7;
+use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::task::job::RunTask;
 use nodectl_model::task::{Kind, State, Task};
 use nodectl_model::tenant::rights::{Grant, Rights};
@@ -49,6 +52,23 @@ impl v1::tasks_server::Tasks for Api {
         request: Request<Streaming<v1::TaskInput>>,
     ) -> Result<Response<Self::StartStream>, Status> {
         self.start_task(request.into_inner().boxed()).await.map(Response::new)
+    }
+
+    async fn find_build(
+        &self,
+        request: Request<v1::FindBuildRequest>,
+    ) -> Result<Response<v1::FindBuildReply>, Status> {
+        let request = request.into_inner();
+        let key = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
+        crate::auth::check_app(&key)?;
+
+        let state = self.view(false).await?.state;
+        // An older server may run the build, and would not label its image.
+        let supported = state.require_level(LEVEL_7, "finding an image by its inputs");
+        supported.map_err(|refusal| Status::unimplemented(refusal.to_string()))?;
+
+        let image = Box::pin(self.find_running_build(&state, key, request)).await?;
+        Ok(Response::new(v1::FindBuildReply { image: image.map(|it| it.to_string()).unwrap_or_default() }))
     }
 
     async fn list(

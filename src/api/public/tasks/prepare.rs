@@ -232,8 +232,18 @@ impl Api {
             Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
 
         let (limits, note) = self.build_limits(state, &tenant, given_limits, preview.as_ref())?;
-        let task =
-            Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
+        let inputs = match &method {
+            Method::Buildpack(request) => super::inputs::hash(&spec, &request.compared_variables),
+            Method::Dockerfile { .. } | Method::Stack { .. } => super::inputs::hash(&spec, &[]),
+        };
+        let task = Task {
+            kind: Kind::Build,
+            owner,
+            revision: spec.revision.clone(),
+            inputs: inputs.clone(),
+            limits,
+            ..Task::default()
+        };
 
         let tracker = Tracker::new(self.clone(), scope, spec.pull);
         if job.is_none() {
@@ -248,6 +258,7 @@ impl Api {
             method,
             options,
             revision: spec.revision,
+            inputs,
             is_isolated: preview.is_some(),
             note,
             fetch_image,

@@ -184,6 +184,7 @@ impl Api {
                     Ok(image) => {
                         let extended = Box::pin(self.carry_over(&tenant, &task.owner, &image.manifest)).await;
                         let image = extended.unwrap_or(image);
+                        let image = Box::pin(self.prefer_running_image(&tenant, &task.owner, image)).await;
                         Box::pin(self.publish_build(&tenant, &image, tags, &tracker, &session, &mut task))
                             .await
                     }

@@ -39,6 +39,7 @@ const ALLOWED: &[(&str, &str)] = &[
          JobControl/Pause JobControl/Resume JobControl/Retry JobControl/Skip \
          Backups/Run Backups/Verify Backups/Restore \
          Drills/Run Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
+         Tasks/FindBuild \
          Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
          VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),

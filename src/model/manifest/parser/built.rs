@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 /// A JSON object of process names and their commands.
 pub const PROCESSES_LABEL: &str = "nodectl.processes";
 pub const REVISION_LABEL: &str = "nodectl.revision";
+/// The hash of the source, the settings and the variables that an image was built from.
+#[doc(hidden)]
+pub const INPUTS_LABEL: &str = "nodectl.inputs";
 pub(crate) const REVISION_VARIABLE: &str = "NODECTL_REVISION";
 /// Marks a process whose command came from the image, so that the next image replaces it, and so that
 /// its stop signal goes to all of the container's processes.

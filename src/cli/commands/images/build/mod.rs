@@ -6,6 +6,7 @@ mod reuse;
 
 pub(crate) use project::{Project, is_buildable};
 pub(crate) use repository::{Checkout, commit_subject, working_revision};
+pub(crate) use reuse::for_deploy;
 
 use crate::client::Client;
 use crate::client::upload::spawn_upload;
@@ -96,7 +97,7 @@ pub struct BuildOptions {
     /// The first line of that revision's message
     #[arg(long, hide = true)]
     pub commit_subject: Option<String>,
-    /// Skips the build if the cluster has the image of the same source.
+    /// Skips the build if the app runs the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,
     /// Serves the output of a build script, even if the source seems to have a server.
@@ -182,7 +183,8 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
     let of_procfile = unused.into_iter().find(|it| it.file == "Procfile").map(|it| it.summary);
     crate::confirm::warn(of_procfile.as_slice());
 
-    let task = submit(&client, &project, &args.options, &args.tag, args.limits).await?;
+    let (spec, context) = project.request(&args.options, &args.tag)?;
+    let task = submit(&client, spec, context, project.limits(args.limits)).await?;
     if out.is_json() {
         return out.json(&task::to_json(&task));
     }
@@ -190,19 +192,6 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
     out.line(format!("built {} ({}) in {}", args.tag.join(", "), task.image, task::duration(&task)))?;
     out.next(format!("nodectl deploy --image {}", args.tag[0]));
     Ok(())
-}
-
-/// Builds the image of an app, and returns its digest.
-pub(crate) async fn for_deploy(
-    client: &Client,
-    project: &Project,
-    options: &BuildOptions,
-    app: &str,
-) -> anyhow::Result<String> {
-    if options.reuse_unchanged {
-        return reuse::find_or_build(client, project, options, app).await;
-    }
-    Ok(submit(client, project, options, &[default_name(app)], LimitArguments::default()).await?.image)
 }
 
 /// Local names take precedence over registries, so with `:latest` an app named `nginx` would
@@ -214,13 +203,11 @@ fn default_name(app: &str) -> String {
 /// Uploads the source and follows the build on standard error. Ending this process cancels it.
 async fn submit(
     client: &Client,
-    project: &Project,
-    options: &BuildOptions,
-    tags: &[String],
+    spec: v1::BuildSpec,
+    context: source::Context,
     limits: LimitArguments,
 ) -> anyhow::Result<v1::Task> {
     crate::commands::mcp::check_may_build()?;
-    let (spec, context) = project.request(options, tags)?;
     if let Some(warning) = &context.warning {
         say(Tone::Warn, warning);
     }
@@ -232,7 +219,7 @@ async fn submit(
     let input = chunks.map(Input::Stdin).chain(tokio_stream::once(Input::Eof(v1::ExecEof {})));
     let input = input.map(|input| v1::ExecInput { input: Some(input) });
     let build = sending.drive(async {
-        let (task, events) = task::start(client, Work::Build(spec), project.limits(limits), input).await?;
+        let (task, events) = task::start(client, Work::Build(spec), limits, input).await?;
         say(Tone::Dim, &format!("build {} on {}: sending {size}", task.id, task.node));
         task::finish(events, &mut std::io::stderr()).await
     });

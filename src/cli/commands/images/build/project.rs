@@ -154,6 +154,7 @@ impl Project {
             no_cache: options.no_cache,
             pull: options.pull,
             assumed_configs: options.assumed_configs.clone(),
+            source_hash: String::new(),
             revision: options
                 .revision
                 .clone()

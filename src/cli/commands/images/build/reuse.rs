@@ -1,57 +1,67 @@
 //! Skips the build of an app whose source is unchanged.
 //!
-//! A build is not reproducible without its cache, so the image is found by a name that contains a
-//! hash of the build's inputs: `APP:source-HASH`.
+//! A build is not reproducible without its cache, so the server compares the hash of its inputs with the label of the
+//! image that the app runs. Below feature level 7, the image has the hash in a name instead: `APP:source-HASH`.
 
 use super::{BuildOptions, Project, default_name, submit};
+use crate::client::operation::if_supported;
 use crate::client::{Client, request};
-use crate::commands::apps::task::LimitArguments;
+use crate::commands::apps::task::{self, LimitArguments};
 use crate::failure::from_status;
 use crate::output::{Tone, say};
 use nodectl_proto::v1::{self, build_spec::Method};
 use prost::Message;
 
-/// Returns the digest of the image of the current source, and builds it if there is none.
-pub(super) async fn find_or_build(
+/// Returns the digest of the image of the current source. With `reuse_unchanged`, builds it only if the app does not
+/// run it already.
+pub(crate) async fn for_deploy(
     client: &Client,
     project: &Project,
     options: &BuildOptions,
     app: &str,
 ) -> anyhow::Result<String> {
-    let prefix = format!("{app}:source-");
-    let name = format!("{prefix}{}", source_hash(project, options)?);
-    let mut images = client.images().await?;
-    let listed =
-        images.list(request(v1::ListImagesRequest::default())).await.map_err(from_status)?.into_inner();
-
-    let built = listed.images.iter().find(|image| image.name == name).and_then(|image| image.image.as_ref());
-    if let Some(image) = built.filter(|_| !options.pull) {
-        return Ok(image.digest.clone());
+    let (mut spec, context) = project.request(options, &[default_name(app)])?;
+    let files = context.content_hashes()?;
+    let former_name = format!("{app}:source-{}", hash(files.exact, &settings(&spec)));
+    spec.source_hash = hash(files.portable, &lasting(settings(&spec)));
+    let limits = project.limits(LimitArguments::default());
+    if !options.reuse_unchanged {
+        return Ok(submit(client, spec, context, limits).await?.image);
     }
 
-    let tags = [default_name(app), name.clone()];
-    let digest = submit(client, project, options, &tags, LimitArguments::default()).await?.image;
-
-    // A name would keep its image from being collected. Deployed source keeps its name, so that a dry
-    // run of a branch does not cause a rebuild.
-    let others = listed.images.iter().filter(|image| image.name.starts_with(&prefix) && image.name != name);
-    for old in others.filter(|image| image.used_by.is_empty()) {
-        let message = v1::ImageRequest { image: old.name.clone(), ..v1::ImageRequest::default() };
-        if let Err(status) = images.remove(request(message)).await {
-            say(Tone::Dim, &format!("could not remove the image name {}: {}", old.name, status.message()));
+    let message = v1::FindBuildRequest {
+        tenant: String::new(),
+        app: app.to_owned(),
+        build: Some(v1::BuildSpec { secrets: Default::default(), ..spec.clone() }),
+        former_name: former_name.clone(),
+    };
+    let found = match if_supported(task::connect(client).await?.find_build(request(message)).await)? {
+        Some(reply) => Some(reply.image).filter(|image| !image.is_empty()),
+        None => {
+            spec.tags.push(former_name.clone());
+            let named = list_images(client).await?.into_iter().find(|image| image.name == former_name);
+            named.and_then(|named| named.image).map(|image| image.digest)
         }
+    };
+    if let Some(digest) = found.filter(|_| !options.pull) {
+        return Ok(digest);
     }
 
+    let digest = submit(client, spec, context, limits).await?.image;
+    remove_unused_names(client, app, &former_name).await?;
     Ok(digest)
 }
 
-/// Covers the build's settings and files, but not the commit or the location of the directory.
-fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<String> {
-    let (mut spec, context) = project.request(options, &[])?;
-    spec.revision.clear();
-    spec.pull = false;
-    spec.assumed_configs.clear();
-
+/// Leaves out the commit, the location of the directory, and the options of this one build.
+fn settings(spec: &v1::BuildSpec) -> v1::BuildSpec {
+    let mut spec = v1::BuildSpec {
+        tags: Vec::new(),
+        revision: String::new(),
+        pull: false,
+        no_cache: false,
+        assumed_configs: Vec::new(),
+        ..spec.clone()
+    };
     match &mut spec.method {
         Some(Method::Dockerfile(build)) => build.file_name.clear(),
         Some(Method::Buildpack(build)) => {
@@ -59,9 +69,42 @@ fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<Stri
         }
         Some(Method::Stack(_)) | None => {}
     }
+    spec
+}
 
+/// Leaves out the secrets, as the build cache does, and a setting that follows from the app's first deploy.
+fn lasting(mut spec: v1::BuildSpec) -> v1::BuildSpec {
+    spec.secrets.clear();
+    if let Some(Method::Buildpack(build)) = &mut spec.method {
+        build.is_site = false;
+    }
+    spec
+}
+
+fn hash(files: blake3::Hash, settings: &v1::BuildSpec) -> String {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(context.content_hash()?.as_bytes());
-    hasher.update(&spec.encode_to_vec());
-    Ok(hasher.finalize().to_hex()[..32].to_owned())
+    hasher.update(files.as_bytes());
+    hasher.update(&settings.encode_to_vec());
+    hasher.finalize().to_hex()[..32].to_owned()
+}
+
+async fn list_images(client: &Client) -> anyhow::Result<Vec<v1::NamedImage>> {
+    let reply = client.images().await?.list(request(v1::ListImagesRequest::default())).await;
+    Ok(reply.map_err(from_status)?.into_inner().images)
+}
+
+/// A name `APP:source-HASH` would keep its image from being collected.
+async fn remove_unused_names(client: &Client, app: &str, current: &str) -> anyhow::Result<()> {
+    let prefix = format!("{app}:source-");
+    let mut unused = list_images(client).await?;
+    unused
+        .retain(|image| image.name.starts_with(&prefix) && image.name != current && image.used_by.is_empty());
+
+    for old in unused {
+        let message = v1::ImageRequest { image: old.name.clone(), ..v1::ImageRequest::default() };
+        if let Err(status) = client.images().await?.remove(request(message)).await {
+            say(Tone::Dim, &format!("could not remove the image name {}: {}", old.name, status.message()));
+        }
+    }
+    Ok(())
 }

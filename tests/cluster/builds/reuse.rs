@@ -1,0 +1,57 @@
+//! `apply` builds only if the app does not run the image of its inputs.
+
+use super::{Project, build_stack};
+use crate::harness::on_own_network;
+
+#[test]
+fn apply_keeps_the_running_image_of_unchanged_source() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.write(
+            "nodectl.toml",
+            "app = 'shop'\nprocess.worker = { command = 'sleep 999', stop.grace = '1s' }",
+        );
+        project.write("Dockerfile", "FROM base\nRUN cat /proc/sys/kernel/random/uuid >/packages");
+        project.ok("apply");
+        let outdated = project.in_app("cat /packages");
+
+        project.ok("deploy --no-cache");
+        let updated = project.in_app("cat /packages");
+        assert_ne!(updated, outdated);
+
+        // The build does not use this file, so its result is the running image.
+        project.write("notes", "new");
+        assert!(project.ok("apply").contains("no changes, v2 is current"));
+
+        // Another build takes the image's name, and then the cache is lost.
+        project.write("../other", "FROM base\nRUN touch /other");
+        project.ok("build --dockerfile ../other");
+        project.ok("build prune");
+        let builds = project.builds();
+        assert!(project.ok("apply").contains("no changes, v2 is current"));
+        assert_eq!(project.builds(), builds);
+        assert_eq!(project.in_app("cat /packages"), updated);
+    });
+}
+
+#[test]
+fn apply_builds_again_after_a_variable_has_changed() {
+    on_own_network(|| {
+        let project = Project::new();
+        build_stack(&project);
+        project.shell("rm Dockerfile");
+        project.write("pack/bin/detect", "#!/bin/sh\necho Pack");
+        project.write("pack/bin/compile", "#!/bin/sh\ncp $3/COLOR $1/compiled");
+        project.write("Procfile", "web: httpd -f -p $PORT");
+        project.write("nodectl.toml", "app = 'shop'\nbuild = { stack = 'stack', buildpack = ['./pack'] }");
+        project.ok("config set COLOR=red -a shop");
+        project.ok("apply");
+        let builds = project.builds();
+        project.ok("apply");
+        assert_eq!(project.builds(), builds);
+
+        project.ok("config set COLOR=blue -a shop");
+        project.ok("apply");
+        assert_eq!(project.in_app("cat compiled"), "blue");
+    });
+}
