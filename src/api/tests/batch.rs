@@ -1,7 +1,7 @@
 //! Several deploys that are planned as a whole.
 
 use super::{World, node_facts};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::project::routing_table;
@@ -110,4 +110,38 @@ async fn route_stays_with_its_giver_until_a_new_app_serves() {
     world.deployed(&counted("b", 1)).await;
     assert_eq!(targets(), ["a"]);
     world.deploy(&routed("b", "one.test")).await.expect_err("the route has moved");
+}
+
+#[tokio::test]
+async fn of_two_overlapping_commands_the_one_that_began_later_wins() {
+    let world = World::new().await;
+    world.propose(Action::RegisterNode(NodeFacts { version: "0.7.0".into(), ..node_facts() }));
+    world.propose(Action::RaiseFeatureLevel { level: LEVEL_7 });
+    let begin = || {
+        let state = world.store.state();
+        let deployment = state.deployments_of(&key("a")).last().map_or(0, |it| it.id.0);
+        Some(v1::DeployCondition { began_at_index: state.index, deployment })
+    };
+    let deploy = async |count: u32, condition| {
+        let message = v1::DeployRequest { condition, ..request(&counted("a", count)) };
+        let reply = world.apps().deploy(message).await;
+        world.settle();
+        reply.map(drop).map_err(|status| status.message().to_owned())
+    };
+    deploy(1, None).await.unwrap();
+
+    let first = begin();
+    world.deployed(&counted("b", 1)).await;
+    let second = begin();
+    deploy(2, first).await.unwrap();
+    deploy(3, second).await.unwrap();
+    assert!(deploy(2, first).await.unwrap_err().contains("deployed a v3 after this command began"));
+    // It would undo nothing.
+    deploy(3, first).await.unwrap();
+
+    let third = begin();
+    let rollback = v1::RollbackRequest { app: "a".into(), ..Default::default() };
+    world.apps().rollback(rollback).await.unwrap();
+    world.settle();
+    assert!(deploy(4, third).await.unwrap_err().contains("deployed a v2 after this command began"));
 }

@@ -27,6 +27,8 @@ pub mod membership;
 pub mod memory;
 pub mod network;
 #[doc(hidden)]
+pub mod precedence;
+#[doc(hidden)]
 pub mod prepare;
 #[doc(hidden)]
 pub mod restart;

@@ -205,6 +205,7 @@ impl ClusterState {
         self.forget_preemptions(key);
         self.forget_repository(key);
         self.settings.remove(&crate::app::secret::build_secrets_key(key));
+        self.settings.remove(&crate::app::precedence::record_key(key));
         self.forget_dependency_requests(fx, key);
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));

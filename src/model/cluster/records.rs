@@ -89,6 +89,7 @@ records! {
         pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX;
         pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX;
         pub DATABASE_SHORTAGES: BTreeSet<database::usage::Shortage> = database::usage::SHORTAGES_PREFIX;
+        pub(crate) DEPLOY_BEGAN: u64 = crate::app::precedence::RECORDS;
         pub DEPLOY_FAILURES: Vec<NodeId> = "deploy-failures/";
         pub DNS_CHALLENGE: dns::records::ChallengeRecord = dns::records::CHALLENGES;
         pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY;

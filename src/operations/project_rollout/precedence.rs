@@ -2,9 +2,9 @@
 //! `apply` records such commands as overrides.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::{Deployment, DeploymentStatus};
+use nodectl_model::app::Deployment;
+use nodectl_model::app::precedence::brings_code;
 use nodectl_model::ids::AppKey;
-use nodectl_model::manifest::edit::patch::has_same_source;
 use nodectl_model::operation::Plan;
 use nodectl_model::operation::project_rollout::Deploy;
 
@@ -16,17 +16,6 @@ pub(super) fn has_changed(state: &ClusterState, deploy: &Deploy, key: &AppKey) -
     let mut later = state.deployments_of(key).filter(|it| it.id.0 > seen.deployment);
     (app.stopped && !seen.is_stopped)
         || later.any(|it| brings_code(state, it) && !is_of_earlier_deploy(state, deploy, it))
-}
-
-fn brings_code(state: &ClusterState, deployment: &Deployment) -> bool {
-    matches!(deployment.status, DeploymentStatus::Running | DeploymentStatus::Done)
-        && changes_source(state, deployment)
-}
-
-pub(super) fn changes_source(state: &ClusterState, deployment: &Deployment) -> bool {
-    let before = deployment.previous.and_then(|number| state.release(&deployment.app, number));
-    let after = state.release(&deployment.app, deployment.release);
-    before.zip(after).is_none_or(|(before, after)| !has_same_source(state, before, after))
 }
 
 /// Of two deploys that overlap, the one that began later wins.

@@ -3,6 +3,7 @@
 use super::{Effect, precedence};
 use crate::Error;
 use crate::attempt::{Attempt, Progress, waiting};
+use nodectl_model::app::precedence::changes_source;
 use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, DeploymentId};
@@ -169,7 +170,7 @@ fn candidates(attempt: &Attempt, service: &Service) -> Vec<Arc<Deployment>> {
 fn may_be_edit(attempt: &Attempt, service: &Service, deployment: &Deployment) -> bool {
     !service.is_one_shot
         && deployment.started_at >= attempt.operation.started_at
-        && !precedence::changes_source(&attempt.state, deployment)
+        && !changes_source(&attempt.state, deployment)
 }
 
 fn find_deployment(attempt: &Attempt, key: &AppKey, first: u64) -> Option<Arc<Deployment>> {

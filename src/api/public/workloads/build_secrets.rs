@@ -27,18 +27,18 @@ pub(super) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> 
     Some(manifest.source_build.into_iter().flat_map(|build| build.secrets.into_values()).collect())
 }
 
-/// The action that records `names`; `None` if they are recorded already, or the caller may not grant them.
+/// The change that records `names`; `None` if they are recorded already, or the caller may not grant them.
 pub(super) fn plan_grant(
     state: &ClusterState,
     app: &AppKey,
     names: Option<&BTreeSet<String>>,
-) -> Option<Action> {
+) -> Option<SettingChange> {
     let names = names.filter(|_| auth::has_role(&app.tenant, None, Role::Deployer))?;
     // An older server would keep the record when the app is removed.
     if state.feature_level < LEVEL_4 || granted(state, app) == *names {
         return None;
     }
-    Some(Action::ChangeSettings(vec![SettingChange::json(build_secrets_key(app), names)]))
+    Some(SettingChange::json(build_secrets_key(app), names))
 }
 
 impl Api {
@@ -50,7 +50,7 @@ impl Api {
         names: Option<&BTreeSet<String>>,
     ) -> Option<String> {
         let grant = plan_grant(&self.store.view().state, app, names)?;
-        let error = self.store.propose(&self.by(), grant).await.err()?;
+        let error = self.store.propose(&self.by(), Action::ChangeSettings(vec![grant])).await.err()?;
         Some(format!(
             "warning: could not record the build's secrets for logins that are limited to {app}: {error}"
         ))

@@ -14,6 +14,7 @@ use nodectl_forge::confine::Confinement;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::{self, Metadata};
+use nodectl_model::app::precedence::Condition;
 use nodectl_model::app::prepare::{self, with_own_provenance, without_pending};
 use nodectl_model::cluster::features::{LEVEL_3, LEVEL_5};
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
@@ -89,7 +90,10 @@ impl Api {
 
             let grant = super::build_secrets::plan_grant(&prepared.state, &prepared.app, build_secrets);
             let grant = grant.filter(|_| prepared.state.feature_level >= LEVEL_5);
-            match self.propose_or_join(&prepared.action, grant).await {
+            let began = condition_of(&request).and_then(|it| it.record(&prepared.state, &prepared.app));
+            let records: Vec<_> = grant.into_iter().chain(began).collect();
+            let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
+            match self.propose_or_join(&prepared.action, next).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
                 Err(error) => return Err(error.into()),
@@ -222,6 +226,7 @@ impl Api {
         let described = merge::Image { facts: &facts, labels: &image.labels };
         let mut kept =
             keep::in_deploy(self, &state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
+        let condition = condition_of(&request);
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         // A redeploy of the remembered repository has no flags, so their settings must last.
         let has_flags = !overrides.env.is_empty() || !overrides.volumes.is_empty();
@@ -274,6 +279,10 @@ impl Api {
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
         let hash = content_hash(&record.digest, &configured.spec);
+        // The basis below makes the store reject the deploy if the app changes after this check.
+        if let Some(condition) = condition {
+            condition.check(&state, &app, &hash)?;
+        }
         let ingress = self.ingress_report(&state);
         let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
@@ -317,6 +326,11 @@ impl Api {
         };
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
+}
+
+fn condition_of(request: &v1::DeployRequest) -> Option<Condition> {
+    let given = request.condition.as_ref()?;
+    Some(Condition { began_at_index: given.began_at_index, deployment: given.deployment })
 }
 
 fn use_stored_files(spec: &mut AppSpec, digest: &str) -> Result<(), Fault> {

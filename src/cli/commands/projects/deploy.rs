@@ -20,15 +20,6 @@ use nodectl_proto::v1;
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// The changes that a deploy would make.
-pub(crate) struct Planned {
-    /// One for each service.
-    pub all: Vec<v1::PlanReply>,
-    pub changed: Vec<v1::PlanReply>,
-    /// The requests that plan the changed services.
-    pub requests: Vec<v1::DeployRequest>,
-}
-
 /// The last line of `-o json`.
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "summary")]
@@ -78,13 +69,24 @@ pub async fn run(
         deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
-    let code = Box::pin(execute(&mut checked, stored.as_ref(), &args, &client, &out)).await?;
-    let Checked { mut project, steps, removed, .. } = checked;
+    Box::pin(carry_out(&mut checked, stored.as_ref(), &args, &client, &out)).await
+}
+
+/// Deploys the services as they were planned, and shows their results.
+pub(super) async fn carry_out(
+    checked: &mut Checked,
+    stored: Option<&Request>,
+    args: &DeployArguments,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    let code = Box::pin(execute(checked, stored, args, client, out)).await?;
+    let Checked { project, steps, removed, .. } = checked;
     project.orphans.retain(|app| code != ExitCode::SUCCESS || !removed.contains(app));
 
     // An app that was left alone has no reply with its URLs.
-    let apps = manage::list_apps(&client).await.map(|reply| reply.apps).unwrap_or_default();
-    show_summary(&out, &project, &steps, &apps)?;
+    let apps = manage::list_apps(client).await.map(|reply| reply.apps).unwrap_or_default();
+    show_summary(out, project, steps, &apps)?;
     if code == ExitCode::SUCCESS {
         out.next(format!("nodectl project show {}", project.name));
     } else {
@@ -120,29 +122,6 @@ pub async fn preview(
     Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))
         .hint("add capacity, or lower mem_limit")
         .into())
-}
-
-/// Like [`preview`], but returns the changes, as they will be after the `assumed` ones. It removes no service.
-pub(crate) async fn plan(
-    source: &Source,
-    what: &SourceArguments,
-    assumed: &[v1::AssumedChange],
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<Planned> {
-    let base = v1::DeployRequest { force: true, assumed: assumed.to_vec(), ..Default::default() };
-    let input = Input { stored: None, what, base: &base, removal: Removal::Nothing };
-    let Checked { steps, secrets, .. } = Box::pin(check::run(source.clone(), input, client, out)).await?;
-
-    let changed = steps.iter().filter(|step| step.state != State::Unchanged);
-    Ok(Planned {
-        all: steps.iter().map(|step| step.plan.clone()).collect(),
-        requests: changed
-            .clone()
-            .map(|step| step.plan_request(&secrets.new))
-            .collect::<anyhow::Result<_>>()?,
-        changed: changed.map(|step| step.plan.clone()).collect(),
-    })
 }
 
 /// Has the leader carry out the plan, and gives each step its result.

@@ -1,6 +1,7 @@
 //! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
 //!
 //! `check.rs` builds and plans a project with the steps of `step.rs`, and `deploy.rs` submits that plan to the leader.
+//! `planned.rs` does the same for `apply`.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
 mod backups;
@@ -13,6 +14,7 @@ mod fallback;
 pub(crate) mod import;
 pub(crate) mod manage;
 mod operation;
+pub(crate) mod planned;
 mod record;
 pub(crate) mod report;
 mod rollout;

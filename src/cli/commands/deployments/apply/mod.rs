@@ -2,7 +2,8 @@
 //!
 //! `directory.rs` finds the files, and `order.rs` validates and orders the manifests. `plan.rs` has the server plan
 //! everything together before the first change. Then come the changes of `cluster/`, the projects, and the apps of
-//! `step.rs`. Nothing records the progress: the next run compares again, and so finds the rest.
+//! `step.rs`. Each is performed only if no later command has changed its subject.
+//! Nothing records the progress: the next run compares again, and so finds the rest.
 
 pub(crate) mod cluster;
 pub(super) mod directory;
@@ -11,17 +12,18 @@ mod plan;
 pub(crate) mod step;
 mod summary;
 
-use super::deploy::{DeployArguments, SourceArguments};
+use super::deploy::SourceArguments;
 use super::deploy_plan;
 use super::deploy_watch::INTERRUPTED;
 use crate::client::Client;
-use crate::commands::projects;
 use crate::failure::{self, Failure};
 use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
+use cluster::guard::Guard;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use plan::{Plan, Project};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use step::{Action, Step};
@@ -67,6 +69,11 @@ pub struct ApplyArguments {
 }
 
 impl ApplyArguments {
+    /// Whether it only shows the plan.
+    fn is_preview(&self) -> bool {
+        self.check || self.dry_run
+    }
+
     /// The flags that every deploy gets.
     fn source(&self) -> SourceArguments {
         let mut source = SourceArguments {
@@ -164,7 +171,7 @@ fn expected_result(project: &Project) -> TableResult {
         false if project.is_stopped => "stopped",
         false => "pending",
     };
-    TableResult { name: format!("project.{}", project.source.name), result }
+    TableResult { name: format!("project.{}", project.name), result }
 }
 
 /// Stops at the first part that fails, and returns its exit status.
@@ -178,55 +185,53 @@ async fn perform(
     let mut run = Run { code: ExitCode::SUCCESS, interrupt: tokio::signal::ctrl_c().boxed_local() };
     let (last, first): (Vec<_>, Vec<_>) =
         plan.changes.iter().zip(&mut summary.changes).partition(|(change, _)| change.follows_apps());
+    let mut guard = Guard::new(&plan.file, args.reset_scale);
+    let mut deployed = BTreeSet::new();
 
     for (change, entry) in first {
-        entry.result = run.part(&entry.name, change.perform(client, out).boxed_local()).await;
+        entry.result = run.part(&entry.name, guard.perform(change, client, out).boxed_local()).await;
     }
     for (project, entry) in plan.projects.into_iter().zip(&mut summary.projects) {
         if entry.result == "pending" {
-            let mut what = args.source();
-            // The plan has pulled and built the images, and was confirmed.
-            what.build.pull = false;
-            let flags = DeployArguments {
-                what,
-                force: args.force,
-                yes: true,
-                output: args.output,
-                ..DeployArguments::default()
-            };
-            let deploy = projects::deploy::run(project.source, None, flags, client.clone());
+            deployed.extend(project.planned.changed.iter().map(|plan| plan.app.clone()));
+            let deploy = project.planned.deploy(client, out);
             entry.result = run.part(&entry.name, deploy.boxed_local()).await;
         }
     }
 
-    let mut has_deployed = summary.projects.iter().any(|entry| entry.result == "applied");
     for (step, entry) in plan.steps.iter_mut().zip(&mut summary.apps) {
-        let result =
-            run.part(&entry.app, deploy_app(step, has_deployed, args.yes, client, out).boxed_local()).await;
+        let dependencies = step.file.local_dependencies(Some(&plan.tenant));
+        let follows_dependency = dependencies.into_iter().any(|app| deployed.contains(app));
+        let deploy = deploy_app(step, follows_dependency, args.yes, client, out);
+        let result = run.part(&entry.app, deploy.boxed_local()).await;
         entry.result = match (result, step.action) {
             ("applied" | "skipped", Action::Keep) => "unchanged",
             ("applied" | "skipped", Action::Stopped) => "stopped",
             ("applied", _) => "deployed",
             (other, _) => other,
         };
-        has_deployed |= entry.result == "deployed";
+        if entry.result == "deployed" {
+            deployed.insert(entry.app.clone());
+        }
     }
 
+    guard.expire();
     for (change, entry) in last {
-        entry.result = run.part(&entry.name, change.perform(client, out).boxed_local()).await;
+        entry.result = run.part(&entry.name, guard.perform(change, client, out).boxed_local()).await;
     }
     run.code
 }
 
 async fn deploy_app(
     step: &mut Step,
-    follows_deploy: bool,
+    follows_dependency: bool,
     accepts_unplaced: bool,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
-    // The app may also have been stopped during a build or a prompt.
-    if follows_deploy || step.action == Action::Deploy {
+    // An unchanged app stays as it is, unless a dependency publishes new values. Another one may have been stopped
+    // during a build or a prompt.
+    if follows_dependency || step.action == Action::Deploy {
         let before = step.plan.differences.clone();
         step.refresh(accepts_unplaced, client).await?;
         if step.plan.differences != before {

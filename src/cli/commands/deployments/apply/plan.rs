@@ -5,27 +5,28 @@ use super::ApplyArguments;
 use super::cluster::compare::{self, Change};
 use super::cluster::file::{ClusterFile, FILE_NAME};
 use super::cluster::leftovers::{self, Leftover};
-use super::cluster::observe::{self, Observed};
-use super::cluster::{perform, references};
+use super::cluster::observe::Observed;
+use super::cluster::{guard, perform, references};
 use super::directory::Directory;
 use super::order::{self, ManifestFile};
 use super::step::{self, Action, Earlier, Step};
 use crate::client::Client;
+use crate::commands::deployments::deploy::DeployArguments;
 use crate::commands::deployments::deploy_plan;
-use crate::commands::projects::deploy::Planned;
-use crate::commands::projects::{self, manage, secrets};
+use crate::commands::projects::planned::Planned;
+use crate::commands::projects::{manage, secrets};
 use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, plain};
 use anyhow::Context;
-use nodectl_project::compose::Source;
 use nodectl_proto::v1::PlanReply;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Default)]
 pub(super) struct Plan {
     pub tenant: String,
+    pub file: ClusterFile,
     pub changes: Vec<Change>,
     pub projects: Vec<Project>,
     pub steps: Vec<Step>,
@@ -33,7 +34,7 @@ pub(super) struct Plan {
 }
 
 pub(super) struct Project {
-    pub source: Source,
+    pub name: String,
     pub planned: Planned,
     /// One of its services is stopped, and a deploy would start it.
     pub is_stopped: bool,
@@ -45,13 +46,15 @@ impl Plan {
         let (manifests, file) = load(args, &tenant, out)?;
         let client = &client.connected().await?;
 
+        let earlier = Earlier { start: manage::list_apps(client).await?, ..Earlier::default() };
+
         let mut plan = Self { tenant, ..Self::default() };
         if file.is_some() || args.check {
-            Box::pin(plan.add_cluster(file.unwrap_or_default(), &manifests, args, client, out)).await?;
+            let file = file.unwrap_or_default();
+            Box::pin(plan.add_cluster(file, &manifests, earlier, args, client, out)).await?;
         } else {
             plan.steps =
-                Box::pin(step::plan_all(&manifests, &Earlier::default(), &plan.tenant, args, client, out))
-                    .await?;
+                Box::pin(step::plan_all(&manifests, &earlier, &plan.tenant, args, client, out)).await?;
         }
         Ok(plan)
     }
@@ -60,6 +63,7 @@ impl Plan {
         &mut self,
         mut file: ClusterFile,
         manifests: &[ManifestFile],
+        mut earlier: Earlier,
         args: &ApplyArguments,
         client: &Client,
         out: &Out,
@@ -71,37 +75,23 @@ impl Plan {
             .retain(|name, _| !known_apps.contains(name) || manifests.iter().any(|it| it.app() == name));
         let sources = references::load_projects(&file).map_err(Failure::of_manifest)?;
 
-        let mut observed = Observed::read(client).await?;
-        for name in file.wanted.app.keys().filter(|name| !observed.apps.contains_key(*name)) {
-            observed.actual.app.insert(name.clone(), observe::read_app(name, client).await?);
-        }
-        if args.reset_scale {
-            // The deploy removes all counts of such an app, so those of the file are set again.
-            for (name, app) in &mut observed.actual.app {
-                if file.wanted.app.get(name).is_none_or(|wanted| wanted.scale != app.scale) {
-                    app.scale.clear();
-                }
-            }
-        }
+        let observed = Observed::read_for(&file.wanted, args.reset_scale, client).await?;
         self.changes = checked_changes(&file, manifests, &observed, client).await?;
 
         let scaled = observed.actual.app.iter().filter(|(_, app)| !app.scale.is_empty());
-        let mut earlier = Earlier {
-            changes: perform::assumed(&self.changes),
-            deploys: Vec::new(),
-            keeps_scale: scaled.map(|(name, _)| name.clone()).collect(),
-        };
+        earlier.keeps_scale = scaled.map(|(name, _)| name.clone()).collect();
+        earlier.changes = perform::assumed(&self.changes);
         for source in sources {
-            let what = args.source();
-            let planned =
-                Box::pin(projects::deploy::plan(&source, &what, &earlier.changes, client, out)).await;
-            let planned =
-                planned.with_context(|| file.error(&["project", &source.name], "invalid project"))?;
+            let name = source.name.clone();
+            let flags = DeployArguments { what: args.source(), force: args.force, ..Default::default() };
+            let start = (!args.is_preview()).then_some(&earlier.start);
+            let planned = Box::pin(Planned::make(source, flags, &earlier.changes, start, client, out)).await;
+            let planned = planned.with_context(|| file.error(&["project", &name], "invalid project"))?;
             let mut services =
                 planned.all.iter().filter_map(|plan| observed.apps.get(&plan.app)?.app.as_ref());
             let is_stopped = services.any(|app| app.stopped);
             earlier.deploys.extend(planned.requests.iter().filter(|_| !is_stopped).cloned());
-            self.projects.push(Project { source, planned, is_stopped });
+            self.projects.push(Project { name, planned, is_stopped });
         }
 
         let services = self.projects.iter().flat_map(|project| &project.planned.all);
@@ -121,6 +111,7 @@ impl Plan {
                 client.given_tenant().is_some(),
             ),
         });
+        self.file = file;
         Ok(())
     }
 
@@ -132,7 +123,7 @@ impl Plan {
             if project.is_stopped {
                 out.note(format!(
                     "warning: project {} has a stopped service, so it is not deployed",
-                    project.source.name
+                    project.name
                 ));
             }
         }
@@ -177,11 +168,8 @@ async fn checked_changes(
         errors = references::missing_secrets(file, manifests, &secrets::list(client).await?);
     }
 
-    let shell =
-        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let shell: BTreeMap<String, String> = shell.filter(|(_, value)| !value.is_empty()).collect();
     let mut changes = Vec::new();
-    match compare::changes(file, observed, &shell) {
+    match compare::changes(file, observed, &guard::shell_variables()) {
         Ok(found) => changes = found,
         Err(more) => errors.extend(more),
     }

@@ -14,7 +14,8 @@ use crate::output::{Out, plain};
 use anyhow::Context;
 use nodectl_proto::v1::assumed_change::Kind;
 use nodectl_proto::v1::{
-    App, AppStatus, AssumedChange, DeployRequest, PlanDifference, PlanReply, StatusRequest,
+    App, AppStatus, AssumedChange, DeployCondition, DeployRequest, ListAppsReply, PlanDifference, PlanReply,
+    StatusRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -41,9 +42,11 @@ pub(super) struct Step {
     notes: Vec<String>,
 }
 
-/// The work of the cluster file, which precedes the apps.
+/// The cluster at the start, and the work of the cluster file, which precedes the apps.
 #[derive(Default)]
 pub(super) struct Earlier {
+    /// Read before the first build. An app is deployed only if no later command has given it other code.
+    pub start: ListAppsReply,
     pub changes: Vec<AssumedChange>,
     /// Of the projects' services.
     pub deploys: Vec<DeployRequest>,
@@ -62,17 +65,17 @@ pub(super) async fn plan_all(
     out: &Out,
 ) -> anyhow::Result<Vec<Step>> {
     let failed = |subject: &str| format!("could not plan {subject}, so nothing was deployed");
-    let mut apps = statuses(client).await?;
     let mut waiting = Vec::new();
     for file in files {
-        let prepared = Step::prepare(file, apps.get(file.app()), earlier, args, client, out).await;
+        let status = earlier.start.apps.iter().find(|status| app_of(status) == file.app());
+        let prepared = Step::prepare(file, status, earlier, args, client, out).await;
         waiting.push(prepared.with_context(|| failed(file.app()))?);
     }
 
     let plans = plan_batch(&waiting, earlier, client).await.with_context(|| failed("the apps"))?;
     let mut plans = plans.into_iter().filter(|plan| files.iter().any(|file| file.app() == plan.app));
     // The builds may have taken minutes.
-    apps = statuses(client).await?;
+    let mut apps = statuses(client).await?;
 
     let mut steps = Vec::<Step>::new();
     while !waiting.is_empty() {
@@ -139,7 +142,12 @@ impl Step {
 
         let mut notes = Vec::new();
         let request = request_of(&source, client, out, &mut notes).await?;
-        let (file, request) = (file.clone(), DeployRequest { force: args.force, ..request });
+        let condition = (!args.is_preview()).then(|| DeployCondition {
+            began_at_index: earlier.start.index,
+            deployment: status.and_then(|status| status.deployment.as_ref()).map_or(0, |it| it.id),
+        });
+        let request = DeployRequest { force: args.force, condition, ..request };
+        let file = file.clone();
         Ok(Self { file, request, plan: PlanReply::default(), action: Action::Keep, is_stopped: false, notes })
     }
 

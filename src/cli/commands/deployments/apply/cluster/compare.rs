@@ -18,6 +18,9 @@ pub struct Change {
     pub is_new: bool,
     pub differences: Vec<PlanDifference>,
     pub request: Request,
+    /// The table in the cluster and in the file, with the values that `differences` hides.
+    before: serde_json::Value,
+    after: serde_json::Value,
 }
 
 pub enum Request {
@@ -43,6 +46,16 @@ impl Change {
     /// Whether it needs the apps to be deployed. All other changes precede them.
     pub fn follows_apps(&self) -> bool {
         matches!(self.request, Request::Scale(_) | Request::Share(_))
+    }
+
+    /// Whether this change would overwrite a value that was set after its plan. `present` is the change of the same
+    /// table that a new plan has.
+    pub fn is_overtaken_by(&self, present: &Self) -> bool {
+        let is_changed = |difference: &PlanDifference| {
+            present.before[&difference.key] != self.before[&difference.key]
+                || present.after[&difference.key] != self.after[&difference.key]
+        };
+        self.is_new != present.is_new || present.differences.iter().any(is_changed)
     }
 
     pub fn assumed(&self) -> Option<&Kind> {
@@ -367,11 +380,15 @@ fn variable_changes(old: Option<&Variables>, new: &Variables) -> (BTreeMap<Strin
 fn change<T: Serialize>(path: &[&str], old: Option<&T>, new: &T, request: Request) -> Change {
     let table = |value: &T| serde_json::to_value(value).expect("the file's types serialize to JSON");
     let has_variables = matches!(path, ["config", _] | ["app", _, "config"]);
+    let before = old.map(table).unwrap_or_default();
+    let after = table(new);
     Change {
         path: path.iter().map(|part| (*part).to_owned()).collect(),
         is_new: old.is_none(),
-        differences: differences(&old.map(table).unwrap_or_default(), &table(new), has_variables),
+        differences: differences(&before, &after, has_variables),
         request,
+        before,
+        after,
     }
 }
 

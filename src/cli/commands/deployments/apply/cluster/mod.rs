@@ -7,12 +7,13 @@
 //!                             └──export──▶ nodectl-cluster.toml
 //! ```
 //!
-//! `leftovers` lists the differences that `apply` leaves alone.
+//! `guard` compares again before each request. `leftovers` lists the differences that `apply` leaves alone.
 
 pub(super) mod compare;
 mod description;
 pub(crate) mod export;
 pub(crate) mod file;
+pub(super) mod guard;
 pub(super) mod leftovers;
 pub(super) mod observe;
 pub(super) mod perform;

@@ -51,6 +51,22 @@ impl Observed {
         Ok(observed)
     }
 
+    /// The cluster as it is compared with `wanted`.
+    pub async fn read_for(wanted: &Description, resets_scale: bool, client: &Client) -> anyhow::Result<Self> {
+        let mut observed = Self::read(client).await?;
+        for name in wanted.app.keys().filter(|name| !observed.apps.contains_key(*name)) {
+            observed.actual.app.insert(name.clone(), read_app(name, client).await?);
+        }
+
+        // The deploy removes all counts of such an app, so those of the file are set again.
+        for (name, app) in observed.actual.app.iter_mut().filter(|_| resets_scale) {
+            if wanted.app.get(name).is_none_or(|wanted| wanted.scale != app.scale) {
+                app.scale.clear();
+            }
+        }
+        Ok(observed)
+    }
+
     /// Whether the settings of the whole cluster belong to this directory, and not only those of one tenant.
     pub fn is_whole_cluster(&self) -> bool {
         self.is_administrator && self.tenant == "default"
@@ -232,7 +248,7 @@ impl Observed {
 }
 
 /// An app's own variables and secrets, which it may have before its first deploy.
-pub async fn read_app(name: &str, client: &Client) -> anyhow::Result<App> {
+async fn read_app(name: &str, client: &Client) -> anyhow::Result<App> {
     let origin = Origin::App.to_string();
     let mut app = App::default();
     for value in read_config(Owner::App(name.to_owned()), client).await? {
