@@ -10,7 +10,7 @@ use super::merge::{merge, remove_marks};
 use super::yaml::{self, entries, entries_mut, is_true, items, strings, take, text};
 use crate::dotenv::{self, Variables};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Counts each time that a file is read, since files can include each other many times over.
@@ -26,7 +26,15 @@ pub struct Loader {
     pub config_set: Option<(Variables, PathBuf)>,
     /// The missing env files that the config set has replaced.
     pub replaced_files: BTreeSet<PathBuf>,
-    home: PathBuf,
+    /// The project's name as it was written, once that is known.
+    pub project: Option<String>,
+    /// The variables that `.env`, or the files in its place, define.
+    pub file_variables: BTreeSet<String>,
+    /// The env files with `required: false`, each with whether it exists.
+    pub optional_files: BTreeMap<PathBuf, bool>,
+    /// The content of the files so far. A pipe can be read only once.
+    pub texts: BTreeMap<PathBuf, String>,
+    pub home: PathBuf,
     /// No file outside it is read.
     root: Option<PathBuf>,
     reads: usize,
@@ -49,6 +57,10 @@ impl Loader {
             yaml,
             config_set: None,
             replaced_files: BTreeSet::new(),
+            project: None,
+            file_variables: BTreeSet::new(),
+            optional_files: BTreeMap::new(),
+            texts: BTreeMap::new(),
             home,
             root,
             reads: 0,
@@ -63,6 +75,7 @@ impl Loader {
             self.env_file(file, false, &|name: &str| outer.get(name).cloned(), &mut variables)?;
         }
 
+        self.file_variables.extend(variables.keys().cloned());
         self.yaml.count(outer.iter().map(|(name, value)| name.len() + value.len()).sum())?;
         variables.extend(outer.clone());
         Ok(variables)
@@ -113,7 +126,12 @@ impl Loader {
         for entry in items(&service["env_file"]) {
             let path = Path::new(text(&entry["path"])?);
             self.confine(path)?;
-            let is_missing = entry.get("required").is_none_or(is_true) && !path.exists();
+            let is_required = entry.get("required").is_none_or(is_true);
+            if !is_required {
+                self.optional_files.insert(path.to_owned(), path.exists());
+            }
+
+            let is_missing = is_required && !path.exists();
             if is_missing && self.config_set.is_some() {
                 self.replaced_files.insert(path.to_owned());
             } else if is_missing || path.exists() {
@@ -148,9 +166,13 @@ impl Loader {
             return Err(format!("extends, include and env_file read more than {READS_MAX} files"));
         }
 
-        let content = dotenv::read_text(file).map_err(|error| error.to_string())?;
+        let content = match self.texts.get(file) {
+            Some(content) => content.clone(),
+            None => dotenv::read_text(file).map_err(|error| error.to_string())?,
+        };
         // Parsing takes more time and memory than the text suggests.
         self.yaml.count(4 * content.len())?;
+        self.texts.insert(file.to_owned(), content.clone());
         Ok(content)
     }
 

@@ -3,7 +3,8 @@
 //! `source.rs` chooses the files and `load.rs` reads them into one document. `service.rs` translates
 //! a service, with `network.rs`, `storage.rs`, `secrets.rs`, `health.rs`, `lifetime.rs` and `limits.rs`;
 //! `keys.rs` has the keys without an equivalent. `volumes.rs`, `nested.rs` and `order.rs` make the decisions that
-//! span services. `confine.rs` limits the files of a commit or a `template` to their own directory.
+//! span services. `stored.rs` supplies the values that a checkout lacks.
+//! `confine.rs` limits the files of a commit or a `template` to their own directory.
 
 mod app;
 mod base_images;
@@ -25,6 +26,7 @@ mod secrets;
 mod service;
 mod source;
 mod storage;
+mod stored;
 pub(crate) mod syntax;
 pub mod template;
 #[cfg(test)]
@@ -37,6 +39,7 @@ pub(crate) use development::BACKING_SERVICES;
 pub use names::{is_secret_of, label as app_label, secret as secret_name};
 pub(crate) use source::DEFAULT_FILES;
 pub use source::{Options, Source, is_compose_file};
+pub use stored::{Draft, Gaps, Inputs, Stored};
 
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,7 @@ use super::Outcome::Changed;
 use super::canonical::Base;
 use super::interpolate::Formula;
 use super::load::{Loader, shown};
+use super::stored::{Gaps, Inputs};
 use super::yaml::{entries, entries_mut, items, strings, take};
 use super::{Error, KeyReport, names};
 use crate::dotenv::{self, Variables};
@@ -56,7 +57,11 @@ pub struct Source {
     pub(super) keys: Vec<KeyReport>,
     /// The variables that the files could refer to.
     pub(super) variables: Variables,
-    /// Those of them that an env file derives from others.
+    /// Those of them that the files use, and their origins.
+    pub(super) inputs: Inputs,
+    /// The values that are absent, and that the running services may have.
+    pub(super) gaps: Gaps,
+    /// Those of the variables that an env file derives from others.
     pub(super) formulas: Vec<Formula>,
     /// The derived variables in the `env_file` of each service.
     pub(super) service_formulas: BTreeMap<String, Vec<Formula>>,
@@ -116,20 +121,24 @@ impl Options {
 
     /// Reads the project.
     pub fn load(&self) -> Result<Source, Error> {
-        self.read().map_err(Error)
+        self.read(&mut self.loader()).map_err(Error)
     }
 
-    fn read(&self) -> Result<Source, String> {
+    pub(super) fn loader(&self) -> Loader {
         let home = match &self.root {
             Some(root) => root.join("~"),
             None => PathBuf::from(setting(&self.shell, "HOME").unwrap_or("/root")),
         };
+        Loader::new(home, self.root.clone())
+    }
+
+    pub(super) fn read(&self, loader: &mut Loader) -> Result<Source, String> {
+        let home = loader.home.clone();
         let working_dir =
             std::env::current_dir().map_err(|error| format!("no working directory: {error}"))?;
         let absolute = |path: &Path| Base { dir: &working_dir, home: &home }.resolve(&path.to_string_lossy());
-        let mut loader = Loader::new(home.clone(), self.root.clone());
 
-        let (files, mut variables) = self.files_and_variables(&mut loader)?;
+        let (files, mut variables) = self.files_and_variables(loader)?;
         let paths: Vec<PathBuf> = files.iter().map(|file| absolute(file)).collect();
         let dir = paths[0].parent().unwrap_or(&working_dir).to_owned();
 
@@ -146,6 +155,7 @@ impl Options {
         let written =
             written.unwrap_or_else(|| dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
         let (own_name, name) = names::project(&written);
+        loader.project = Some(written);
         variables.insert("COMPOSE_PROJECT_NAME".into(), own_name.clone());
 
         let document = loader.model(&paths, &dir, &variables)?;
@@ -162,9 +172,10 @@ impl Options {
         let from_variable = list(setting(&variables, "COMPOSE_PROFILES"), ",");
         let profiles = if self.profiles.is_empty() { &from_variable } else { &self.profiles };
         source
-            .complete(profiles, &mut loader, &variables)
+            .complete(profiles, loader, &variables)
             .map_err(|problem| format!("{}: {problem}", source.shown_file()))?;
-        source.report_reading(&loader);
+        source.report_reading(loader);
+        source.inputs = Inputs::of(loader, &variables, &source.dir);
         source.variables = variables;
 
         Ok(source)

@@ -49,7 +49,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viewer deployer owner", "Projects/Inspect ProjectRecords/Get ProjectBackups/List"),
     ("deployer owner", "Projects/Deploy ProjectBackups/Create ProjectBackups/Restore"),
     ("viewer deployer app owner other", "Templates/List"),
-    ("deployer owner", "ProjectPasswords/Reveal"),
+    ("deployer owner", "ProjectPasswords/Reveal ProjectPasswords/GetStored"),
     ("viewer deployer app owner", "Stacks/List"),
     ("deployer app owner", "Stacks/Rebuild"),
     ("owner", "Stacks/Get Stacks/Set Stacks/Build Stacks/Remove"),

@@ -1,7 +1,7 @@
 //! `nodectl validate`: checks manifests without a cluster.
 
 use super::apply::cluster::file::ClusterFile;
-use super::apply::cluster::references::load_projects;
+use super::apply::cluster::references::check_projects;
 use super::apply::directory::{Directory, is_cluster_file};
 use super::apply::order::{self, ManifestFile};
 use crate::client::Client;
@@ -116,7 +116,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
     }
 
     for path in cluster_files {
-        if let Err(more) = ClusterFile::read(&path).and_then(|file| load_projects(&file)) {
+        if let Err(more) = ClusterFile::read(&path).and_then(|file| check_projects(&file)) {
             errors.extend(more);
         }
         paths.push(path);

@@ -1,7 +1,7 @@
 //! Translates, builds and plans a project against the running releases. It changes none of them.
 
 use super::step::{self, Step};
-use super::{data, manage, operation, record, report, rollout, secrets};
+use super::{data, manage, operation, record, report, rollout, secrets, values};
 use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::failure::Failure;
@@ -115,6 +115,7 @@ pub async fn run(
     planned.context("could not plan the project, so nothing was deployed")?;
 
     steps.iter_mut().for_each(|step| step.expect_secrets(&secrets));
+    values::check_gaps(source.gaps(), &steps, apps)?;
     if let Some(latest) = &latest {
         operation::repeat_skipped(&mut steps, latest, apps);
     }

@@ -1,18 +1,16 @@
 //! Finds the Compose project of a commit. Its files may be anybody's, so they get no file or variable of this machine.
 
-use super::{ComposeOptions, check_flags, manage};
-use crate::client::{Client, request};
+use super::{ComposeOptions, check_flags, manage, values};
+use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::deploy_source::{DirectoryKind, check_dir};
-use crate::failure::{Failure, from_status};
+use crate::failure::Failure;
 use crate::output::{Tone, say};
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_project::compose::{self, Options, Source};
-use nodectl_project::dotenv::Variables;
 use nodectl_project::source::confine;
 use nodectl_proto::v1;
 use std::path::{Path, PathBuf};
-use tonic::Code;
 
 /// The owner of the name that a commit is pushed to.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -62,12 +60,17 @@ pub async fn find(
         ..Options::default()
     };
     if let Some(name) = &options.name {
-        options.shell = config_set(name, client).await?;
+        // A commit has no shell, and rarely a `.env`, so the config set with the project's name stands in.
+        options.shell = values::config_set(name, client).await?.ok_or_else(|| {
+            Failure::new(format!(
+                "project {name} has apps of its own, so it needs a deployer of the whole tenant"
+            ))
+        })?;
         options.has_config_set = !options.shell.is_empty();
     }
     options.shell.extend(crate::commands::apps::exec::environment(&what.env)?);
 
-    let mut source = options.load()?;
+    let mut source = Box::pin(values::load_commit(options.clone(), client)).await?;
     source.hide_passwords(&options.shell);
     Ok(Some(source))
 }
@@ -125,23 +128,6 @@ fn decide(existing: Existing, has_compose: bool, other: Option<DirectoryKind>) -
         (Existing::Nothing, _, None) => Ok(true),
         // As for `deploy` in a directory: beside an app's source, the file is for a developer's machine.
         (_, _, Some(_)) => Ok(false),
-    }
-}
-
-/// A commit has no shell, and rarely a `.env`, so the config set with the project's name stands in.
-async fn config_set(name: &str, client: &Client) -> anyhow::Result<Variables> {
-    let key =
-        v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::Set(name.to_owned())) };
-    match client.config().await?.show(request(v1::ShowConfigRequest { key: Some(key) })).await {
-        Ok(reply) => Ok(reply.into_inner().values.into_iter().map(|it| (it.variable, it.value)).collect()),
-        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
-            Ok(Variables::new())
-        }
-        Err(status) if status.code() == Code::PermissionDenied => Err(Failure::new(format!(
-            "project {name} has apps of its own, so it needs a deployer of the whole tenant"
-        ))
-        .into()),
-        Err(status) => Err(from_status(status)),
     }
 }
 

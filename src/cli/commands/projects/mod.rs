@@ -1,7 +1,7 @@
 //! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
 //!
 //! `check.rs` builds and plans a project with the steps of `step.rs`, and `deploy.rs` submits that plan to the leader.
-//! `planned.rs` does the same for `apply`.
+//! `planned.rs` does the same for `apply`. `values.rs` supplies the values that a checkout lacks.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
 mod backups;
@@ -21,6 +21,7 @@ mod rollout;
 pub(crate) mod secrets;
 pub(crate) mod step;
 pub(crate) mod template;
+pub(crate) mod values;
 
 use super::deployments::deploy::SourceArguments;
 use super::deployments::deploy_source::{check_dir, check_out};
@@ -30,6 +31,7 @@ use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
 use nodectl_proto::v1::mount;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 pub(crate) const HEADING: &str = "Compose options";
@@ -91,7 +93,10 @@ impl ComposeOptions {
             || !self.env_file.is_empty();
         let is_guessed = what.file.is_empty() && !has_flag;
         if what.image.is_some() || !what.build.is_checkout() {
-            let source = self.find(what, has_flag)?;
+            let source = match self.find(what, has_flag)? {
+                Some(options) => Some(Box::pin(values::load(options, &BTreeMap::new(), client)).await?),
+                None => None,
+            };
             development::check(source.as_ref().filter(|_| is_guessed), client).await?;
             return Ok(Selected { source, ..Selected::default() });
         }
@@ -103,9 +108,9 @@ impl ComposeOptions {
         Ok(Selected { source, request: None, _checkout: clone, _files: None })
     }
 
-    /// Reads the Compose project that the arguments select, if they select one. Without `-f` or a Compose
+    /// Finds the Compose project that the arguments select, if they select one. Without `-f` or a Compose
     /// flag, that is only in a directory that has nothing else to deploy.
-    pub(crate) fn find(&self, what: &SourceArguments, has_flag: bool) -> anyhow::Result<Option<Source>> {
+    pub(crate) fn find(&self, what: &SourceArguments, has_flag: bool) -> anyhow::Result<Option<Options>> {
         let options = self.options(what.file.clone(), what.dir.clone().unwrap_or_default());
 
         let is_compose = match what.file.first() {
@@ -129,7 +134,7 @@ impl ComposeOptions {
         }
 
         check_flags(what)?;
-        Ok(Some(options.load()?))
+        Ok(Some(options))
     }
 
     fn options(&self, files: Vec<PathBuf>, dir: PathBuf) -> Options {

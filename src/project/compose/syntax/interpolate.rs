@@ -1,7 +1,7 @@
 //! Compose's variable syntax: `$NAME`, `${NAME}`, the operators `-`, `?` and `+`, and `$$`.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const NESTING_MAX: usize = 16;
 /// For all the files of a project together, so that files which include each other cannot multiply it.
@@ -14,6 +14,10 @@ pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub struct Interpolator {
     /// Variables that were used without a value or a default.
     pub unset: BTreeSet<String>,
+    /// Variables that were used and had a value.
+    pub found: BTreeSet<String>,
+    /// Variables that were used and had none, each with whether every use has a default that is not empty.
+    pub absent: BTreeMap<String, bool>,
     /// The lines of env files that have referred to other variables, in order.
     pub formulas: Vec<Formula>,
     expanded_bytes: usize,
@@ -90,7 +94,22 @@ impl Interpolator {
 
     /// The value of a variable, which counts towards the limit.
     pub fn value(&mut self, name: &str, lookup: Lookup<'_>) -> Result<Option<String>, String> {
+        self.look_up(name, false, lookup)
+    }
+
+    fn look_up(
+        &mut self,
+        name: &str,
+        has_default: bool,
+        lookup: Lookup<'_>,
+    ) -> Result<Option<String>, String> {
         let value = lookup(name);
+        if value.is_some() {
+            self.found.insert(name.to_owned());
+        } else {
+            *self.absent.entry(name.to_owned()).or_insert(true) &= has_default;
+        }
+
         self.expanded_bytes += value.as_ref().map_or(0, String::len);
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
             return Err("variables expand to more than 4 MiB".into());
@@ -106,10 +125,15 @@ impl Interpolator {
             return Err(INVALID.into());
         }
 
+        let operation = modifier.strip_prefix(':').unwrap_or(modifier);
+        // A default that is another variable may be empty too.
+        let has_default =
+            operation.strip_prefix('-').is_some_and(|it| !it.is_empty() && !it.starts_with('$'));
+        let value = self.look_up(name, has_default, lookup)?;
+
         // With a colon, an empty variable counts as unset.
-        let value =
-            self.value(name, lookup)?.filter(|value| !(value.is_empty() && modifier.starts_with(':')));
-        let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
+        let value = value.filter(|value| !(value.is_empty() && modifier.starts_with(':')));
+        let mut operand = operation.chars();
         match (operand.next(), value) {
             (None | Some('-' | '?'), Some(value)) => Ok(value),
             (Some('-'), None) | (Some('+'), Some(_)) => self.expand(operand.as_str(), lookup),

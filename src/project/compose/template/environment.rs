@@ -79,7 +79,7 @@ impl Environment {
     }
 
     /// The names of the values that reach a service.
-    pub(super) fn inputs(&self) -> BTreeSet<String> {
+    pub(in crate::compose) fn inputs(&self) -> BTreeSet<String> {
         self.bindings.iter().flat_map(Binding::inputs).collect()
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 impl Record {
     /// The given values and the derived ones. A given value wins, as a variable of the shell does over `.env`.
-    pub(super) fn values(&self) -> Result<Variables, Error> {
+    pub(in crate::compose) fn values(&self) -> Result<Variables, Error> {
         let mut values = self.variables.clone();
         let mut interpolator = Interpolator::default();
         for formula in self.formulas.iter().filter(|it| !self.variables.contains_key(&it.name)) {

@@ -34,9 +34,10 @@ impl Record {
             services: source.services().map(|(name, _)| name.to_lowercase()).collect(),
             ..Self::default()
         };
-        with_text(bare.clone(), source, scratch)
+        let record = with_text(bare.clone(), source, scratch)
             .or_else(|| with_environment(bare.clone(), source))
-            .unwrap_or(bare)
+            .unwrap_or(bare);
+        with_inputs(record.clone(), source).unwrap_or(record)
     }
 
     pub fn secret_name(&self, project: &str) -> String {
@@ -70,6 +71,16 @@ fn with_environment(mut record: Record, source: &Source) -> Option<Record> {
     let environment = Environment::read(source)?;
     record.store_values(source, environment.inputs());
     record.environment = Some(environment);
+
+    let fits = serde_json::to_vec(&record).ok()?.len() <= VALUE_BYTES_MAX;
+    fits.then_some(record)
+}
+
+fn with_inputs(mut record: Record, source: &Source) -> Option<Record> {
+    let mut inputs = source.inputs.clone();
+    let known = record.values().ok()?;
+    inputs.values.retain(|name, _| !known.contains_key(name));
+    record.inputs = Some(inputs);
 
     let fits = serde_json::to_vec(&record).ok()?.len() <= VALUE_BYTES_MAX;
     fits.then_some(record)

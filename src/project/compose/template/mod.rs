@@ -33,7 +33,7 @@ use super::interpolate::{Formula, Reference, references};
 use super::merge::remove_marks;
 use super::order::is_awaited;
 use super::yaml::{self, items};
-use super::{Error, KeyReport, Options, Source, names};
+use super::{Error, Inputs, KeyReport, Options, Source, names};
 use crate::dotenv::Variables;
 use generate::Generator;
 use hosts::{Exposure, Hosts};
@@ -106,6 +106,9 @@ pub struct Record {
     /// The services in the files, in lower case. A push removes those that its commit lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
+    /// For a deploy from a checkout that lacks the values. Unset before version 0.7, and if they are too large.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Inputs>,
 }
 
 /// Everything that decides a project.

@@ -3,6 +3,7 @@
 mod loading;
 mod mounts;
 mod services;
+mod stored;
 mod templates;
 mod values;
 

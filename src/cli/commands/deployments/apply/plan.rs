@@ -73,7 +73,7 @@ impl Plan {
         file.wanted
             .app
             .retain(|name, _| !known_apps.contains(name) || manifests.iter().any(|it| it.app() == name));
-        let sources = references::load_projects(&file).map_err(Failure::of_manifest)?;
+        let sources = references::load_projects(&file, client).await.map_err(Failure::of_manifest)?;
 
         let observed = Observed::read_for(&file.wanted, args.reset_scale, client).await?;
         self.changes = checked_changes(&file, manifests, &observed, client).await?;

@@ -1,8 +1,11 @@
 //! Checks the names that link the cluster file to manifests, Compose files and secrets.
 
+use super::description::{Project, Variables};
 use super::file::{ClusterFile, Errors};
 use super::observe::Observed;
+use crate::client::Client;
 use crate::commands::deployments::apply::order::ManifestFile;
+use crate::commands::projects::values;
 use nodectl_model::database::{Database, Origin};
 use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::manifest::ManifestError;
@@ -11,25 +14,41 @@ use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Reads the included Compose projects.
-pub fn load_projects(file: &ClusterFile) -> Result<Vec<Source>, Vec<ManifestError>> {
-    let dir = file.path.parent().unwrap_or(Path::new(""));
+/// Reads the included Compose projects, with the cluster's values for those that they lack.
+pub async fn load_projects(file: &ClusterFile, client: &Client) -> Result<Vec<Source>, Vec<ManifestError>> {
+    let plain = |set: &Variables| set.iter().map(|(name, value)| (name.clone(), value.0.clone())).collect();
+    let sets = file.wanted.config.iter().map(|(name, set)| (name.clone(), plain(set))).collect();
+
     let mut errors = Errors::of(file);
     let mut sources = Vec::new();
     for (name, project) in &file.wanted.project {
-        let options = Options {
-            files: project.files.iter().map(|path| dir.join(path)).collect(),
-            dir: dir.to_owned(),
-            name: Some(name.clone()),
-            profiles: project.profiles.clone(),
-            env_files: project.env_files.iter().map(|path| dir.join(path)).collect(),
-            ..Options::from_shell()
-        };
-        sources.extend(errors.check(&["project", name], options.load()));
+        let source = Box::pin(values::load(options_of(file, name, project), &sets, client)).await;
+        sources.extend(errors.check(&["project", name], source));
     }
 
     errors.finish()?;
     Ok(sources)
+}
+
+/// Reads the included Compose projects without a cluster.
+pub fn check_projects(file: &ClusterFile) -> Result<(), Vec<ManifestError>> {
+    let mut errors = Errors::of(file);
+    for (name, project) in &file.wanted.project {
+        errors.check(&["project", name], options_of(file, name, project).load());
+    }
+    errors.finish()
+}
+
+fn options_of(file: &ClusterFile, name: &str, project: &Project) -> Options {
+    let dir = file.path.parent().unwrap_or(Path::new(""));
+    Options {
+        files: project.files.iter().map(|path| dir.join(path)).collect(),
+        dir: dir.to_owned(),
+        name: Some(name.to_owned()),
+        profiles: project.profiles.clone(),
+        env_files: project.env_files.iter().map(|path| dir.join(path)).collect(),
+        ..Options::from_shell()
+    }
 }
 
 /// An error for every secret that a manifest names and the cluster lacks. A plan reports only the first.
