@@ -24,6 +24,10 @@ fn a_mistake_names_its_line_and_repeats_no_secret() {
         ("[backups]\nstore = '/a'\nschedule = 'often'", ":3: backups.schedule: "),
         ("[receiver.a]\nkind = 'slack'\nurl = 'https://a.test/hunter2'", ":3: unknown key `url`"),
         ("[receiver.a]\nkind = 'slack'\nurl_env = 'https://a.test/hunter2'", ":3: receiver.a.url_env: "),
+        ("[tenant.a]\nbuilds = 1\n[environment.b.tenant.a]\nbuild = 2", ":4: unknown key `build`"),
+        ("ingress.domain = 'a.test'\nenvironment.b.ingress.domain = 'https://b'", ":2: ingress.domain: "),
+        ("[environment.b]\nproduction = 'b'", ":2: production: cannot be overridden"),
+        ("\n[environment.B_]", ":2: environment.B_: the name "),
         ("\n[project.a]\nfiles = ['absent.yaml']", ":2: project.a: "),
     ] {
         let run = validate(text);

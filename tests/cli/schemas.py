@@ -150,6 +150,8 @@ def main() -> None:
     cluster = Format(CLUSTER)
     overrides = set(manifest.schema["definitions"]["environment"]["properties"])
     assert overrides ^ set(manifest.schema["properties"]) == {"environment", "pipeline"}
+    tables = set(cluster.schema["definitions"]["environment"]["properties"])
+    assert tables ^ set(cluster.schema["properties"]) == {"environment", "production"}
 
     problems = [*manifest.problems(), *cluster.problems()]
     problems += filter(None, example_problems(manifest, cluster))

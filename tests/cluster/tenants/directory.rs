@@ -141,6 +141,42 @@ fn an_export_keeps_a_built_image_and_a_password() {
 }
 
 #[test]
+fn a_checkout_keeps_stored_values_and_staging_leaves_production_alone() {
+    with_lab(|lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        let tables = "config.common.MODE = 'one'\nproject.tools.files = ['compose.yaml']\n\
+            environment.staging.config.trial.MODE = 'new'\n";
+        write(lab, FILE, tables);
+        write(lab, ".env", "PASSWORD=hunter2");
+        write(lab, "compose.yaml", &COMPOSE.replace("expose", "environment: [PASSWORD], expose"));
+        write(lab, "shop.toml", &format!("{SHOP}environment.staging.app = 'shop-staging'"));
+        assert_eq!(
+            results(&admin, "", "site"),
+            "config.common=applied project.tools=applied shop=deployed exit 0"
+        );
+
+        fs::remove_file(lab.path("site/.env")).unwrap();
+        assert_eq!(results(&admin, "", "site --check"), "exit 0");
+
+        write(lab, FILE, &format!("{tables}environment.staging.config.common.MODE = 'two'"));
+        assert_contains(
+            &apply(&admin, "", "site --environment staging"),
+            "toml:4: config.common: production",
+        );
+        write(lab, FILE, &tables.replace("one", "two"));
+        write(lab, "mailer.toml", &SHOP.replace("'shop'", "'mailer'"));
+        let staging = results(&admin, "", "site --environment staging");
+        assert_eq!(staging, "config.trial=applied shop-staging=deployed exit 0");
+        assert_eq!(results(&admin, "", "site --environment staging --check"), "exit 0");
+
+        admin.ok("tenant add trial");
+        write(lab, FILE, "ingress.domain = 'staging.test'");
+        assert_contains(&apply(&admin, "", "site --environment staging --tenant trial"), "skips [ingress];");
+    });
+}
+
+#[test]
 fn a_directory_is_applied_with_the_rights_of_its_caller() {
     with_lab(|lab| {
         let admin = lab.init("");

@@ -156,7 +156,8 @@ fn overlay<'i>(document: &DeTable<'i>, overrides: &DeTable<'i>) -> DeTable<'i> {
 }
 
 /// Tables merge key by key. Any other value replaces the old one, lists included.
-fn merge<'i>(base: &mut DeTable<'i>, overrides: &DeTable<'i>) {
+#[doc(hidden)]
+pub fn merge<'i>(base: &mut DeTable<'i>, overrides: &DeTable<'i>) {
     for (key, value) in overrides {
         if let DeValue::Table(inner) = value.get_ref()
             && let Some(DeValue::Table(existing)) = base.get_mut(key).map(Spanned::get_mut)

@@ -45,7 +45,7 @@ pub(super) mod volumes;
 pub use build::SourceBuild;
 pub(crate) use container::describe as describe_container;
 #[doc(hidden)]
-pub use environment::{Environments, environments, flatten};
+pub use environment::{Environments, environments, flatten, merge as merge_tables};
 #[doc(hidden)]
 pub use overrides::Overrides;
 pub use process::COUNT_MAX;

@@ -1,12 +1,14 @@
 //! `nodectl apply`: makes the cluster match a directory of manifests and its cluster file.
 //!
-//! `directory.rs` finds the files, and `order.rs` validates and orders the manifests. `plan.rs` has the server plan
+//! `directory.rs` finds the files, and `order.rs` validates and orders the manifests. `environment.rs` leaves out
+//! those of another environment. `plan.rs` has the server plan
 //! everything together before the first change. Then come the changes of `cluster/`, the projects, and the apps of
 //! `step.rs`. Each is performed only if no later command has changed its subject.
 //! Nothing records the progress: the next run compares again, and so finds the rest.
 
 pub(crate) mod cluster;
 pub(super) mod directory;
+mod environment;
 pub(super) mod order;
 mod plan;
 pub(crate) mod step;
@@ -40,7 +42,7 @@ pub struct ApplyArguments {
     /// A directory with NAME.toml manifests, or with subdirectories that have a nodectl.toml
     #[arg(value_hint = ValueHint::DirPath, default_value = ".")]
     dir: PathBuf,
-    /// Use this environment's overrides in the manifests that define it
+    /// Use this environment's overrides, and leave production alone where it shares the cluster
     #[arg(long, value_name = "NAME")]
     environment: Option<String>,
     /// Show the plans without deploying
@@ -103,6 +105,7 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
             .collect(),
         projects: plan.projects.iter().map(expected_result).collect(),
         left_alone: std::mem::take(&mut plan.leftovers),
+        skipped: std::mem::take(&mut plan.skipped),
     };
     if args.check {
         summary.show(&out)?;

@@ -44,6 +44,10 @@ impl ManifestFile {
         self.manifest().app.as_str()
     }
 
+    pub fn app_in(&self, environment: Option<&str>) -> &str {
+        self.variants.get(environment).app.as_str()
+    }
+
     /// The app's names, without overrides and in each environment.
     pub fn all_apps(&self) -> Vec<String> {
         self.variants

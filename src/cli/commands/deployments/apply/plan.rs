@@ -8,6 +8,7 @@ use super::cluster::leftovers::{self, Leftover};
 use super::cluster::observe::Observed;
 use super::cluster::{guard, perform, references};
 use super::directory::Directory;
+use super::environment::leave_out_production;
 use super::order::{self, ManifestFile};
 use super::step::{self, Action, Earlier, Step};
 use crate::client::Client;
@@ -27,10 +28,14 @@ use std::path::PathBuf;
 pub(super) struct Plan {
     pub tenant: String,
     pub file: ClusterFile,
+    /// The manifests' apps in all their environments.
+    known_apps: BTreeSet<String>,
     pub changes: Vec<Change>,
     pub projects: Vec<Project>,
     pub steps: Vec<Step>,
     pub leftovers: Vec<Leftover>,
+    /// The apps and tables of production, in a run for another environment.
+    pub skipped: Vec<String>,
 }
 
 pub(super) struct Project {
@@ -43,15 +48,29 @@ pub(super) struct Project {
 impl Plan {
     pub async fn make(args: &ApplyArguments, client: &Client, out: &Out) -> anyhow::Result<Self> {
         let tenant = client.tenant()?.unwrap_or_else(|| "default".to_owned());
-        let (manifests, file) = load(args, &tenant, out)?;
+        let (mut manifests, file) = load(args, &tenant, out)?;
         let client = &client.connected().await?;
 
         let earlier = Earlier { start: manage::list_apps(client).await?, ..Earlier::default() };
 
-        let mut plan = Self { tenant, ..Self::default() };
-        if file.is_some() || args.check {
-            let file = file.unwrap_or_default();
-            Box::pin(plan.add_cluster(file, &manifests, earlier, args, client, out)).await?;
+        let compares_cluster = file.is_some() || args.check;
+        let mut plan = Self { tenant, file: file.unwrap_or_default(), ..Self::default() };
+        plan.known_apps = manifests.iter().flat_map(ManifestFile::all_apps).collect();
+        if let Some(name) = &args.environment {
+            let apps = &earlier.start.apps;
+            plan.skipped =
+                Box::pin(leave_out_production(name, &mut manifests, &mut plan.file, apps, client)).await?;
+        }
+        if !plan.skipped.is_empty() {
+            confirm::warn(&[format!(
+                "production shares this cluster, so this skips {}; if this is production, name it with the key \
+                 `production` in {FILE_NAME}",
+                plan.skipped.join(", ")
+            )]);
+        }
+
+        if compares_cluster {
+            Box::pin(plan.add_cluster(&manifests, earlier, args, client, out)).await?;
         } else {
             plan.steps =
                 Box::pin(step::plan_all(&manifests, &earlier, &plan.tenant, args, client, out)).await?;
@@ -61,32 +80,30 @@ impl Plan {
 
     async fn add_cluster(
         &mut self,
-        mut file: ClusterFile,
         manifests: &[ManifestFile],
         mut earlier: Earlier,
         args: &ApplyArguments,
         client: &Client,
         out: &Out,
     ) -> anyhow::Result<()> {
-        let known_apps: BTreeSet<String> = manifests.iter().flat_map(ManifestFile::all_apps).collect();
         // The others are those of another environment.
-        file.wanted
-            .app
-            .retain(|name, _| !known_apps.contains(name) || manifests.iter().any(|it| it.app() == name));
-        let sources = references::load_projects(&file, client).await.map_err(Failure::of_manifest)?;
+        let is_planned = |name: &String| manifests.iter().any(|it| it.app() == name);
+        self.file.wanted.app.retain(|name, _| !self.known_apps.contains(name) || is_planned(name));
+        let file = &self.file;
+        let sources = references::load_projects(file, client).await.map_err(Failure::of_manifest)?;
 
         let observed = Observed::read_for(&file.wanted, args.reset_scale, client).await?;
-        self.changes = checked_changes(&file, manifests, &observed, client).await?;
+        self.changes = checked_changes(file, manifests, &observed, client).await?;
 
         let scaled = observed.actual.app.iter().filter(|(_, app)| !app.scale.is_empty());
         earlier.keeps_scale = scaled.map(|(name, _)| name.clone()).collect();
         earlier.changes = perform::assumed(&self.changes);
-        for source in sources {
+        for (key, source) in file.wanted.project.keys().zip(sources) {
             let name = source.name.clone();
             let flags = DeployArguments { what: args.source(), force: args.force, ..Default::default() };
             let start = (!args.is_preview()).then_some(&earlier.start);
             let planned = Box::pin(Planned::make(source, flags, &earlier.changes, start, client, out)).await;
-            let planned = planned.with_context(|| file.error(&["project", &name], "invalid project"))?;
+            let planned = planned.with_context(|| file.error(&["project", key], "invalid project"))?;
             let mut services =
                 planned.all.iter().filter_map(|plan| observed.apps.get(&plan.app)?.app.as_ref());
             let is_stopped = services.any(|app| app.stopped);
@@ -96,7 +113,7 @@ impl Plan {
 
         let services = self.projects.iter().flat_map(|project| &project.planned.all);
         let names: Vec<&str> = services.clone().map(|plan| plan.app.as_str()).collect();
-        references::check_apps(&file, manifests, &names, &observed).map_err(Failure::of_manifest)?;
+        references::check_apps(file, manifests, &names, &observed).map_err(Failure::of_manifest)?;
         self.steps = Box::pin(step::plan_all(manifests, &earlier, &self.tenant, args, client, out)).await?;
 
         self.leftovers = leftovers::list(&leftovers::Inputs {
@@ -104,14 +121,14 @@ impl Plan {
             observed: &observed,
             volumes: &manage::list_volumes(client).await?,
             plans: services.chain(self.steps.iter().map(|step| &step.plan)).collect(),
-            known_apps,
+            known_apps: self.known_apps.clone(),
+            variants: file.variants().collect(),
             command_prefix: leftovers::command_prefix(
                 client.given_context(),
                 &observed.tenant,
                 client.given_tenant().is_some(),
             ),
         });
-        self.file = file;
         Ok(())
     }
 
@@ -213,12 +230,17 @@ fn load(
     if !errors.is_empty() {
         return Err(Failure::of_manifest(errors));
     }
-    if let Some(name) = environment.filter(|_| files.iter().all(|file| file.environment.is_none())) {
+    let is_defined = |name: &&str| {
+        files.iter().any(|file| file.environment.is_some())
+            || cluster_file.iter().flat_map(ClusterFile::environments).any(|other| other == *name)
+    };
+    if let Some(name) = environment.filter(|name| !is_defined(name)) {
         return Err(Failure::usage(format!(
             "no manifest in {} has [environment.{name}]",
             args.dir.display()
         )));
     }
 
-    Ok((order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)?, cluster_file))
+    let ordered = order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)?;
+    Ok((ordered, cluster_file.map(|file| file.in_environment(environment))))
 }

@@ -21,6 +21,9 @@ pub(super) struct Summary {
     pub projects: Vec<TableResult>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_alone: Vec<Leftover>,
+    /// The apps and tables that belong to production, and not to the selected environment.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
 }
 
 #[derive(Serialize)]

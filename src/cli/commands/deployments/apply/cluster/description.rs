@@ -33,6 +33,12 @@ pub struct Description {
     pub project: BTreeMap<String, Project>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub app: BTreeMap<String, App>,
+    /// The overrides of each environment, as they are written.
+    #[serde(default, skip_serializing)]
+    pub environment: BTreeMap<String, toml::Table>,
+    /// The environment that owns the tables above on a cluster with several environments.
+    #[serde(skip_serializing)]
+    pub production: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -133,6 +139,8 @@ pub struct Database {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub struct Project {
+    /// Replaces the name of the table, so that an environment can have a project of its own.
+    pub name: Option<String>,
     pub files: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub profiles: Vec<String>,
@@ -151,6 +159,28 @@ pub struct App {
     pub config: Variables,
     #[serde(default, skip_serializing_if = "is_default")]
     pub scale: BTreeMap<String, u32>,
+}
+
+impl Description {
+    /// Each table with a name, such as `("database", "main")`.
+    pub fn named_tables(&self) -> Vec<(&'static str, &str)> {
+        let tables: [(&str, Vec<&String>); 7] = [
+            ("tenant", self.tenant.keys().collect()),
+            ("receiver", self.receiver.keys().collect()),
+            ("outside", self.outside.keys().collect()),
+            ("config", self.config.keys().collect()),
+            ("database", self.database.keys().collect()),
+            ("project", self.project.keys().collect()),
+            ("app", self.app.keys().collect()),
+        ];
+        let entries = tables.into_iter();
+        entries.flat_map(|(table, names)| names.into_iter().map(move |name| (table, name.as_str()))).collect()
+    }
+
+    /// The name in the cluster of the project in the table `key`.
+    pub fn project_name<'a>(&'a self, key: &'a str) -> &'a str {
+        self.project.get(key).and_then(|project| project.name.as_deref()).unwrap_or(key)
+    }
 }
 
 impl Quota {

@@ -9,21 +9,30 @@ use nodectl_model::backup::Store;
 use nodectl_model::database::{Engine, parameters};
 use nodectl_model::ids::AppName;
 use nodectl_model::ingress::options::IngressOption;
-use nodectl_model::manifest::{COUNT_MAX, ManifestError};
+use nodectl_model::manifest::{COUNT_MAX, ManifestError, merge_tables};
 use nodectl_model::outside::Declaration;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use toml::de::{DeTable, DeValue};
+use toml::de::DeTable;
 
 pub const FILE_NAME: &str = "nodectl-cluster.toml";
 /// Finding the line of an error parses the file again.
 const ERRORS_MAX: usize = 100;
+/// As in a manifest. Each one costs a full check of the file.
+const ENVIRONMENTS_MAX: usize = 30;
+const ENVIRONMENT: &str = "environment";
 
 /// The default is an empty file.
 #[derive(Default)]
 pub struct ClusterFile {
     pub path: PathBuf,
+    /// The tables of the selected environment.
     pub wanted: Description,
+    /// The tables without overrides, and in each environment.
+    variants: BTreeMap<Option<String>, Description>,
+    environment: Option<String>,
     text: String,
 }
 
@@ -34,33 +43,93 @@ impl ClusterFile {
         file.text =
             text.map_err(|error| vec![file.error_at(0, format!("could not read the file: {error}"))])?;
 
-        // The error's own text would quote the line, which may have a password.
-        let mut wanted = toml::from_str::<Description>(&file.text).map_err(|error| {
-            let message = error.message().trim().replace('\n', ", ").replacen(" field `", " key `", 1);
-            vec![file.error_at(error.span().map_or(0, |span| span.start), message)]
-        })?;
+        for environment in std::iter::once(None).chain(file.tables()?.environment.into_keys().map(Some)) {
+            file.environment = environment;
+            let mut tables = file.tables()?;
+            let mut errors = Errors::of(&file);
+            check_environment(&file, &tables, &mut errors);
+            normalize(&mut tables, &mut errors);
+            errors.finish()?;
+            file.variants.insert(file.environment.clone(), tables);
+        }
+        Ok(file.in_environment(None))
+    }
 
-        let mut errors = Errors::of(&file);
-        normalize(&mut wanted, &mut errors);
-        errors.finish()?;
-        Ok(Self { wanted, ..file })
+    /// Selects an environment. One that the file does not define has no overrides.
+    pub fn in_environment(self, environment: Option<&str>) -> Self {
+        Self {
+            wanted: self.variant(environment).clone(),
+            environment: environment.map(str::to_owned),
+            ..self
+        }
+    }
+
+    /// The tables in an environment.
+    pub fn variant(&self, environment: Option<&str>) -> &Description {
+        let found = self.variants.get(&environment.map(str::to_owned)).or(self.variants.get(&None));
+        found.unwrap_or(&self.wanted)
+    }
+
+    pub fn variants(&self) -> impl Iterator<Item = &Description> {
+        self.variants.values()
+    }
+
+    pub fn environments(&self) -> impl Iterator<Item = &str> {
+        self.variants.keys().flatten().map(String::as_str)
+    }
+
+    /// Whether the selected environment has its own value for a key.
+    pub fn is_overridden(&self, path: &[&str]) -> bool {
+        self.locate_override(path).is_some()
     }
 
     /// An error at the line of a key, or else of the nearest table above it.
     pub fn error(&self, path: &[&str], problem: impl Display) -> ManifestError {
-        let (document, _) = DeTable::parse_recoverable(&self.text);
-        let mut table = document.get_ref();
-        let mut offset = 0;
-        for name in path {
-            let Some((key, value)) = table.get_key_value(*name) else { break };
-            offset = key.span().start;
-            let DeValue::Table(inner) = value.get_ref() else { break };
-            table = inner;
-        }
-
+        let offset = self.locate_override(path).unwrap_or_else(|| self.locate(path).0);
         let key = path.join(".");
         let message = format!("{key}: {problem}");
         ManifestError { key, ..self.error_at(offset, message) }
+    }
+
+    /// Parses the text, with the overrides of the selected environment.
+    fn tables(&self) -> Result<Description, Vec<ManifestError>> {
+        let parse = || {
+            let mut document = DeTable::parse(&self.text)?;
+            let overrides = self.environment.as_deref().and_then(|name| {
+                let environments = document.get_ref().get(ENVIRONMENT)?.get_ref().as_table()?;
+                environments.get(name)?.get_ref().as_table().cloned()
+            });
+            if let Some(overrides) = overrides {
+                merge_tables(document.get_mut(), &overrides);
+            }
+            Description::deserialize(toml::de::Deserializer::from(document))
+        };
+
+        // The error's own text would quote the line, which may have a password.
+        parse().map_err(|error| {
+            let message = error.message().trim().replace('\n', ", ").replacen(" field `", " key `", 1);
+            vec![self.error_at(error.span().map_or(0, |span| span.start), message)]
+        })
+    }
+
+    /// The offset of a key or else of the nearest table above it, and whether the key exists.
+    fn locate(&self, path: &[&str]) -> (usize, bool) {
+        let (document, _) = DeTable::parse_recoverable(&self.text);
+        let mut table = Some(document.get_ref());
+        let mut offset = 0;
+        for name in path {
+            let Some((key, value)) = table.and_then(|it| it.get_key_value(*name)) else {
+                return (offset, false);
+            };
+            offset = key.span().start;
+            table = value.get_ref().as_table();
+        }
+        (offset, true)
+    }
+
+    fn locate_override(&self, path: &[&str]) -> Option<usize> {
+        let (offset, exists) = self.locate(&[&[ENVIRONMENT, self.environment.as_deref()?], path].concat());
+        exists.then_some(offset)
     }
 
     fn error_at(&self, offset: usize, message: String) -> ManifestError {
@@ -129,22 +198,38 @@ fn normalize(wanted: &mut Description, errors: &mut Errors<'_>) {
     }
 }
 
+fn check_environment(file: &ClusterFile, tables: &Description, errors: &mut Errors<'_>) {
+    if tables.environment.len() > ENVIRONMENTS_MAX {
+        errors.add(&[ENVIRONMENT], format!("the limit is {ENVIRONMENTS_MAX} environments"));
+    }
+    for name in tables.environment.keys() {
+        check_name(&[ENVIRONMENT, name], name, errors);
+    }
+    if let Some(name) = &tables.production {
+        check_name(&["production"], name, errors);
+    }
+    for key in [ENVIRONMENT, "production"].into_iter().filter(|key| file.is_overridden(&[key])) {
+        errors.add(&[key], "cannot be overridden: it belongs at the top level");
+    }
+}
+
 fn check_names(wanted: &Description, errors: &mut Errors<'_>) {
-    let tables: [(&str, Vec<&String>); 7] = [
-        ("tenant", wanted.tenant.keys().collect()),
-        ("receiver", wanted.receiver.keys().collect()),
-        ("outside", wanted.outside.keys().collect()),
-        ("config", wanted.config.keys().collect()),
-        ("database", wanted.database.keys().collect()),
-        ("project", wanted.project.keys().collect()),
-        ("app", wanted.app.keys().collect()),
-    ];
-    for (table, names) in tables {
-        for name in names {
-            if let Err(error) = AppName::new(name) {
-                errors.add(&[table, name], format!("the name {}", error.problem));
-            }
+    for (table, name) in wanted.named_tables() {
+        check_name(&[table, name], name, errors);
+    }
+
+    let mut projects = BTreeSet::new();
+    for (key, project) in &wanted.project {
+        project.name.iter().for_each(|name| check_name(&["project", key, "name"], name, errors));
+        if !projects.insert(wanted.project_name(key)) {
+            errors.add(&["project", key, "name"], "another project has the same name");
         }
+    }
+}
+
+fn check_name(path: &[&str], name: &str, errors: &mut Errors<'_>) {
+    if let Err(error) = AppName::new(name) {
+        errors.add(path, format!("the name {}", error.problem));
     }
 }
 

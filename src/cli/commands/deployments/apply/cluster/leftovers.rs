@@ -27,6 +27,8 @@ pub struct Inputs<'a> {
     pub plans: Vec<&'a v1::PlanReply>,
     /// The manifests' apps in all their environments.
     pub known_apps: BTreeSet<String>,
+    /// The tables of the cluster file in all its environments.
+    pub variants: Vec<&'a Description>,
     /// The start of each command, from [`command_prefix`].
     pub command_prefix: String,
 }
@@ -47,12 +49,19 @@ pub fn command_prefix(context: Option<&str>, tenant: &str, is_tenant_given: bool
 pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
     let Inputs { wanted, observed, .. } = *inputs;
     let actual = &observed.actual;
-    let mut list = List { command_prefix: &inputs.command_prefix, found: Vec::new() };
+    let described = inputs.variants.iter().flat_map(|tables| tables.named_tables()).collect();
+    let mut list = List { command_prefix: &inputs.command_prefix, described, found: Vec::new() };
+    let has_project =
+        |tables: &Description, name: &str| tables.project.keys().any(|key| tables.project_name(key) == name);
+    let is_of_other_environment = |project: &str| {
+        !has_project(wanted, project) && inputs.variants.iter().any(|it| has_project(it, project))
+    };
 
     for (name, status) in &observed.apps {
         match inputs.plans.iter().find(|plan| plan.app == *name) {
             Some(plan) => list.edits(plan, status, inputs),
-            None if inputs.known_apps.contains(name) => {}
+            None if inputs.known_apps.contains(name)
+                || project_of(status).is_some_and(is_of_other_environment) => {}
             None => {
                 let project =
                     project_of(status).map_or_else(String::new, |project| format!(" of project {project}"));
@@ -64,15 +73,15 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
         wanted.database.get(name).into_iter().for_each(|wanted| list.database(name, database, wanted));
     }
 
-    list.unlisted("database", &actual.database, &wanted.database, "db rm ");
-    list.unlisted("config set", &actual.config, &wanted.config, "config rm ");
-    list.unlisted("outside service", &actual.outside, &wanted.outside, "ingress outside rm ");
+    list.unlisted("database", "database", &actual.database, "db rm ");
+    list.unlisted("config", "config set", &actual.config, "config rm ");
+    list.unlisted("outside", "outside service", &actual.outside, "ingress outside rm ");
     let remove_receiver = format!("alert receiver rm {}", observed.receiver_prefix());
-    list.unlisted("receiver", &actual.receiver, &wanted.receiver, &remove_receiver);
+    list.unlisted("receiver", "receiver", &actual.receiver, &remove_receiver);
     if observed.is_whole_cluster() {
         let mut tenants = actual.tenant.clone();
         tenants.remove("default");
-        list.unlisted("tenant", &tenants, &wanted.tenant, "tenant rm ");
+        list.unlisted("tenant", "tenant", &tenants, "tenant rm ");
     }
 
     for record in inputs.volumes.iter().filter(|view| view.path.is_empty()).flat_map(|view| &view.record) {
@@ -85,6 +94,8 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
 
 struct List<'a> {
     command_prefix: &'a str,
+    /// The tables of all environments.
+    described: BTreeSet<(&'a str, &'a str)>,
     found: Vec<Leftover>,
 }
 
@@ -142,15 +153,11 @@ impl List<'_> {
         }
     }
 
-    fn unlisted<T>(
-        &mut self,
-        kind: &str,
-        actual: &BTreeMap<String, T>,
-        wanted: &BTreeMap<String, T>,
-        command: &str,
-    ) {
-        for name in actual.keys().filter(|name| !wanted.contains_key(*name)) {
-            self.add(format!("{kind} {name} is not in the directory"), format!("{command}{name}"));
+    fn unlisted<T>(&mut self, table: &str, kind: &str, actual: &BTreeMap<String, T>, command: &str) {
+        for name in actual.keys() {
+            if !self.described.contains(&(table, name.as_str())) {
+                self.add(format!("{kind} {name} is not in the directory"), format!("{command}{name}"));
+            }
         }
     }
 

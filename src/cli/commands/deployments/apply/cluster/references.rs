@@ -14,7 +14,7 @@ use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Reads the included Compose projects, with the cluster's values for those that they lack.
+/// Reads the included Compose projects in the order of their tables, with the cluster's values for those that they lack.
 pub async fn load_projects(file: &ClusterFile, client: &Client) -> Result<Vec<Source>, Vec<ManifestError>> {
     let plain = |set: &Variables| set.iter().map(|(name, value)| (name.clone(), value.0.clone())).collect();
     let sets = file.wanted.config.iter().map(|(name, set)| (name.clone(), plain(set))).collect();
@@ -44,7 +44,7 @@ fn options_of(file: &ClusterFile, name: &str, project: &Project) -> Options {
     Options {
         files: project.files.iter().map(|path| dir.join(path)).collect(),
         dir: dir.to_owned(),
-        name: Some(name.to_owned()),
+        name: Some(file.wanted.project_name(name).to_owned()),
         profiles: project.profiles.clone(),
         env_files: project.env_files.iter().map(|path| dir.join(path)).collect(),
         ..Options::from_shell()
