@@ -77,7 +77,7 @@ fn unplaced_hint(plan: &PlanReply) -> String {
 }
 
 /// Processes, routes and volume mounts that the new release does not have any more.
-fn taken_away(plan: &PlanReply) -> Vec<String> {
+pub fn taken_away(plan: &PlanReply) -> Vec<String> {
     let lost =
         plan.differences.iter().filter(|change| change.after.is_none()).map(|change| change.key.as_str());
     let mut gone = BTreeSet::new();

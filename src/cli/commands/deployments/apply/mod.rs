@@ -104,6 +104,7 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
             .map(|change| TableResult { name: change.subject(), result: "pending" })
             .collect(),
         projects: plan.projects.iter().map(expected_result).collect(),
+        removals: plan.removals(),
         left_alone: std::mem::take(&mut plan.leftovers),
         skipped: std::mem::take(&mut plan.skipped),
     };

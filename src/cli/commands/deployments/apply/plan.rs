@@ -5,6 +5,7 @@ use super::ApplyArguments;
 use super::cluster::compare::{self, Change};
 use super::cluster::file::{ClusterFile, FILE_NAME};
 use super::cluster::leftovers::{self, Leftover};
+use super::cluster::losses::{self, Removal};
 use super::cluster::observe::Observed;
 use super::cluster::{guard, perform, references};
 use super::directory::Directory;
@@ -154,17 +155,25 @@ impl Plan {
         projects.flat_map(|project| &project.planned.changed).chain(apps.map(|step| &step.plan))
     }
 
+    /// The values of the cluster file's tables, and the parts of apps, that the run removes.
+    pub fn removals(&self) -> Vec<Removal> {
+        let mut removals = losses::removals(&self.file, &self.changes);
+        for plan in self.deploys() {
+            let names =
+                deploy_plan::taken_away(plan).into_iter().map(|part| format!("{part} of app {}", plan.app));
+            removals.extend(names.map(|name| Removal { name, before: String::new() }));
+        }
+        removals
+    }
+
     /// As a deploy does, asks a person before anything is removed.
     pub fn confirm(&self, out: &Out) -> anyhow::Result<()> {
         for plan in self.deploys() {
             deploy_plan::confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
         }
 
-        let mut removed = Vec::new();
-        for change in &self.changes {
-            let keys = change.differences.iter().filter(|difference| difference.after.is_none());
-            removed.extend(keys.map(|difference| format!("{}.{}", change.subject(), difference.key)));
-        }
+        let removals = losses::removals(&self.file, &self.changes);
+        let removed: Vec<String> = removals.into_iter().map(|removal| removal.name).collect();
         if removed.is_empty() || !confirm::is_interactive(out) {
             return Ok(());
         }
@@ -184,6 +193,8 @@ async fn checked_changes(
     if !observed.denied.contains_key("config") {
         errors = references::missing_secrets(file, manifests, &secrets::list(client).await?);
     }
+
+    errors.extend(losses::check(file, manifests, observed));
 
     let mut changes = Vec::new();
     match compare::changes(file, observed, &guard::shell_variables()) {

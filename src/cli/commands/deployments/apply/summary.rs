@@ -1,6 +1,7 @@
 //! The result of each part of an `apply`, which ends its output.
 
 use super::cluster::leftovers::Leftover;
+use super::cluster::losses::Removal;
 use crate::output::{Out, Table};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -19,6 +20,8 @@ pub(super) struct Summary {
     pub changes: Vec<TableResult>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub projects: Vec<TableResult>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removals: Vec<Removal>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_alone: Vec<Leftover>,
     /// The apps and tables that belong to production, and not to the selected environment.
@@ -56,17 +59,26 @@ impl Summary {
         for AppResult { app, file, result } in &self.apps {
             apps.row(vec![app.as_str().into(), (*result).into(), file.as_str().into()]);
         }
+        let mut removals = Table::new(&["REMOVAL", "BEFORE"]);
+        for Removal { name, before } in &self.removals {
+            removals.row(vec![name.as_str().into(), before.as_str().into()]);
+        }
         let mut left = Table::new(&["LEFT ALONE", "TO MATCH THE DIRECTORY"]);
         for Leftover { description, command, .. } in &self.left_alone {
             left.row(vec![description.as_str().into(), command.as_str().into()]);
         }
 
-        let rows = [self.changes.len() + self.projects.len(), self.apps.len(), self.left_alone.len()];
-        for (table, _) in [tables, apps, left].iter().zip(rows).filter(|(_, rows)| *rows > 0) {
+        let rows = [
+            self.changes.len() + self.projects.len(),
+            self.apps.len(),
+            self.removals.len(),
+            self.left_alone.len(),
+        ];
+        for (table, _) in [tables, apps, removals, left].iter().zip(rows).filter(|(_, rows)| *rows > 0) {
             out.line("")?;
             out.table(table)?;
         }
-        if rows == [0; 3] { out.line("no changes") } else { Ok(()) }
+        if rows == [0; 4] { out.line("no changes") } else { Ok(()) }
     }
 
     /// The verdict of `--check`.

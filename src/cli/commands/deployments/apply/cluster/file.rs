@@ -78,6 +78,11 @@ impl ClusterFile {
         self.variants.keys().flatten().map(String::as_str)
     }
 
+    /// Whether the file has a key, as opposed to leaving it to its default.
+    pub fn has(&self, path: &[&str]) -> bool {
+        self.is_overridden(path) || self.locate(path).1
+    }
+
     /// Whether the selected environment has its own value for a key.
     pub fn is_overridden(&self, path: &[&str]) -> bool {
         self.locate_override(path).is_some()

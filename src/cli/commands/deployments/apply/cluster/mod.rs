@@ -8,6 +8,7 @@
 //! ```
 //!
 //! `guard` compares again before each request. `leftovers` lists the differences that `apply` leaves alone.
+//! `losses` lists the values that it removes, and refuses to give up data.
 
 pub(super) mod compare;
 mod description;
@@ -15,6 +16,7 @@ pub(crate) mod export;
 pub(crate) mod file;
 pub(super) mod guard;
 pub(super) mod leftovers;
+pub(super) mod losses;
 pub(super) mod observe;
 pub(super) mod perform;
 pub(crate) mod references;

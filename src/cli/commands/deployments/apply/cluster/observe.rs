@@ -26,6 +26,8 @@ pub struct Observed {
     pub apps: BTreeMap<String, v1::AppStatus>,
     /// Such as `ready`, by database.
     pub database_states: BTreeMap<String, String>,
+    /// The apps whose manifests name it, by database.
+    pub database_users: BTreeMap<String, Vec<String>>,
     /// The apps and databases of previews.
     pub previews: BTreeSet<String>,
     /// The tables that the caller may not read, each with the refusal.
@@ -169,6 +171,7 @@ impl Observed {
                 settings: Some(values).filter(|values| !values.is_empty()),
                 attach: attached.map(|it| (it.app, it.variable)).collect(),
             };
+            self.database_users.insert(status.name.clone(), status.named_by);
             self.database_states.insert(status.name.clone(), state);
             self.actual.database.insert(status.name, database);
         }
