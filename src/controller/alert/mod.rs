@@ -38,7 +38,7 @@ use nodectl_model::time::Timestamp;
 use nodectl_raft::Handle;
 use outbox::Outbox;
 use records::Records;
-use rules::{Certificates, ERROR_WINDOW, Inputs, Observation};
+use rules::{Certificates, Inputs, Observation};
 use send::Sender;
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ impl Leader {
                 state: &state,
                 records: &self.records,
                 certificates: &self.certificates,
-                requests: &|app| usage.requests(app, ERROR_WINDOW),
+                requests: &|app| usage.recent_requests(app),
                 led_for: now.since(self.since),
                 now,
             });

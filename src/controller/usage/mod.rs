@@ -14,6 +14,7 @@ mod counts;
 mod current;
 mod instances;
 mod outcomes;
+pub(crate) mod recent;
 mod series;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,8 @@ use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber}
 use nodectl_model::instance::Instance;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
+#[doc(hidden)]
+pub use recent::RecentRequests;
 use series::Series;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -105,16 +108,16 @@ impl History {
 
         let mut samples = self.lock();
         let (clock, tick) = (samples.clock, samples.tick);
+        let now = samples.now;
         let mut attempts = BTreeMap::<ProcessKey, u64>::new();
         for traffic in std::mem::take(&mut report.traffic) {
             if let Some((key, release, counts)) = read_traffic(state, traffic) {
                 if let Some(release) = release {
                     samples.canaries.add(state, &key.app, release, &counts);
-                    let now = samples.now;
                     samples.outcomes.add(&key.app, release, now, &counts);
                     *attempts.entry(key.clone()).or_default() += u64::from(counts.arrivals);
                 }
-                samples.apps.entry(key.app).or_default().add(tick, key.process, release, &counts);
+                samples.apps.entry(key.app).or_default().add(tick, now, key.process, release, &counts);
             }
         }
         attempts.retain(|key, _| state.autoscaled_process(key).is_some());
@@ -141,11 +144,11 @@ impl History {
         samples.apps.values_mut().for_each(|series| series.forget_ticks_before(oldest));
     }
 
-    /// The requests of an app in the last `window`, rounded up to a step; `None` without samples.
+    /// The requests of an app in the last minutes. Empty without samples.
     #[doc(hidden)]
-    pub fn requests(&self, app: &AppKey, window: Duration) -> Option<RequestTotals> {
+    pub fn recent_requests(&self, app: &AppKey) -> RecentRequests {
         let samples = self.lock();
-        Some(samples.apps.get(app)?.requests_since(samples.first_step(window)))
+        samples.apps.get(app).map(|series| series.recent_requests(samples.now)).unwrap_or_default()
     }
 
     /// The apps whose watched release fails its requests, although the previous one did not.

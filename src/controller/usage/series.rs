@@ -1,6 +1,7 @@
 //! One app's requests in the last seconds, and an hour of points. The points take 8 kB an app.
 
 use super::instances::ResourceUsage;
+use super::recent::{QUIET_EVIDENCE_MIN, QUIET_WINDOW, REQUESTS_MIN, RecentRequests, WINDOW};
 use super::{Counts, RETENTION, RequestTotals, STEP};
 use nodectl_model::ids::{ProcessName, ReleaseNumber};
 use nodectl_model::time::Timestamp;
@@ -12,6 +13,8 @@ const STEP_MS: u64 = STEP.as_millis() as u64;
 const POINTS_KEPT: usize = (RETENTION.as_secs() / STEP.as_secs()) as usize;
 /// After this many steps without an answer from the app, its waiting requests count as errors.
 const STALLED_STEPS_MIN: u32 = 2;
+/// After this time without another error, the successes beside the last one count as later than it.
+const ERROR_PAUSE: Duration = Duration::from_secs(5);
 
 /// The number of the step that contains a time.
 pub(super) fn step_of(at: Timestamp) -> u32 {
@@ -29,6 +32,10 @@ pub(super) struct Series {
     /// The [stalled](Counts::stalled) requests of the last step, and the number of consecutive steps with any.
     stalled_requests: u32,
     stalled_steps: u32,
+    last_error_at: Timestamp,
+    successes_since_error: u64,
+    /// The successes in the same report as the last error, which may have come before or after it.
+    successes_beside_error: u64,
 }
 
 /// The requests of one tick, through all nodes.
@@ -58,9 +65,22 @@ struct Point {
 const _: () = assert!(size_of::<Point>() == 32);
 
 impl Series {
-    pub fn add(&mut self, tick: u64, process: ProcessName, release: Option<ReleaseNumber>, counts: &Counts) {
+    pub fn add(
+        &mut self,
+        tick: u64,
+        now: Timestamp,
+        process: ProcessName,
+        release: Option<ReleaseNumber>,
+        counts: &Counts,
+    ) {
         if release.is_none() {
             self.open_step.add(counts);
+            self.successes_since_error += u64::from(counts.requests);
+            if counts.errors > 0 {
+                self.last_error_at = now;
+                self.successes_since_error = 0;
+                self.successes_beside_error = counts.requests.saturating_sub(counts.errors).into();
+            }
         }
         let mut of_tick = self.recent.iter_mut().rev().take_while(|traffic| traffic.tick == tick);
         match of_tick.find(|traffic| traffic.process == process && traffic.release == release) {
@@ -112,16 +132,47 @@ impl Series {
         self.stalled_steps = 0;
     }
 
-    pub fn requests_since(&self, step: u32) -> RequestTotals {
+    pub fn recent_requests(&self, now: Timestamp) -> RecentRequests {
+        let mut recent = RecentRequests {
+            totals: self.unfinished_totals(),
+            latest: RequestTotals::default(),
+            last_error_age: now.since(self.last_error_at),
+            successes_since_error: self.successes_since_error,
+        };
+        if recent.last_error_age >= ERROR_PAUSE {
+            recent.successes_since_error += self.successes_beside_error;
+        }
+        if recent.totals.errors > u64::from(self.open_step.errors) {
+            // Waiting requests are failing at this moment.
+            recent.last_error_age = Duration::ZERO;
+            recent.successes_since_error = 0;
+        }
+
+        let first_step =
+            |window: Duration| step_of(now).saturating_sub((window.as_secs() / STEP.as_secs()) as u32);
+        recent.latest = recent.totals;
+        for point in self.points.iter().rev().take_while(|point| point.step >= first_step(QUIET_WINDOW)) {
+            let continues_failures = recent.totals.requests < REQUESTS_MIN
+                && recent.successes_since_error < QUIET_EVIDENCE_MIN
+                && (point.errors > 0 || point.requests == 0);
+            if point.step < first_step(WINDOW) && !continues_failures {
+                break;
+            }
+
+            recent.totals.add(point.requests, point.errors);
+            if recent.latest.errors == 0 {
+                recent.latest = recent.totals;
+            }
+        }
+        recent
+    }
+
+    /// The requests of the open step, and those that an unresponsive app keeps waiting.
+    fn unfinished_totals(&self) -> RequestTotals {
         let Counts { requests, errors, .. } = self.open_step;
         let mut totals = RequestTotals { requests: requests.into(), errors: errors.into() };
-        for point in self.points.iter().rev().take_while(|point| point.step >= step) {
-            totals.requests += u64::from(point.requests);
-            totals.errors += u64::from(point.errors);
-        }
         if self.stalled_steps >= STALLED_STEPS_MIN && requests == errors {
-            totals.requests += u64::from(self.stalled_requests);
-            totals.errors += u64::from(self.stalled_requests);
+            totals.add(self.stalled_requests, self.stalled_requests);
         }
         totals
     }

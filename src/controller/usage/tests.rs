@@ -127,9 +127,9 @@ fn metrics_are_aggregated_by_app_release_and_node_over_time() {
         assert!(points.iter().all(|point| rounded(point.figures) == expected), "{points:?}");
     }
 
-    let totals = fixture.history.requests(&key("shop"), Duration::from_secs(60)).unwrap();
-    assert!((1200..=1500).contains(&totals.requests) && totals.errors * 10 == totals.requests, "{totals:?}");
-    assert_eq!(fixture.history.requests(&key("other"), RETENTION), None);
+    let totals = fixture.history.recent_requests(&key("shop")).totals;
+    assert!((2400..=2700).contains(&totals.requests) && totals.errors * 10 == totals.requests, "{totals:?}");
+    assert_eq!(fixture.history.recent_requests(&key("other")), RecentRequests::default());
 }
 
 #[test]
@@ -140,14 +140,27 @@ fn waiting_requests_are_errors_only_while_the_app_answers_nothing() {
         step += 1;
         series.add(
             0,
+            Timestamp::default(),
             web().process,
             None,
             &Counts { requests, waiting_seconds: 40 * 15, ..Counts::default() },
         );
         series.close_step(step, STEP, None);
-        series.requests_since(0).errors
+        series.recent_requests(Timestamp::default()).totals.errors
     });
     assert_eq!(errors, [0, 0, 0, 40, 0]);
+}
+
+#[test]
+fn burst_that_ends_within_one_report_stops_failing() {
+    for (requests, is_still_failing) in [(30, true), (60, false)] {
+        let mut series = Series::default();
+        let counts = Counts { requests, errors: 30, ..Counts::default() };
+        series.add(0, Timestamp::default(), web().process, None, &counts);
+
+        let is_failing_at = |ms| series.recent_requests(Timestamp::from_unix_ms(ms)).is_failing(500);
+        assert_eq!([1000, 10_000].map(is_failing_at), [true, is_still_failing]);
+    }
 }
 
 #[test]

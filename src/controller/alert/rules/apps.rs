@@ -1,9 +1,9 @@
 //! Rules for apps. Each fires once for a process, however many of its instances are affected.
 
 use super::cluster::{OUTAGE_WINDOW, Outages};
-use super::{ERROR_WINDOW, Inputs, Observation};
+use super::{Inputs, Observation};
 use crate::alert::records::Alert;
-use crate::usage::RequestTotals;
+use crate::usage::recent::{REQUESTS_MIN, WINDOW};
 use nodectl_model::app::alert::{
     AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
 };
@@ -11,7 +11,6 @@ use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::reason::Reason;
-use nodectl_model::syntax::quantity::Span;
 use std::time::Duration;
 
 const CRASHES_MIN: u32 = 3;
@@ -21,8 +20,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const OOM_KEPT: Duration = Duration::from_secs(600);
 /// The previous release serves after a revert, so that alert need not wait for another deploy.
 const REVERT_KEPT: Duration = Duration::from_secs(24 * 3600);
-/// Fewer requests in the window say little about the ratio.
-const REQUESTS_MIN: u64 = 20;
 const OUTPUT_LINES: usize = 10;
 const OUTPUT_LINE_CHARS: usize = 180;
 
@@ -160,29 +157,33 @@ impl AppRules<'_> {
     /// Ends at half the threshold, so that a ratio near it does not flap. `cause` is the outage that
     /// covers a shortage of the app.
     fn error_ratio(&self, cause: Option<String>) -> Option<Observation> {
-        let (key, threshold) = (&self.app.key, self.spec.error_threshold());
-        let RequestTotals { requests, errors } = (self.inputs.requests)(key).unwrap_or_default();
-        let lacks_samples = self.inputs.led_for < ERROR_WINDOW && requests < REQUESTS_MIN;
-        if errors == 0 && !lacks_samples {
+        let key = &self.app.key;
+        let threshold = self.spec.error_threshold();
+        let recent = (self.inputs.requests)(key);
+        let lacks_samples = self.inputs.led_for < WINDOW && recent.totals.requests < REQUESTS_MIN;
+        if recent.totals.errors == 0 && !lacks_samples {
             return None;
         }
 
-        let points = errors.saturating_mul(10_000) / requests.max(1);
         let holds = match self.inputs.records.firing(&Alert::id_of(ERROR_RATIO, Some(key), key.app.as_str()))
         {
-            Some(_) => lacks_samples || points * 2 >= u64::from(threshold),
-            None => requests >= REQUESTS_MIN && points >= u64::from(threshold),
+            Some(_) => lacks_samples || recent.totals.reaches(threshold.div_ceil(2)),
+            None => recent.reaches(threshold),
+        };
+
+        // The ratio stays high for a while after the errors end, so only the time up to the last error counts
+        // towards the delay. A stray error among many successes does not count at all.
+        let delay = match recent.latest.reaches(threshold) {
+            true => self.spec.delay().saturating_add(recent.last_error_age),
+            false => Duration::MAX,
         };
 
         holds.then(|| {
             let summary = format!("{key} has an error ratio of {} or more", percent(threshold));
-            let details = format!(
-                "{errors} of {requests} requests in {} got a 5xx status or no response",
-                Span(ERROR_WINDOW)
-            );
-            let alert = Alert::new(ERROR_RATIO, Some(key), key.app.as_str(), &summary).with_details(&details);
-            let covered_by = cause.or_else(|| self.outages.recent(self.inputs.now, ERROR_WINDOW));
-            Observation { alert: Alert { covered_by, ..alert.critical(true) }, delay: self.spec.delay() }
+            let alert = Alert::new(ERROR_RATIO, Some(key), key.app.as_str(), &summary)
+                .with_details(&recent.describe());
+            let covered_by = cause.or_else(|| self.outages.recent(self.inputs.now, WINDOW));
+            Observation { alert: Alert { covered_by, ..alert.critical(true) }, delay }
         })
     }
 }

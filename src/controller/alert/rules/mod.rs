@@ -13,7 +13,7 @@ mod standbys;
 pub(super) use certificates::Certificates;
 
 use super::records::{Alert, Records};
-use crate::usage::RequestTotals;
+use crate::usage::RecentRequests;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
@@ -35,15 +35,12 @@ const OPERATION_BLOCKED: &str = "operation-blocked";
 const ZONE_DOWN: &str = "zone-down";
 const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
 
-pub(super) const ERROR_WINDOW: Duration = Duration::from_secs(120);
-
 pub(super) struct Inputs<'a> {
     pub state: &'a ClusterState,
     /// Some rules take more to fire than to keep firing.
     pub records: &'a Records,
     pub certificates: &'a Certificates,
-    /// An app's requests in the last [`ERROR_WINDOW`].
-    pub requests: &'a dyn Fn(&AppKey) -> Option<RequestTotals>,
+    pub requests: &'a dyn Fn(&AppKey) -> RecentRequests,
     /// A new leader may have few request samples.
     pub led_for: Duration,
     pub now: Timestamp,

@@ -1,6 +1,7 @@
 //! Tests of the pure alert pipeline on the real state machine and scheduler.
 
 mod delivery;
+mod errors;
 mod rules;
 mod services;
 mod simulation;
@@ -11,7 +12,7 @@ use super::outbox::{Notification, Outbox, Outcome};
 use super::receiver::Receiver;
 use super::records::{RECEIVERS, Records, SILENCES, Silence};
 use super::rules::{Certificates, Inputs, Observation, evaluate};
-use crate::usage::RequestTotals;
+use crate::usage::{History, RecentRequests, RequestTotals};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
@@ -31,7 +32,9 @@ struct Cluster {
     records: Records,
     tracker: Tracker,
     outbox: Outbox,
+    /// Steady traffic of every app, in place of the samples in `usage`.
     requests: Option<RequestTotals>,
+    usage: History,
     led_for: Duration,
     /// The receivers that refuse deliveries.
     failing: Vec<&'static str>,
@@ -52,6 +55,7 @@ impl Cluster {
             tracker: Tracker::default(),
             outbox: Outbox::default(),
             requests: None,
+            usage: History::default(),
             led_for: Duration::MAX,
             failing: Vec::new(),
             retry_after: Duration::ZERO,
@@ -128,7 +132,10 @@ impl Cluster {
             state,
             records,
             certificates: &certificates,
-            requests: &|_| requests,
+            requests: &|app| match requests {
+                Some(totals) => RecentRequests { totals, latest: totals, ..RecentRequests::default() },
+                None => self.usage.recent_requests(app),
+            },
             led_for,
             now,
         })

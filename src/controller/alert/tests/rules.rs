@@ -109,7 +109,7 @@ fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
         cluster.requests = Some(RequestTotals { requests, errors });
         cluster.run(2 * MINUTE)
     };
-    assert_eq!(run(5, 5), NOTHING);
+    assert_eq!(run(2, 2), NOTHING);
     assert_eq!(run(1000, 49), NOTHING);
     assert_eq!(run(1000, 50), ["ops firing error-ratio shop"]);
     assert_eq!(run(1000, 30), NOTHING);
