@@ -4,10 +4,7 @@
 
 use super::journal::{BACKUP_PAUSE, CRASH, Entry, NODE_LOST, NODE_RESTART, OOM_KILL};
 use super::periods::{DOWN_MS_MIN, Symptom};
-use nodectl_model::app::alert::{
-    CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS,
-    UPTEST_FAILED,
-};
+use nodectl_model::app::alert::{CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, OOM, TOO_FEW_REPLICAS};
 use nodectl_model::event::EventKind;
 use nodectl_proto::v1;
 
@@ -292,7 +289,7 @@ fn job(entry: &Entry, later: &[Entry]) -> Option<Mark> {
     Some(Mark::of(entry, "job", Weight::Circumstance).until(later, is_end))
 }
 
-/// `None` unless the entry says that an alert fires.
+/// An alert from its start until it resolves. `None` unless the entry says that one fires.
 pub(super) fn alert(entry: &Entry, later: &[Entry]) -> Option<Mark> {
     let (rule, transition) = entry.message.split_once(" is ")?;
     if !transition.starts_with("firing") && !transition.starts_with("still firing") {
@@ -301,25 +298,23 @@ pub(super) fn alert(entry: &Entry, later: &[Entry]) -> Option<Mark> {
 
     let prefix = format!("{rule} is ");
     let is_end = |it: &Entry| it.message.starts_with(&prefix) && it.target == entry.target;
-    let mark = |weight| Mark::of(entry, "alert", weight);
-    // A rename loses the event that resolves the alert of the former name.
-    let lasting = |weight| mark(weight).until(later, |it| is_end(it) || is_rename(it));
-    let mark = match rule {
-        // These repeat an incident that has its own events, and outlast it.
-        ERROR_RATIO | CRASH_LOOP | OOM | DEPLOY_FAILED | JOB_FAILED => return Some(mark(Weight::Routine)),
-        TOO_FEW_REPLICAS => lasting(Weight::Circumstance).noticed_after(ALERT_DELAY_MS),
-        UPTEST_FAILED | JOB_LATE | CERTIFICATE_MISSING | "database-degraded" | "database-disk" => {
-            lasting(Weight::Circumstance)
-        }
+    let (weight, delay_ms) = match rule {
+        // These repeat an incident that has its own events.
+        ERROR_RATIO => (Weight::Routine, ALERT_DELAY_MS),
+        CRASH_LOOP | OOM | DEPLOY_FAILED | JOB_FAILED => (Weight::Routine, DETECTION_MS),
+        TOO_FEW_REPLICAS => (Weight::Circumstance, ALERT_DELAY_MS),
         "database-down"
         | "database-connections"
         | "volume-missing"
         | "volume-stranded"
         | "image-unavailable"
-        | "certificate-expiry" => lasting(Weight::Fault).noticed_after(2 * DETECTION_MS),
-        _ => mark(Weight::Circumstance),
+        | "certificate-expiry" => (Weight::Fault, 2 * DETECTION_MS),
+        _ => (Weight::Circumstance, 0),
     };
-    Some(mark.showing(Symptom::Alert))
+
+    // A rename loses the event that resolves the alert of the former name.
+    let mark = Mark::of(entry, "alert", weight).until(later, |it| is_end(it) || is_rename(it));
+    Some(mark.noticed_after(delay_ms).showing(Symptom::Alert))
 }
 
 fn is_ready(entry: &Entry) -> bool {

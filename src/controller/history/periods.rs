@@ -2,7 +2,7 @@
 
 use super::incidents::Timeline;
 use super::journal::NODE_RESTART;
-use super::marks::Mark;
+use super::marks::{Mark, Weight};
 use super::{Point, baseline};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,8 @@ const JOIN_MS: u64 = 30_000;
 const QUIET_JOIN_MS: u64 = 30 * 60_000;
 /// The same for the failed runs of one job, which may be hourly.
 const JOB_JOIN_MS: u64 = 65 * 60_000;
+/// An alert that fires for longer than this after an incident is an incident of its own.
+const ALERT_LAG_MS: u64 = 120_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Symptom {
@@ -108,7 +110,14 @@ impl Timeline<'_> {
                             || (period.symptoms.contains(&Symptom::Degraded)
                                 && matches!(symptom, Symptom::Degraded | Symptom::Alert)
                                 && mark.from_ms <= period.from_ms + self.step_ms + JOIN_MS);
-                        is_related && self.coincides(&onset, period)
+                        let is_outlasted = symptom == Symptom::Alert
+                            && mark.until_ms.min(self.range.until_ms) > period.until_ms + ALERT_LAG_MS;
+                        let belongs = match mark.weight {
+                            // It repeats another incident, and stays on as a reminder of it.
+                            Weight::Routine => !period.symptoms.contains(&Symptom::Alert),
+                            _ => is_related && !is_outlasted,
+                        };
+                        belongs && self.coincides(&onset, period)
                     })
                 };
                 if symptom == Symptom::CertificateExpired || !run.iter().all(is_listed) {

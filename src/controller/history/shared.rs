@@ -61,10 +61,7 @@ pub fn marks_of_cluster(cluster: &[Entry]) -> BTreeMap<String, Vec<Mark>> {
         let later = &cluster[index + 1..];
         let mark = match EventKind::from_name(&entry.kind) {
             Some(EventKind::NodeChanged) => node(entry, later, Audience::Cluster),
-            Some(EventKind::Alert) => marks::alert(entry, later).map(|mark| {
-                let rule = entry.message.split(' ').next();
-                mark.until(later, |it| it.target == entry.target && it.message.split(' ').next() == rule)
-            }),
+            Some(EventKind::Alert) => marks::alert(entry, later),
             _ => None,
         };
         if let Some(mark) = mark {

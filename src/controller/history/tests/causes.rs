@@ -205,3 +205,35 @@ fn own_error_ratio_alert_is_not_listed_as_a_cause() {
     let entries = [entry(620, "alert", "shop", "error-ratio is firing (critical): 5% or more")];
     assert_eq!(listed(&failing_after(1), &entries), [""; 0]);
 }
+
+#[test]
+fn every_alert_is_an_incident_until_it_resolves() {
+    for rule in crate::alert::rule_names() {
+        let firing = entry(10, "alert", "shop", &format!("{rule} is firing (warning): a problem"));
+        let resolved = entry(100, "alert", "shop", &format!("{rule} is resolved for shop"));
+        let range = v1::TimePeriod { from_ms: START_MS + 300_000, until_ms: START_MS + 305_000 };
+        let points = &BTreeMap::new();
+        let count = |entries: &[Entry]| {
+            let marks = &marks::of_app(entries);
+            Timeline { range, step_ms: 15_000, points, earlier_points: points, marks }
+                .report()
+                .incidents
+                .len()
+        };
+
+        assert_eq!(count(std::slice::from_ref(&firing)), 1, "{rule}");
+        assert_eq!(count(&[firing, resolved]), 0, "{rule}");
+    }
+}
+
+#[test]
+fn alert_that_outlasts_an_incident_is_another_unless_it_repeats_it() {
+    let mut server = failing_after(1);
+    server.run(600, traffic(1, 0, FAST));
+    for (rule, symptoms) in [("backup-failed", vec!["failing", "alert"]), ("oom", vec!["failing"])] {
+        let entries = [entry(620, "alert", "shop", &format!("{rule} is firing (warning): a problem"))];
+        let incidents = incidents_with(&server, &marks::of_app(&entries));
+        let found: Vec<&str> = incidents.iter().map(|it| it.symptoms[0].as_str()).collect();
+        assert_eq!(found, symptoms);
+    }
+}
