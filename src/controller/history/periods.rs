@@ -11,6 +11,8 @@ pub(super) const DOWN_MS_MIN: u32 = 3000;
 /// The requests that consecutive steps need to count as slower than usual, or as rejecting.
 const SLOWER_REQUESTS_MIN: u32 = 10;
 const REJECTED_REQUESTS_MIN: u32 = 5;
+/// The slow requests that an incident needs if it has no other symptom.
+const SLOW_REQUESTS_MIN: u32 = 3;
 /// Rejections that begin later than this after a deploy are not attributed to it.
 const AFTER_DEPLOY_MS: u64 = 5 * 60_000;
 /// Bad steps that are at most this far apart form one incident.
@@ -84,7 +86,32 @@ impl Timeline<'_> {
         found.retain(|period| period.until_ms > self.range.from_ms && period.from_ms < self.range.until_ms);
         found.sort_by_key(|period| period.from_ms);
         let joined = join(found, |earlier, later| later.from_ms <= earlier.until_ms + JOIN_MS);
-        join(joined, |earlier, later| self.continues_unseen(earlier, later))
+        let mut periods = join(joined, |earlier, later| self.continues_unseen(earlier, later));
+        periods.retain(|period| {
+            period.symptoms.iter().any(|symptom| *symptom != Symptom::Slow)
+                || self.has_enough_slow_requests(period, usual_p95_ms)
+        });
+        periods
+    }
+
+    /// One or two slow requests may be exports or cold caches, whatever their share of a quiet step.
+    fn has_enough_slow_requests(&self, period: &Period, usual_p95_ms: &BTreeMap<u64, f64>) -> bool {
+        let mut points = self.points.range(period.from_ms..period.until_ms).map(|(_, point)| point);
+        let total = Point::sum(points.clone());
+        // A step that is slow without a slow request had several that were still waiting.
+        let has_stalled = points.any(|point| point.slow_steps > point.slow_requests());
+
+        let faster = total.requests().saturating_sub(SLOW_REQUESTS_MIN);
+        let quantile = (f64::from(faster) + 0.5) / f64::from(total.requests());
+        let usual_ms = usual_p95_ms.range(period.from_ms..period.until_ms).next().map(|(_, ms)| *ms);
+        let is_slower = total.requests() >= SLOW_REQUESTS_MIN
+            && total
+                .counts
+                .latency_ms(quantile)
+                .zip(usual_ms)
+                .is_some_and(|(own_ms, usual_ms)| baseline::is_slower(own_ms, usual_ms));
+
+        total.slow_requests() >= SLOW_REQUESTS_MIN || has_stalled || is_slower
     }
 
     /// Adds the incidents that only events show, unless those events are part of another incident.

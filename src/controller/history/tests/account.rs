@@ -107,6 +107,21 @@ fn lasting_slowdown_of_a_quiet_app_stays_an_incident() {
 }
 
 #[test]
+fn slow_incident_needs_three_slow_requests() {
+    for (fast_requests, wait_ms) in [(0, 1100), (12, 1100), (12, 400), (0, 9000)] {
+        for (slow_requests, incidents) in [(1, 0), (2, 0), (3, 1)] {
+            let mut server = Server::new();
+            server.run(60, served(1, 5));
+            server.run(1, served(fast_requests, 5));
+            server.run(1, served(slow_requests, wait_ms));
+            server.run(28, served(0, 0));
+            let found = server.incidents(Resolution::Fine);
+            assert_eq!(found.len(), incidents, "{slow_requests} of {wait_ms} ms beside {fast_requests}");
+        }
+    }
+}
+
+#[test]
 fn slowdown_becomes_usual_only_after_days() {
     let point = |wait_ms| Point::of_requests(Counts::of(&served(10, wait_ms)).unwrap(), 0);
     let points: BTreeMap<u64, Point> =

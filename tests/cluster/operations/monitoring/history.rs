@@ -47,10 +47,14 @@ fn reboot<'a>(lab: &'a Lab, mut host: Host<'a>) -> Host<'a> {
     host
 }
 
-/// Provokes an incident, and waits until its request is archived. Returns the times around it.
-fn provoke(host: &Host, app: &str, query: &str) -> (Timestamp, Timestamp) {
+/// Provokes an incident with `count` requests at once, and waits until it is reported. Returns the times around it.
+fn provoke(host: &Host, app: &str, query: &str, count: usize) -> (Timestamp, Timestamp) {
     let start = Timestamp::now();
-    get(app, &format!("/cgi-bin/work?{query}"));
+    std::thread::scope(|scope| {
+        for _ in 0..count {
+            scope.spawn(|| get(app, &format!("/cgi-bin/work?{query}")));
+        }
+    });
     host.wait_for(&format!("why {app} --since 1h"), "1 incident");
     (start, Timestamp::now())
 }
@@ -72,7 +76,8 @@ fn six_incidents_are_reported_after_a_reboot_and_a_quiet_app_has_none() {
 
         let mut staged = Vec::new();
         let mut stage = |app: &'static str, query: &str, expected: [&'static str; 3]| {
-            staged.push((app, expected, provoke(&host, app, query)));
+            let count = if expected[0] == "slow" { 3 } else { 1 };
+            staged.push((app, expected, provoke(&host, app, query, count)));
         };
         stage("hungry", "grow", ["crashed", "oom-kill", "out of memory"]);
         host.deploy("released", "[env]\nMODE = 'fail'");
@@ -135,7 +140,7 @@ fn history_follows_a_rename_and_a_later_app_of_the_name_has_none() {
     with_lab(|lab| {
         let host = init(lab);
         host.deploy("shop", "");
-        provoke(&host, "shop", "fail=1&token=hunter2&aHVudGVy==");
+        provoke(&host, "shop", "fail=1&token=hunter2&aHVudGVy==", 1);
         host.wait_for("why shop --since 1h", "GET /cgi-bin/work: 1 failed");
         assert_eq!(host.ok("logs shop --access --since 1h").lines().count(), 1);
         host.ok("app rename shop store");
@@ -199,7 +204,7 @@ fn new_server_answers_for_the_time_before_it_joined() {
     with_lab(|lab| {
         let first = init(lab);
         first.deploy("shop", "");
-        provoke(&first, "shop", "fail");
+        provoke(&first, "shop", "fail", 1);
 
         let second = lab.join(2, &first, "");
         second.wait_for("why shop --since 1h", "GET /cgi-bin/work: 1 failed");
@@ -215,7 +220,7 @@ fn stopped_dependency_and_failed_job_are_found_without_naming_an_app() {
         host.deploy("mail", "[[job]]\nname = 'send'\nschedule = '0 0 29 2 *'\ncommand = 'exit 3'");
         host.ok("job run -a mail send --detach");
         host.ok("app stop prices");
-        provoke(&host, "shop", "fail");
+        provoke(&host, "shop", "fail", 1);
         host.wait_for("why --all --since 1h", "send: run 1 failed");
 
         let report = host.json("why --all --since 1h");
