@@ -23,8 +23,8 @@ const CONCURRENT_SEARCHES: usize = 5;
 const REQUESTS_READ_MAX: usize = 50_000;
 /// A request reaches the metrics up to a report later than the log, and the clocks of nodes differ.
 const SEARCH_MARGIN_MS: u64 = 3000;
-/// The requests that show whether other instances did well.
-const PEER_REQUESTS: u32 = 2000;
+/// The requests that show whether other instances did well in one part of an incident.
+const PEER_REQUESTS: u32 = 500;
 /// More apps are read at the coarse resolution, which has a twentieth of the points.
 const FINE_APPS_MAX: usize = 50;
 
@@ -138,8 +138,6 @@ impl Api {
 
         let mut paths = Paths::new(if is_only_slower { NOTICEABLE_MS } else { SLOW_MS }, is_rejecting);
         let mut origin = Origin::default();
-        let mut since_ms = None;
-        let mut until_ms = None;
         let mut read = 0;
         while let Some(reply) = replies.next().await.transpose()? {
             for missing in reply.missing {
@@ -151,9 +149,7 @@ impl Api {
                     continue;
                 };
                 paths.add(&request);
-                origin.add_bad(&request);
-                until_ms = Some(line.at_unix_nanos / NANOS_PER_MS);
-                since_ms = since_ms.or(until_ms);
+                origin.add_bad(line.at_unix_nanos / NANOS_PER_MS, &request);
             }
 
             read += reply.lines.len();
@@ -165,17 +161,23 @@ impl Api {
             }
         }
 
-        if places.len() > 1 && since_ms < until_ms {
-            let tail = Some(PEER_REQUESTS);
-            let meanwhile =
-                v1::RequestHistoryRequest { since_ms, until_ms, tail, only_problems: false, ..search };
+        for part in origin.parts(places) {
+            let meanwhile = v1::RequestHistoryRequest {
+                since_ms: Some(*part.start()),
+                until_ms: Some(*part.end()),
+                tail: Some(PEER_REQUESTS),
+                only_problems: false,
+                ..search.clone()
+            };
             let mut replies = self.search_requests(meanwhile)?;
+            let mut instances = Vec::new();
             while let Some(reply) = replies.next().await.transpose()? {
                 let requests = reply.lines.iter().filter_map(|line| Request::parse(&line.line));
-                requests
-                    .filter(|it| it.status < 400 && !paths.is_bad(it))
-                    .for_each(|it| origin.add_good(&it));
+                instances.extend(
+                    requests.filter(|it| it.status < 400 && !paths.is_bad(it)).filter_map(|it| it.instance),
+                );
             }
+            origin.add_good(instances);
         }
 
         incident.warnings.dedup();
