@@ -320,6 +320,28 @@ fn scaling_stops_at_the_quota_and_continues_when_it_is_raised() {
 }
 
 #[test]
+fn explanation_names_the_quota_that_limits_a_process() {
+    let mut simulation = Simulation::new(1);
+    let memory_bytes = Some(simulation.process().spec.memory_bytes * 2);
+    let cpu_milli = Some(simulation.process().spec.cpu_milli * 2);
+    for (quota, name) in [
+        (Quota { instances: Some(2), ..Quota::default() }, "instance"),
+        (Quota { memory_bytes, ..Quota::default() }, "memory"),
+        (Quota { cpu_milli, ..Quota::default() }, "CPU"),
+    ] {
+        simulation
+            .world
+            .act(Action::ChangeTenant(TenantChange::SetQuota { tenant: web().app.tenant, quota }));
+        let explain = |wanted| simulation.world.state.explain_quota_limit(&simulation.process(), wanted);
+        assert_eq!(explain(2), None);
+
+        let text = explain(8).unwrap();
+        let expected = format!("is limited to 2 by the quota of tenant default: the {name} quota is");
+        assert!(text.starts_with(&expected), "{text}");
+    }
+}
+
+#[test]
 fn one_metric_scales_up_and_only_all_of_them_scale_down() {
     let mut simulation = Simulation::new(0);
     (simulation.rate, simulation.cpu_milli) = (58, 140);

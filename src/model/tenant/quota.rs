@@ -252,19 +252,12 @@ impl ClusterState {
     /// lowers the current count.
     #[doc(hidden)]
     pub fn count_within_quota(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> u32 {
-        let tenant = &process.app.key.tenant;
-        let quota = self.tenant(tenant).quota;
-        if quota.is_unlimited() || wanted <= process.count() {
+        if self.tenant(&process.app.key.tenant).quota.is_unlimited() || wanted <= process.count() {
             return wanted;
         }
 
-        let (used, reserved) = (self.tenant_usage(tenant), self.app_reservation(process.app));
-        let fits = |count: u32| {
-            let mut app = process.app.clone();
-            app.autoscaled
-                .insert(process.name.clone(), Autoscaled { count, at: self.now, reason: String::new() });
-            quota.excess(used, self.app_reservation(&app).minus(reserved)).is_none()
-        };
+        let excess = self.quota_excess_of(process);
+        let fits = |count: u32| excess(count).is_none();
         if fits(wanted) {
             return wanted;
         }
@@ -280,6 +273,28 @@ impl ClusterState {
         }
 
         allowed
+    }
+
+    /// The limit that the quota sets an autoscaled process, and its cause. `None` if it may grow to `wanted`.
+    #[doc(hidden)]
+    pub fn explain_quota_limit(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> Option<String> {
+        let allowed = Some(self.count_within_quota(process, wanted)).filter(|allowed| *allowed < wanted)?;
+        let excess = self.quota_excess_of(process)(allowed + 1)?;
+        Some(format!("is limited to {allowed} by the quota of tenant {}: {excess}", process.app.key.tenant))
+    }
+
+    /// A function that describes the limits that a count of the process would exceed.
+    fn quota_excess_of(&self, process: &AutoscaledProcess<'_>) -> impl Fn(u32) -> Option<String> {
+        let tenant = &process.app.key.tenant;
+        let quota = self.tenant(tenant).quota;
+        let used = self.tenant_usage(tenant);
+        let reserved = self.app_reservation(process.app);
+        move |count| {
+            let mut app = process.app.clone();
+            app.autoscaled
+                .insert(process.name.clone(), Autoscaled { count, at: self.now, reason: String::new() });
+            quota.excess(used, self.app_reservation(&app).minus(reserved))
+        }
     }
 
     /// The amounts that the app reserves now and did not reserve `before`.

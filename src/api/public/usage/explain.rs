@@ -50,12 +50,11 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
     let demand = process.demand(&load);
     let mut lines = Vec::new();
     if !demand.reason.is_empty() {
-        let limit = if demand.instances > process.app.limits(process.spec).max {
-            ", which is more than max"
-        } else {
-            ""
-        };
+        let quota_limit = state.explain_quota_limit(process, process.limit(demand.instances));
+        let is_held_by_max = quota_limit.is_none() && demand.instances > process.app.limits(process.spec).max;
+        let limit = if is_held_by_max { ", which is more than max" } else { "" };
         lines.push(format!("needs {} now{limit}: {}", demand.instances.max(1), demand.reason));
+        lines.extend(quota_limit);
     }
 
     if load.warming > 0 && (policy.cpu_percent.is_some() || policy.memory_percent.is_some()) {
