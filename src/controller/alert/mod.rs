@@ -10,6 +10,7 @@
 //! timers and retry counters are in memory. `rules`, `lifecycle`, `outbox` and `message` are pure.
 
 pub mod destination;
+mod down_apps;
 mod lifecycle;
 mod message;
 mod outbox;
@@ -21,6 +22,7 @@ mod send;
 #[cfg(test)]
 mod tests;
 
+pub use down_apps::describe_down_apps;
 pub(crate) use quorum::watch as watch_quorum;
 pub use rules::{fix, rule_names};
 pub(crate) use send::readable;

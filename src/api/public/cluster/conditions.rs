@@ -3,6 +3,7 @@
 
 use crate::peer::identity::member;
 use crate::{Api, Fault};
+use nodectl_controller::alert::describe_down_apps;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer, disk_users_start};
@@ -11,6 +12,7 @@ use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::probe;
 use nodectl_proto::v1;
 use nodectl_scheduler::explain::Subject;
@@ -138,6 +140,16 @@ pub(crate) fn describe(mut condition: Condition) -> String {
         condition.message.truncate(end);
     }
     condition.to_string()
+}
+
+/// Adds the apps that stay down to the condition of a lost node. Only for administrators.
+pub(crate) fn with_down_apps(state: &ClusterState, mut condition: Condition, now: Timestamp) -> Condition {
+    if condition.kind == Kind::NodeDown
+        && let Some(node) = state.nodes.values().find(|node| condition.node.as_ref() == Some(&node.name))
+    {
+        condition.message += &describe_down_apps(state, &[node.id], now);
+    }
+    condition
 }
 
 pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {

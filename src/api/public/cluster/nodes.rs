@@ -135,6 +135,7 @@ impl v1::cluster_server::Cluster for Api {
         let conditions = lost_quorum
             .into_iter()
             .chain(state.conditions(self.store.now()))
+            .map(|condition| super::conditions::with_down_apps(&state, condition, self.store.now()))
             .map(super::conditions::to_wire)
             .chain(super::conditions::unreadable_records(&state))
             .chain(super::conditions::stalled_key_rotation(&state))

@@ -36,7 +36,16 @@ impl Api {
         conditions.retain(|condition| {
             crate::public::cluster::conditions::concerns(&view.state, condition, &subject)
         });
-        lines.extend(conditions.into_iter().map(crate::public::cluster::conditions::describe));
+        for mut condition in conditions {
+            if matches!(subject, Subject::Node(_)) {
+                condition = crate::public::cluster::conditions::with_down_apps(
+                    &view.state,
+                    condition,
+                    self.store.now(),
+                );
+            }
+            lines.push(crate::public::cluster::conditions::describe(condition));
+        }
 
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
     }

@@ -1,6 +1,7 @@
 //! Rules for lost nodes and zones, and for the other cluster conditions.
 
 use super::{Inputs, Observation, ZONE_DOWN};
+use crate::alert::describe_down_apps;
 use crate::alert::records::Alert;
 use nodectl_model::app::copies::program;
 use nodectl_model::cluster::condition::{Condition, Kind};
@@ -42,7 +43,8 @@ impl Outages {
             found.extend(zone_alert.map(|alert| Observation { alert, delay: DELAY }));
 
             for node in down {
-                let summary = format!("node {} in zone {zone} is down", node.name);
+                let apps = describe_down_apps(inputs.state, &[node.id], inputs.now);
+                let summary = format!("node {} in zone {zone} is down{apps}", node.name);
                 let alert = Alert::new(Kind::NodeDown.as_str(), None, node.name.as_str(), &summary);
                 let id = covered_by.clone().unwrap_or_else(|| alert.id.clone());
                 outages.latest =
@@ -78,7 +80,9 @@ fn zone_down(inputs: &Inputs<'_>, zone: &Zone, size: usize, down: &[&Node]) -> O
     if !is_lost && inputs.records.firing(&Alert::id_of(ZONE_DOWN, None, zone.as_str())).is_none() {
         return None;
     }
-    let summary = format!("zone {zone} has lost {} of its {size} nodes", down.len());
+    let ids: Vec<NodeId> = down.iter().map(|node| node.id).collect();
+    let apps = describe_down_apps(inputs.state, &ids, inputs.now);
+    let summary = format!("zone {zone} has lost {} of its {size} nodes{apps}", down.len());
     let names: Vec<&str> = down.iter().take(NODES_LISTED_MAX).map(|node| node.name.as_str()).collect();
     let more = if down.len() > names.len() { ", …" } else { "" };
     let alert = Alert::new(ZONE_DOWN, None, zone.as_str(), &summary).critical(true);

@@ -232,6 +232,23 @@ fn too_few_replicas_fires_if_it_outlasts_the_node_outage() {
 }
 
 #[test]
+fn node_down_names_only_the_apps_that_stay_down() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("wiki", "volumes = [\"data:/data\"]");
+    cluster.deploy("shop", "count = 4");
+    let node = cluster.world.state.instances_of(&key("wiki")).next().unwrap().node;
+    let node = cluster.world.state.nodes[&node].clone();
+
+    cluster.set_node(node.id.0, NodeStatus::Down);
+    cluster.run(20);
+    let expected = format!(
+        "node-down is firing (critical): node {} in zone {} is down; apps that stay down: wiki",
+        node.name, node.zone
+    );
+    assert_eq!(cluster.events.iter().find(|event| event.starts_with("node-down")), Some(&expected));
+}
+
+#[test]
 fn old_node_outage_does_not_inhibit_new_too_few_replicas_alert() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "");
