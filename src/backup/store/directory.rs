@@ -31,6 +31,11 @@ impl Directory {
                 Error::NoStore { store, cause: "the directory does not exist on this node".into() }
             }
             ErrorKind::StaleNetworkFileHandle | ErrorKind::TimedOut => Error::Unreachable { store, cause },
+            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+                Error::Credentials { store, cause }
+            }
+            // Such as a file in its place, or a network file system that has lost its server.
+            _ if !self.root.is_dir() => Error::NoStore { store, cause },
             _ => Error::Failed(format!("could not {action} {}: {error}", self.root.join(path).display())),
         }
     }

@@ -288,6 +288,10 @@ fn marker_reveals_an_unmounted_or_foreign_store() {
     assert!(matches!(fixture.back_up_with(&mut NoWriters), Err(Error::NoStore { .. })));
     fs::create_dir(store.url()).unwrap();
     assert!(matches!(store.check_marker("another"), Err(Error::NoStore { .. })));
+
+    fs::remove_dir(store.url()).unwrap();
+    fs::write(store.url(), "").unwrap();
+    assert!(matches!(store.check_marker("another"), Err(Error::NoStore { .. })));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use super::catalogue::Uploaded;
 use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, operation};
 use crate::backups::series::is_up;
-use crate::backups::{Access, Runner};
+use crate::backups::{Access, Runner, report_store};
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
@@ -51,7 +51,8 @@ impl Archiver {
 
             let (path, began) = (archive.path.as_str(), Instant::now());
             let from = known.as_ref().filter(|(known, _)| known == path).map(|(_, end)| *end).or(archive.end);
-            match self.upload(path, primary, from).await {
+            let was_failing = failures > 0 || archive.wal_failure.is_some();
+            match self.upload(path, primary, from, was_failing).await {
                 Ok(reply) if reply.progress() == Progress::Foreign => {
                     tracing::warn!(database = %database.key, path, "an archive has vanished or has another history");
                     self.begin_archive(&self.store.view().state, &database).await;
@@ -97,14 +98,21 @@ impl Archiver {
         tracing::info!(database = %database.key, "began a WAL archive");
     }
 
+    /// Reports on the store only if the last upload failed. One failure may be chance, and frequent successes
+    /// would hide that another node cannot use the store.
     async fn upload(
         &self,
         path: &str,
         primary: &VolumeRecord,
         from: Option<End>,
+        was_failing: bool,
     ) -> Result<v1::DatabaseJobReply, String> {
+        let used = self.store.view().state;
         let outcome = timeout(UPLOAD_TIMEOUT, self.write_job(path, Some(primary), upload_from(from))).await;
         let outcome = outcome.map_err(|_| format!("the upload took over {} s", UPLOAD_TIMEOUT.as_secs()))?;
+        if was_failing {
+            report_store(&*self.store, &used, &outcome).await;
+        }
         Ok(outcome.map_err(|failure| failure.message)?.database.unwrap_or_default())
     }
 

@@ -111,7 +111,7 @@ impl Backups {
                 tasks.spawn(async move {
                     let used = this.store.view().state;
                     let outcome = Box::pin(this.execute(&job)).await;
-                    this.report_store(&used, &outcome).await;
+                    report_store(&*this.store, &used, &outcome).await;
                     (job, outcome)
                 });
             }
@@ -143,20 +143,6 @@ impl Backups {
         begun
     }
 
-    /// Other failures, such as those of a dump command, say nothing about the store.
-    async fn report_store(&self, used: &ClusterState, outcome: &Outcome) {
-        use v1::backup_job_failure::Kind::{
-            Credentials, ForeignStore, NoStore, StoreFull, Unreachable, WrongKey,
-        };
-
-        let failure = outcome.as_ref().err();
-        let kinds = [Credentials, WrongKey, NoStore, ForeignStore, Unreachable, StoreFull];
-        if failure.is_none_or(|failure| kinds.contains(&failure.kind())) {
-            let error = failure.map(|failure| failure.message.clone());
-            services::report(&*self.store, used, Service::BackupStore, error).await;
-        }
-    }
-
     async fn finish(&self, job: &Job, outcome: &Outcome) {
         let subjects: Vec<String> = job.subjects.iter().map(|subject| subject.qualified()).collect();
         match outcome {
@@ -182,5 +168,19 @@ impl Backups {
             return Ok(());
         }
         self.store.propose(AUTHOR, decision.into_action()).await.map(drop)
+    }
+}
+
+/// Records what a job's outcome says about the backup store. A failed dump command, for example, says nothing.
+pub(crate) async fn report_store(store: &dyn Store, used: &ClusterState, outcome: &Outcome) {
+    use v1::backup_job_failure::Kind::{
+        Credentials, ForeignStore, NoStore, StoreFull, Unreachable, WrongKey,
+    };
+
+    let failure = outcome.as_ref().err();
+    let kinds = [Credentials, WrongKey, NoStore, ForeignStore, Unreachable, StoreFull];
+    if failure.is_none_or(|failure| kinds.contains(&failure.kind())) {
+        let error = failure.map(|failure| failure.message.clone());
+        services::report(store, used, Service::BackupStore, error).await;
     }
 }
