@@ -4,7 +4,9 @@
 
 use super::journal::{BACKUP_PAUSE, CRASH, Entry, NODE_LOST, NODE_RESTART, OOM_KILL};
 use super::periods::{DOWN_MS_MIN, Symptom};
-use nodectl_model::app::alert::{CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, OOM, TOO_FEW_REPLICAS};
+use nodectl_model::app::alert::{
+    AUTHENTICATOR_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, OOM, TOO_FEW_REPLICAS,
+};
 use nodectl_model::event::EventKind;
 use nodectl_proto::v1;
 
@@ -303,7 +305,8 @@ pub(super) fn alert(entry: &Entry, later: &[Entry]) -> Option<Mark> {
         ERROR_RATIO => (Weight::Routine, ALERT_DELAY_MS),
         CRASH_LOOP | OOM | DEPLOY_FAILED | JOB_FAILED => (Weight::Routine, DETECTION_MS),
         TOO_FEW_REPLICAS => (Weight::Circumstance, ALERT_DELAY_MS),
-        "database-down"
+        AUTHENTICATOR_MISSING
+        | "database-down"
         | "database-connections"
         | "volume-missing"
         | "volume-stranded"

@@ -161,7 +161,8 @@ fn callees(state: &ClusterState, app: &App) -> BTreeMap<AppKey, RangeInclusive<u
         let successor = releases.get(index + 1).filter(|_| !is_current);
         let until_ms = successor.map_or(u64::MAX, |next| next.created_at.unix_ms);
 
-        for key in named_apps(state, app, &release.spec) {
+        let authenticators = release.spec.authenticators(&app.key.tenant).into_iter().map(|it| it.app);
+        for key in named_apps(state, app, &release.spec).into_iter().chain(authenticators) {
             let during_ms = callees.entry(key).or_insert(from_ms..=until_ms);
             *during_ms = *during_ms.start()..=until_ms.max(*during_ms.end());
         }

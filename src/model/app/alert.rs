@@ -31,6 +31,9 @@ pub const DRILL_FAILED: &str = "drill-failed";
 pub const UPTEST_FAILED: &str = "uptest-failed";
 #[doc(hidden)]
 pub const CERTIFICATE_MISSING: &str = "certificate-missing";
+/// Disabled together with [`ERROR_RATIO`]. Previews store [`APP_RULES`], so a new entry would redeploy them.
+#[doc(hidden)]
+pub const AUTHENTICATOR_MISSING: &str = "authenticator-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]

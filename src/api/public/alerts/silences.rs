@@ -8,7 +8,7 @@ use nodectl_base::clock;
 use nodectl_controller::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
 use nodectl_controller::alert::rule_names;
 use nodectl_model::ClusterState;
-use nodectl_model::app::alert::APP_RULES;
+use nodectl_model::app::alert::{APP_RULES, AUTHENTICATOR_MISSING};
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::cluster::services::LOG_SINKS;
 use nodectl_model::cluster::settings::SettingChange;
@@ -208,6 +208,7 @@ fn resolve(
             || keys.iter().any(|key| state.setting(key).is_some());
 
     let is_app_rule = APP_RULES.contains(&rule)
+        || rule == AUTHENTICATOR_MISSING
         || rule.starts_with("database-")
         || matches!(
             Kind::from_name(rule),

@@ -293,6 +293,8 @@ impl Api {
         notes.extend(configured.overrides.iter().map(ToString::to_string));
         notes.extend(configured.warnings);
         notes.extend(ingress.problems(&app, &spec));
+        let authenticators = state.authenticator_problems(&app, &spec, &request.deployed_first);
+        notes.extend(authenticators.iter().map(|text| format!("warning: {text}")));
         notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
         notes.extend(spec_notes(&state, &app, &spec, &facts, request.reset_scale));
         notes.extend(kept.notes);

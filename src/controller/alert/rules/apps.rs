@@ -5,7 +5,7 @@ use super::{Inputs, Observation};
 use crate::alert::records::Alert;
 use crate::usage::recent::{REQUESTS_MIN, WINDOW};
 use nodectl_model::app::alert::{
-    AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
+    AUTHENTICATOR_MISSING, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
 };
 use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
 use nodectl_model::ids::ProcessName;
@@ -20,6 +20,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const OOM_KEPT: Duration = Duration::from_secs(600);
 /// The previous release serves after a revert, so that alert need not wait for another deploy.
 const REVERT_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// A project may deploy an authenticator just after the app that it protects.
+const AUTHENTICATOR_DELAY: Duration = Duration::from_secs(15);
 const OUTPUT_LINES: usize = 10;
 const OUTPUT_LINE_CHARS: usize = 180;
 
@@ -49,6 +51,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
             found.extend(rules.crashes(process).into_iter().flatten().map(Observation::from));
         }
         found.extend(rules.error_ratio(cause));
+        found.extend(rules.missing_authenticator());
     }
 }
 
@@ -152,6 +155,18 @@ impl AppRules<'_> {
             looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
             killed.map(|instance| alert(OOM, "ran out of memory", instance)),
         ]
+    }
+
+    fn missing_authenticator(&self) -> Option<Observation> {
+        let state = self.inputs.state;
+        let key = &self.app.key;
+        let serving =
+            state.release(key, self.app.serving?).filter(|_| !self.spec.disabled.contains(ERROR_RATIO))?;
+        let problem = state.authenticator_problems(key, &serving.spec, &[]).pop_first()?;
+
+        let alert =
+            Alert::new(AUTHENTICATOR_MISSING, Some(key), key.app.as_str(), &format!("{key}: {problem}"));
+        Some(Observation { alert: alert.critical(true), delay: AUTHENTICATOR_DELAY })
     }
 
     /// Ends at half the threshold, so that a ratio near it does not flap. `cause` is the outage that

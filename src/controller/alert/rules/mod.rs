@@ -17,8 +17,8 @@ use crate::usage::RecentRequests;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
-    APP_RULES, AlertSpec, BACKUP_FAILED, BACKUP_LATE, CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED,
-    ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
+    APP_RULES, AUTHENTICATOR_MISSING, AlertSpec, BACKUP_FAILED, BACKUP_LATE, CERTIFICATE_MISSING, CRASH_LOOP,
+    DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
 };
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
@@ -101,6 +101,7 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 /// The name of every rule.
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
     let others = [
+        AUTHENTICATOR_MISSING,
         DATABASE_DOWN,
         DATABASE_DEGRADED,
         DATABASE_CONNECTIONS,
@@ -131,6 +132,9 @@ pub fn fix(alert: &Alert) -> String {
         ),
         CRASH_LOOP | ERROR_RATIO => {
             format!("read `nodectl logs {subject}`; `nodectl rollback -a {app}` undoes a deploy")
+        }
+        AUTHENTICATOR_MISSING => {
+            "correct the route's forward_auth, or deploy or start the authenticator".into()
         }
         OOM => "raise the process's memory in the manifest, or reduce its use".into(),
         DEPLOY_FAILED => "correct the cause and deploy again".into(),

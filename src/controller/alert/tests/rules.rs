@@ -185,6 +185,32 @@ fn a_host_without_its_first_certificate_alerts_until_one_covers_it() {
     assert_eq!(cluster.run(15), ["ops resolved certificate-missing shop"]);
 }
 
+#[test]
+fn authenticator_that_cannot_answer_is_named() {
+    for (host, problem) in [
+        ("guard.internal", None),
+        ("web.guard.internal", None),
+        ("gaurd.internal", Some("gaurd does not exist")),
+        ("api.guard.internal", Some("guard has no process api with a port")),
+        ("guard.other.tenant.internal", Some("other/guard may not be called")),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.deploy("guard", "");
+        cluster
+            .deploy("wiki", &format!("[[route]]\nhost = \"wiki.test\"\nforward_auth = \"http://{host}/\""));
+
+        let sent = cluster.run(20);
+        assert_eq!(sent, Vec::from_iter(problem.map(|_| "ops firing authenticator-missing wiki")), "{host}");
+        if let Some(problem) = problem {
+            assert!(
+                cluster.events[0].contains(&format!("the authenticator {problem}")),
+                "{:?}",
+                cluster.events
+            );
+        }
+    }
+}
+
 /// Each app needs all four nodes.
 fn full_cluster() -> Cluster {
     let mut cluster = Cluster::new();

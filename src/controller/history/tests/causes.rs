@@ -115,6 +115,17 @@ fn calls_are_followed_only_through_visible_apps() {
 }
 
 #[test]
+fn authenticator_is_a_dependency() {
+    let mut server = Server::new();
+    let text = "app = 'wiki'\nimage = 'i'\n[process.web]\nport = 80\n\
+                [[route]]\nhost = 'wiki.test'\nforward_auth = 'http://shop.internal/'";
+    server.world.deploy("wiki", nodectl_model::manifest::parse("nodectl.toml", text).unwrap().spec, false);
+
+    let apps: Vec<_> = reliance(&server, "wiki", "none").apps.into_iter().map(|it| it.key).collect();
+    assert_eq!(apps, [key("shop")]);
+}
+
+#[test]
 fn removal_of_a_called_app_is_listed_for_those_who_may_see_it() {
     let mut server = Server::new();
     let process =

@@ -10,6 +10,7 @@
 //! network/TENANT/approved/APP/TENANT/APP   empty; kept while a request of that app is approved
 //! ```
 
+mod authenticators;
 mod edit;
 mod explain;
 
