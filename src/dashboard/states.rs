@@ -2,6 +2,7 @@
 
 use nodectl_model::instance::Exit;
 use nodectl_proto::v1::{self, DeploymentStatus, Desired, Phase};
+use nodectl_proto::verdict::{Health, Verdict};
 use std::collections::BTreeSet;
 
 /// Each has a colour and a shape. The worst sorts first.
@@ -78,16 +79,16 @@ pub(super) fn rollout(status: &v1::AppStatus) -> Option<&v1::Deployment> {
     status.deployment.as_ref().filter(|deployment| deployment.status() == DeploymentStatus::Running)
 }
 
-pub(super) fn app(status: &v1::AppStatus) -> (Tone, &str) {
-    let word = status.state_word();
-    let tone = match word {
-        "running" | "completed" | "jobs only" => Tone::Ready,
-        "deploying" => Tone::Changing,
-        "degraded" => Tone::Degraded,
-        "failed" | "down" => Tone::Failed,
-        _ => Tone::Stopped,
+pub(super) fn app(status: &v1::AppStatus) -> (Tone, String) {
+    let Verdict { health, label } = status.verdict();
+    let tone = match health {
+        Health::Critical => Tone::Failed,
+        Health::Warning => Tone::Degraded,
+        Health::Changing => Tone::Changing,
+        Health::Healthy => Tone::Ready,
+        Health::Inactive => Tone::Stopped,
     };
-    (tone, word)
+    (tone, label)
 }
 
 /// An instance on a node that is down keeps its last report, which must not show as ready.

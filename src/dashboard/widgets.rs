@@ -14,6 +14,11 @@ pub(super) fn badge((tone, word): (Tone, &str)) -> Markup {
     html! { span class={ "badge " (tone.name()) } { i {} (word) } }
 }
 
+pub(super) fn app_badge(status: &nodectl_proto::v1::AppStatus) -> Markup {
+    let (tone, label) = crate::states::app(status);
+    badge((tone, &label))
+}
+
 pub(super) fn word_badge(word: &str) -> Markup {
     badge((Tone::of(word), &word.replace('_', " ")))
 }

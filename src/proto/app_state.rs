@@ -9,9 +9,10 @@ impl AppStatus {
         if self.state.is_empty() { self.derive_state() } else { &self.state }
     }
 
-    /// Sets `state` from the other fields.
+    /// Sets `state` and `health` from the other fields.
     pub fn update_state(&mut self) {
         self.state = self.derive_state().to_owned();
+        self.health = self.verdict().health.name().to_owned();
     }
 
     /// Whether every process of the app has `once`.

@@ -18,6 +18,8 @@ pub mod rpc;
 #[doc(hidden)]
 pub mod server;
 mod unary;
+#[doc(hidden)]
+pub mod verdict;
 
 /// `nodectl.v1`: the public API, and the records of the store.
 #[allow(clippy::all, missing_docs)]

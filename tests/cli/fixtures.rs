@@ -123,6 +123,8 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
         has_hidden_project_apps: false,
         is_database: false,
         state: String::new(),
+        health: String::new(),
+        findings: Vec::new(),
         warnings: Vec::new(),
         edits: Vec::new(),
         source: None,

@@ -257,6 +257,26 @@ async fn status_watch_sends_only_changes() {
 }
 
 #[tokio::test]
+async fn ready_app_with_a_missing_authenticator_is_critical() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_6);
+    let manifest = "app = 'wiki'\n[[route]]\nhost = 'wiki.test'\nforward_auth = 'http://guard.internal/'";
+    let problem = "routes with forward_auth answer 503, because the authenticator guard does not exist";
+    let wiki = async || {
+        let reply = world.apps().list(v1::ListAppsRequest::default()).await.expect("answers").into_inner();
+        reply.apps.into_iter().next_back().expect("an app")
+    };
+
+    world.deployed(manifest).await;
+    let status = wiki().await;
+    assert_eq!([status.state.as_str(), status.health.as_str()], ["running", "critical"]);
+    assert_eq!(status.reasons(), [problem]);
+
+    world.deployed("app = 'guard'").await;
+    assert_eq!(wiki().await.health, "healthy");
+}
+
+#[tokio::test]
 async fn everywhere_process_wants_one_instance_per_node() {
     let world = World::new().await;
     let name = NodeName::new("node-2").expect("a name");

@@ -4,6 +4,7 @@ use super::Tone;
 use super::units;
 use nodectl_proto::v1;
 use nodectl_proto::v1::exit::Exit;
+use nodectl_proto::verdict::{Health, Verdict};
 
 pub fn phase(phase: i32) -> &'static str {
     match v1::Phase::try_from(phase) {
@@ -134,19 +135,16 @@ pub fn exit_text(exit: &Exit) -> String {
     }
 }
 
-/// An app's state, for display.
+/// An app's verdict, for display.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
-    let word = status.state_word();
-    let tone = match word {
-        "running" | "completed" | "jobs only" => Tone::Good,
-        "failed" | "down" => Tone::Bad,
-        "removing" | "stopped" | "no release" | "asleep" | "scaled to 0" => Tone::Dim,
-        _ => Tone::Warn,
+    let Verdict { health, label } = status.verdict();
+    let tone = match health {
+        Health::Critical => Tone::Bad,
+        Health::Warning | Health::Changing => Tone::Warn,
+        Health::Healthy => Tone::Good,
+        Health::Inactive => Tone::Dim,
     };
-    match &status.deployment {
-        Some(deployment) if word == "deploying" => (format!("deploying v{}", deployment.release), tone),
-        _ => (word.to_owned(), tone),
-    }
+    (label, tone)
 }
 
 /// A node's status and schedulability, for display.

@@ -20,7 +20,10 @@ pub struct Status {
 #[derive(Serialize)]
 pub struct App {
     pub app: String,
+    /// From the instances' readiness alone.
     pub state: String,
+    /// The verdict, which also covers `problems` and `findings`.
+    pub health: &'static str,
     pub release: Option<u64>,
     pub serving: Option<u64>,
     pub target: Option<u64>,
@@ -34,12 +37,22 @@ pub struct App {
     pub deployment: Option<Deployment>,
     pub instances: Vec<Instance>,
     pub problems: Vec<String>,
+    pub findings: Vec<Finding>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub edits: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
+}
+
+/// Failing requests, or a firing alert.
+#[derive(Serialize)]
+pub struct Finding {
+    /// The alert's rule.
+    pub alert: Option<String>,
+    pub severity: &'static str,
+    pub message: String,
 }
 
 /// The addresses at which containers reach an app.
@@ -149,7 +162,8 @@ impl App {
         let release = status.release.as_ref();
         Self {
             app: states::app_name(app.key.as_ref()).to_owned(),
-            state: states::app_state(status).0,
+            state: status.state_with_release(),
+            health: status.verdict().health.name(),
             release: release.map(|release| release.number),
             serving: app.serving,
             target: app.target,
@@ -163,9 +177,20 @@ impl App {
             deployment: status.deployment.as_ref().map(Deployment::new),
             instances: status.instances.iter().map(|instance| Instance::new(instance, nodes)).collect(),
             problems: status.problems.clone(),
+            findings: status.findings.iter().map(Finding::new).collect(),
             warnings: status.warnings.clone(),
             edits: status.edits.clone(),
             repository: status.source.as_ref().map(|source| source.url.clone()).filter(|url| !url.is_empty()),
+        }
+    }
+}
+
+impl Finding {
+    fn new(finding: &v1::AppFinding) -> Self {
+        Self {
+            alert: Some(finding.alert.clone()).filter(|rule| !rule.is_empty()),
+            severity: if finding.is_critical { "critical" } else { "warning" },
+            message: finding.message.clone(),
         }
     }
 }

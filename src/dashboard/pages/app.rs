@@ -4,7 +4,7 @@ use super::monitoring::activity;
 use super::source::connections;
 use super::{Context, Page, config, releases, rollout, routes, tasks, topology};
 use crate::states;
-use crate::widgets::{self, badge, button, link, section};
+use crate::widgets::{self, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -103,7 +103,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
     let (app, (ready, wanted)) = (states::app_name(status), states::counts(status));
     let facts = html! {
         @if target != app { span { "in " (link("apps", app)) } }
-        (badge(states::app(status)))
+        (widgets::app_badge(status))
         @if wanted > 0 { span { (ready) " of " (wanted) " ready" } }
         @if let Some(release) = &status.release { span { "v" (release.number) } }
         @if states::is_private(status) { span { "private" } }
@@ -134,11 +134,14 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
     let mut instances: Vec<_> = status.instances.iter().collect();
     instances.retain(|instance| target == app || is_within(&states::target(instance), target));
 
-    let problems = &status.problems[..status.problems.len().min(5)];
+    // Alerts have their own section.
+    let failures = status.findings.iter().filter(|it| it.alert.is_empty()).map(|it| &it.message);
+    let all_problems: Vec<String> = failures.chain(&status.problems).cloned().collect();
+    let problems = &all_problems[..all_problems.len().min(5)];
     vec![
         html! { @if !problems.is_empty() {
             div class="banner" {
-                (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
+                (widgets::list(problems)) (widgets::omitted(all_problems.len(), problems.len()))
             }
         } },
         super::source::builds::notices(context, app),

@@ -2,8 +2,9 @@
 
 use super::{Context, Page};
 use crate::states;
-use crate::widgets::{self, badge, link};
+use crate::widgets::{self, link};
 use maud::{Markup, html};
+use nodectl_proto::verdict::Health;
 
 pub(super) async fn render(context: &Context) -> Page {
     let actions = html! {
@@ -17,7 +18,7 @@ pub(super) async fn render(context: &Context) -> Page {
     Page::new("Apps", "nodectl app ls", parts)
 }
 
-/// At most `limit` apps. If they do not all fit, those in trouble come first.
+/// At most `limit` apps. Those in trouble come first.
 pub(super) async fn table(context: &Context, limit: usize) -> Markup {
     let usage = super::monitoring::usage::current(context, "").await;
     let mut apps: Vec<_> = context.apps().iter().collect();
@@ -25,9 +26,12 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
         let project = app.project.as_ref().map_or("", |project| project.name.as_str());
         context.matches(&|| format!("{} {} {project}", states::app_name(app), states::app(app).1))
     });
-    if apps.len() > limit {
-        apps.sort_by_key(|app| states::app(app).0);
-    }
+    let is_long = apps.len() > limit;
+    // In a short list, a deploy or a stop does not move the app's row.
+    apps.sort_by_cached_key(|app| match app.verdict().health {
+        health if is_long || health.needs_attention() => health,
+        _ => Health::Healthy,
+    });
     let total = apps.len();
 
     let mut rows = apps.into_iter().take(limit).map(|status| {
@@ -38,7 +42,7 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
                 (link("apps", name))
                 @if let Some(project) = &status.project { span class="dim" { " in " (link("projects", &project.name)) } }
             }
-            td { (badge(states::app(status))) }
+            td { (widgets::app_badge(status)) }
             td { (ready) " of " (wanted) }
             td { @if let Some(release) = &status.release { "v" (release.number) } }
             (super::monitoring::usage::cells(metrics))

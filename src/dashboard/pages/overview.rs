@@ -65,20 +65,17 @@ fn attention(context: &Context) -> Markup {
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
     let mut items: Vec<(Tone, Markup)> = conditions.map(condition).collect();
     for status in context.apps() {
-        let (mut tone, word) = states::app(status);
-        if status.problems.is_empty() && tone >= Tone::Ready {
-            continue;
-        }
+        let (tone, label) = states::app(status);
         if tone >= Tone::Ready {
-            tone = Tone::Degraded;
+            continue;
         }
 
         let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
         let item = html! { li id={ "attention-" (name) } {
-            (badge((tone, word)))
+            (badge((tone, &label)))
             div {
                 (link("apps", name)) @if wanted > 0 { " has " (ready) " of " (wanted) " ready" }
-                @if let Some(problem) = status.problems.first() { div class="dim" { (prose(problem)) } }
+                @if let Some(problem) = status.reasons().first() { div class="dim" { (prose(problem)) } }
             }
         } };
         items.push((tone, item));

@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::states;
-use crate::widgets::{self, badge, button, link, section};
+use crate::widgets::{self, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
@@ -32,7 +32,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let mut rows = apps.into_iter().map(|app| {
         html! { tr id={ "app-" (states::app_name(app)) } {
             td { (link("apps", states::app_name(app))) }
-            td { (badge(states::app(app))) }
+            td { (widgets::app_badge(app)) }
             td { @if let Some(release) = &app.release { code { (release.image_name) } } }
             td { @for url in &app.urls { div { (widgets::external_link(url, url)) } } }
         } }

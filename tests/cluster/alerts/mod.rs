@@ -259,6 +259,10 @@ fn failed_requests_uptests_and_jobs_raise_their_alerts() {
             let is_sent = hook.calls().iter().any(|call| call.alert() == "firing error-ratio shop");
             is_sent.then_some(()).ok_or_else(|| run("alert ls"))
         });
+        let status = node.json(&["status", "shop"]);
+        assert_eq!([&status["apps"][0]["state"], &status["apps"][0]["health"]], ["running", "critical"]);
+        assert!(run("status shop").starts_with("shop  failing"), "{status}");
+
         assert!(!node.run(&["uptest", "shop"]).status.success());
         hook.wait_for("firing uptest-failed shop/web", 200);
         node.ok(&["exec", "shop/web.1", "--", "busybox", "rm", "/tmp/broken"]);

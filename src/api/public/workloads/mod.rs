@@ -10,6 +10,7 @@ pub(crate) mod config_write;
 pub(crate) mod database_variables;
 pub(crate) mod deploy;
 mod exposure;
+mod findings;
 pub(crate) mod instances;
 pub mod logs;
 pub mod plan;

@@ -21,6 +21,7 @@ pub(crate) fn app_status(
     state: &ClusterState,
     app: &App,
     ingress: &IngressReport<'_>,
+    findings: Vec<v1::AppFinding>,
     wanted: impl Fn(&Instance) -> bool,
 ) -> v1::AppStatus {
     let release = target::release_of(state, app);
@@ -39,6 +40,8 @@ pub(crate) fn app_status(
     let last = if is_fetched { last } else { state.base_release(app) };
     let mut status = v1::AppStatus {
         state: String::new(),
+        health: String::new(),
+        findings,
         omitted_fields: Vec::new(),
         edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),

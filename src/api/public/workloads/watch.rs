@@ -1,5 +1,6 @@
 //! The replies and streams of `Apps/List`, `Apps/Status` and `Apps/WatchDeployment`.
 
+use super::findings::Findings;
 use super::{redact, show, target, why};
 use crate::host::Host;
 use crate::stream::stopped;
@@ -12,6 +13,9 @@ use nodectl_proto::{difference, v1};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Requests begin and cease to fail without a change of the state.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The nodes that the instances are on.
 fn nodes_of<'a>(
@@ -55,12 +59,15 @@ impl Query {
     pub(super) fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
         let state = &view.state;
         let ingress = self.api.ingress_report(state);
+        let findings = Findings::new(&self.api, state);
         let mut reply =
             v1::StatusReply { index: state.index, is_trial: state.is_trial(), ..v1::StatusReply::default() };
         match &self.only {
             None => {
                 let own = target::visible_apps(state, &self.tenant);
-                reply.apps = show::listing(own.map(|app| show::app_status(state, app, &ingress, |_| true)));
+                reply.apps = show::listing(
+                    own.map(|app| show::app_status(state, app, &ingress, findings.of(app), |_| true)),
+                );
                 reply.nodes = if auth::is_administrator() {
                     state.nodes.values().map(|node| v1::Node::from(&**node)).collect()
                 } else {
@@ -72,7 +79,7 @@ impl Query {
                 // Fails if the process or slot does not exist.
                 target::instances(state, &self.tenant, only)?;
                 let wanted = |instance: &nodectl_model::instance::Instance| target::matches(only, instance);
-                let mut status = show::app_status(state, app, &ingress, wanted);
+                let mut status = show::app_status(state, app, &ingress, findings.of(app), wanted);
                 if let Some(process) = &only.process {
                     status.processes.retain(|p| p.process == process.as_str());
                     status.update_state();
@@ -104,7 +111,11 @@ impl StatusWatch {
     pub(super) async fn step(this: Option<Self>) -> Option<(Result<v1::StatusReply, Fault>, Option<Self>)> {
         let mut this = this?;
         loop {
-            let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
+            let view = match tokio::time::timeout(REFRESH_INTERVAL, this.watch.changed()).await {
+                Ok(Some(view)) => view,
+                Ok(None) => return Some((Err(stopped()), None)),
+                Err(_) => this.query.api.store.view(),
+            };
             let mut reply = match this.query.answer(&view) {
                 Ok(reply) => reply,
                 // The app, process or slot is gone: report that and end the watch.

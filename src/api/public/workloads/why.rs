@@ -1,5 +1,6 @@
 //! `why`: the scheduler's own explanation of an app, a process, an instance or a node.
 
+use super::findings::Findings;
 use super::target;
 use crate::public::cluster::nodes;
 use crate::{Api, Fault, View, auth};
@@ -13,7 +14,8 @@ impl Api {
     pub(crate) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
-        let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
+        let mut lines = self.explain_failures(&view.state, &subject);
+        lines.extend(explanation.findings.iter().map(ToString::to_string));
         lines.extend(crate::public::failover::show::explain(&view.state, &subject));
         lines.extend(crate::public::operations::show::explain(&view.state, &subject));
         lines.extend(self.explain_ingress(&view.state, &subject));
@@ -48,6 +50,16 @@ impl Api {
         }
 
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
+    }
+
+    fn explain_failures(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
+        let key = match subject {
+            Subject::App(key) => key,
+            Subject::Process(process) => &process.app,
+            Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
+        };
+        let failures = state.app(key).map(|app| Findings::new(self, state).failures(app)).unwrap_or_default();
+        failures.iter().map(|failure| format!("{key} is failing: {failure}")).collect()
     }
 
     /// The app's missing certificates and closed ports.

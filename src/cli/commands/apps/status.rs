@@ -162,7 +162,8 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
     }
 
     out.table(&table)?;
-    let troubled = apps.iter().find(|status| !status.problems.is_empty());
+    let troubled =
+        apps.iter().filter(|status| !status.reasons().is_empty()).min_by_key(|it| it.verdict().health);
     if let Some(app) = troubled.and_then(|status| status.app.as_ref()) {
         out.next(format!("nodectl why {}", states::app_name(app.key.as_ref())));
     }
@@ -260,7 +261,8 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Re
         )?;
     }
 
-    for problem in &status.problems {
+    let reasons = status.reasons();
+    for problem in &reasons {
         out.line("")?;
         let text = problem.trim_end().replace('\n', "\n  | ");
         let text = text.split('\n').map(crate::output::plain).collect::<Vec<_>>().join("\n");
@@ -269,6 +271,8 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Re
 
     if !status.problems.is_empty() {
         out.next(format!("nodectl why {name}, nodectl logs {name} --previous"));
+    } else if !reasons.is_empty() {
+        out.next(format!("nodectl why {name} --since 1h"));
     }
     Ok(())
 }

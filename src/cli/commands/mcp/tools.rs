@@ -56,10 +56,15 @@ const SOURCE: &[Parameter] = &[
 ];
 
 pub static TOOLS: &[Tool] = &[
-    read("apps", "List all apps with their state.", &["app", "ls"], &[]),
+    read(
+        "apps",
+        "List all apps. `health` is the verdict on each; `problems` and `findings` give the reasons.",
+        &["app", "ls"],
+        &[],
+    ),
     read(
         "status",
-        "Show an app's routes, rollout and instances, with their failures.",
+        "Show an app's routes, rollout and instances, with its `health` and the reasons for it.",
         &["status"],
         &[TARGET],
     ),

@@ -197,7 +197,7 @@ fn list(out: &Out, projects: &BTreeMap<&str, Vec<&v1::AppStatus>>, nodes: &[v1::
 
     let mut table = Table::new(&["PROJECT", "STATE", "SERVICES"]);
     for (name, apps) in projects {
-        let (state, tone) = project_state(apps);
+        let (state, tone) = project_verdict(apps);
         let services: Vec<&str> = apps.iter().map(|status| service_of(status)).collect();
         table.row(vec![Cell::toned(*name, Tone::Bold), Cell::toned(state, tone), services.join(", ").into()]);
     }
@@ -231,7 +231,7 @@ fn status(
     record::show(out, name, stored)?;
 
     for status in apps {
-        for problem in &status.problems {
+        for problem in &status.reasons() {
             out.prose(format!("{}: {}", service_of(status), plain(problem)), 2)?;
         }
     }
@@ -240,15 +240,23 @@ fn status(
 
 fn view<'a>(project: &'a str, apps: &[&'a v1::AppStatus], nodes: &[v1::Node]) -> ProjectView<'a> {
     let nodes = views::node_names(nodes);
-    let services = apps.iter().map(|&status| ServiceView {
-        service: service_of(status),
-        app: views::App { state: states::app_state(status).0, ..views::App::new(status, &nodes) },
-    });
+    let services = apps
+        .iter()
+        .map(|&status| ServiceView { service: service_of(status), app: views::App::new(status, &nodes) });
     ProjectView { project, state: project_state(apps).0, services: services.collect(), record: None }
 }
 
+/// The project's state, unless that hides an app which needs attention.
+fn project_verdict(apps: &[&v1::AppStatus]) -> (String, Tone) {
+    let worst = apps.iter().min_by_key(|status| status.verdict().health);
+    match (project_state(apps), worst) {
+        (("running", _), Some(worst)) if worst.verdict().health.needs_attention() => states::app_state(worst),
+        ((state, tone), _) => (state.to_owned(), tone),
+    }
+}
+
 fn project_state(apps: &[&v1::AppStatus]) -> (&'static str, Tone) {
-    let states: Vec<String> = apps.iter().map(|status| states::app_state(status).0).collect();
+    let states: Vec<String> = apps.iter().map(|status| status.state_with_release()).collect();
     let all_in = |known: &[&str]| states.iter().all(|state| known.contains(&state.as_str()));
     if all_in(&["removing"]) {
         ("removing", Tone::Dim)

@@ -26,7 +26,7 @@ use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
 pub(super) const RECEIVER_FAILING: &str = Kind::ReceiverFailing.as_str();
-const DATABASE_DOWN: &str = "database-down";
+pub const DATABASE_DOWN: &str = "database-down";
 const DATABASE_DEGRADED: &str = "database-degraded";
 const DATABASE_CONNECTIONS: &str = "database-connections";
 const DATABASE_DISK: &str = "database-disk";

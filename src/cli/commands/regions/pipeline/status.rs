@@ -6,7 +6,7 @@ use super::target::Target;
 use super::{Pipeline, StatusArguments};
 use crate::commands::images::image::short_digest;
 use crate::commands::regions::promptly;
-use crate::output::{Cell, Out, Table, Tone, plain, say, states};
+use crate::output::{Cell, Out, Table, Tone, plain, say};
 use futures_util::future::join_all;
 use nodectl_project::pipeline::{Progress, Step};
 use serde::Serialize;
@@ -87,7 +87,7 @@ async fn inspect_deploy(
         return Ok("pending");
     };
 
-    view.state = Some(states::app_state(&status).0);
+    view.state = Some(status.state_with_release());
     view.release = status.release.as_ref().map(|release| release.number);
     view.digest = status.release.map(|release| release.image_digest);
 
