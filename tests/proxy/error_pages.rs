@@ -1,8 +1,11 @@
-//! An app's own page for the proxy's errors.
+//! The proxy's own responses, and an app's page for them.
 
 use crate::routing::rules;
 use crate::support::*;
+use http_body_util::BodyExt;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use nodectl::model::routes::RoutingTable;
+use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn own_page_replaces_only_the_server_errors_of_the_proxy() {
@@ -24,5 +27,34 @@ async fn own_page_replaces_only_the_server_errors_of_the_proxy() {
 
     proxy.serve(RoutingTable { rules: rules(routes), ..table(2, &[("shop", &[])]) }).await;
     assert_eq!(visit("a", "/").await, (503, true));
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn head_over_http2_gets_the_length_of_a_page_without_its_body() {
+    let routes = "{host='moved', redirect='https://a.test'}, {host='down', error_html='<p>Sorry'}";
+    let proxy = Proxy::start().await;
+    proxy.serve(RoutingTable { rules: rules(routes), ..table(1, &[("shop", &[])]) }).await;
+    let stream = TokioIo::new(TcpStream::connect(proxy.address).await.unwrap());
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+
+    for (url, status) in [
+        ("http://moved/", 308),
+        ("http://down/", 503),
+        ("http://unknown/", 404),
+        ("http://any/.well-known/nodectl/health", 200),
+    ] {
+        let mut send = async |method: &str| {
+            let request = http::Request::builder().method(method).uri(url).body(empty()).unwrap();
+            let (head, body) = sender.send_request(request).await.unwrap().into_parts();
+            (head, body.collect().await.unwrap().to_bytes())
+        };
+        let (_, page) = send("GET").await;
+        let (head, body) = send("HEAD").await;
+        assert_eq!((head.status.as_u16(), body.len()), (status, 0), "{url}");
+        assert_eq!(head.headers["content-length"], page.len().to_string(), "{url}");
+    }
     proxy.end().await;
 }

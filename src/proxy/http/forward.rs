@@ -24,7 +24,7 @@ use crate::worker::{ConnectionRegistration, Worker};
 use crate::{access, dashboard, hop, tick, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -80,11 +80,16 @@ async fn serve_request(
 ) -> Result<Response<Reply>, Infallible> {
     let (mut parts, body) = request.into_parts();
     let version = parts.version;
+    // Over HTTP/1, hyper omits the body itself.
+    let omits_body = version == Version::HTTP_2 && parts.method == Method::HEAD;
     let mut unread = UnreadBody::of(&body);
     if client.inside.is_none()
         && let Some((status, text)) = worker.edge().answer(parts.uri.path(), worker.table().is_some())
     {
         let mut response = pages::plain_text(status, text, active);
+        if omits_body {
+            pages::omit_body(&mut response);
+        }
         announce_close(&worker, &client, version, unread, &mut response);
         return Ok(response);
     }
@@ -170,6 +175,9 @@ async fn serve_request(
         }
     };
 
+    if omits_body {
+        pages::omit_body(&mut response);
+    }
     announce_close(&worker, &client, version, unread, &mut response);
     Ok(response)
 }

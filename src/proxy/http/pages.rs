@@ -4,8 +4,8 @@ use super::body::{Active, Reply};
 use crate::routing::forward_auth::Verdict;
 use bytes::Bytes;
 use http::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE,
+    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderValue, Response, StatusCode};
 use nodectl_model::routes::options::Maintenance;
@@ -204,6 +204,15 @@ pub fn plain_text(status: StatusCode, text: Bytes, active: Active) -> Response<R
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+/// Turns a page of the proxy's own into the response to HEAD, which has the page's length and no body.
+pub fn omit_body(response: &mut Response<Reply>) {
+    if let Reply::Page { page, .. } = response.body_mut()
+        && let Some(page) = page.take()
+    {
+        response.headers_mut().insert(CONTENT_LENGTH, page.len().into());
+    }
 }
 
 fn escape(text: &str) -> String {
