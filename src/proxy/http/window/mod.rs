@@ -12,6 +12,8 @@
 
 mod flow;
 mod frame;
+#[cfg(test)]
+mod properties;
 mod stream;
 #[cfg(test)]
 mod tests;
