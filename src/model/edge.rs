@@ -17,6 +17,9 @@ pub struct EdgeConfig {
     /// Those that do not travel as a `CertificateSet`: a local CA's, and all for a peer of version 0.2.
     pub certificates: Vec<EdgeCertificate>,
     pub challenges: Vec<Challenge>,
+    /// See [`probe_prefix`].
+    #[doc(hidden)]
+    pub probe_prefix: Option<String>,
     /// Hosts that wait for their first automatic certificate, and get a self-signed one unless an upload
     /// covers them.
     pub pending_hosts: Vec<String>,
@@ -84,6 +87,16 @@ pub struct Challenge {
     pub host: String,
     pub token: String,
     pub key_authorization: String,
+}
+
+/// The response to an http-01 request whose token starts with [`probe_prefix`].
+#[doc(hidden)]
+pub const PROBE_RESPONSE: &str = "nodectl\n";
+
+/// The start of the tokens with which the leader tests whether a name leads to this cluster, and not to another.
+#[doc(hidden)]
+pub fn probe_prefix(cluster_id: u128) -> String {
+    format!("nodectl-{}-", &blake3::hash(&cluster_id.to_le_bytes()).to_hex()[..16])
 }
 
 /// Whether a certificate for `names` is valid for `host`. A wildcard stands for exactly one label.

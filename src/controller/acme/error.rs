@@ -13,6 +13,9 @@ pub(super) enum Error {
     /// A rejection that concerns one challenge type.
     #[error("{challenge} validation failed: {detail}")]
     Validation { challenge: &'static str, detail: String },
+    /// The CA was not asked, because the name does not seem to lead to the cluster.
+    #[error("{0}")]
+    Held(String),
     /// The CA refused one request. That is no verdict on an open order: a replica of the CA's database may lag.
     #[error("the CA refused: {detail}")]
     Refused { detail: String, is_rate_limit: bool },

@@ -8,12 +8,15 @@
 //! ```
 //! Only the leader talks to the CA. The order's URL, its key, the challenge and the backoff are all
 //! in the replicated state, so a new leader resumes an order instead of placing another.
+//! `arrival` holds an order back until its name leads to the cluster.
 //! `renewal` asks the CA when each certificate should be replaced, and `on_demand` admits the names of
 //! routes with `tls = "on-demand"`. The records of dns-01 are written by `crate::dns`.
 
 mod account;
+mod arrival;
 mod error;
 mod http;
+mod locate;
 mod on_demand;
 mod order;
 mod plan;
@@ -67,6 +70,7 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool, proxy: S
     let issuer = Arc::new(Issuer { raft, vault, proxy, account_lock: tokio::sync::Mutex::default() });
     tokio::join!(
         place_orders(Arc::clone(&issuer), has_local_ca),
+        arrival::run(&issuer),
         renewal::run(&issuer, has_local_ca),
         account::register_when_chosen(&issuer),
     );

@@ -2,6 +2,7 @@
 //!
 //! Any server admits names. One that no app approves leaves nothing behind: no record, no key and no order.
 
+use super::arrival;
 use crate::store::{Store, StoreError};
 use nodectl_base::outbound::{self, names, tls};
 use nodectl_model::ClusterState;
@@ -48,6 +49,7 @@ pub async fn admit(store: &dyn Store, proxy: SocketAddr, has_local_ca: bool, hos
         return false;
     }
     if let Some(is_coming) = progress(&state, host) {
+        arrival::handle_visit(store, &state, host).await;
         return is_coming;
     }
 

@@ -3,8 +3,9 @@
 
 use super::error::{describe, is_temporary, kind};
 use super::http::Hints;
+use super::locate::locate;
 use super::on_demand::{self, Refusal};
-use super::{Error, Issuer, plan, renewal};
+use super::{Error, Issuer, arrival, plan, renewal};
 use crate::dns::challenges;
 use crate::services;
 use crate::store::StoreError;
@@ -116,6 +117,7 @@ impl Attempt {
         }
 
         let account = self.issuer.account(&self.directory, hints).await?;
+        self.check_name(planned).await?;
         match self.complete_order(&account).await {
             Ok(()) => {
                 services::report(&self.issuer.raft, planned, Service::CertificateAuthority, None).await;
@@ -123,6 +125,21 @@ impl Attempt {
             }
             Err(error) => Err(self.issuer.check_account(&self.directory, &account, error).await),
         }
+    }
+
+    /// Holds a new order back if its validation would probably fail. A renewal is never held.
+    async fn check_name(&mut self, state: &ClusterState) -> Result<(), Error> {
+        let is_by_dns = self.challenge_types == [ChallengeType::Dns01];
+        if is_by_dns || self.record.app.is_some() || self.record.url.is_some() {
+            return Ok(());
+        }
+
+        let location = Box::pin(locate(state, &self.host)).await;
+        let now_ms = self.issuer.raft.now().unix_ms;
+        let is_renewal = state.acme_certificate(&self.host).is_some_and(|it| it.not_after_ms > now_ms);
+        let reason = arrival::reason_to_hold(&self.record, &location).filter(|_| !is_renewal);
+        self.record.name.location = Some(location);
+        reason.map_or(Ok(()), |reason| Err(Error::Held(reason)))
     }
 
     /// Ends an on-demand name that its app no longer approves.

@@ -18,6 +18,10 @@ use std::time::Duration;
 const AFTER_REJECTION_S: &[u64] = &[5, 5 * 60, 15 * 60, 45 * 60, 2 * 3600, 6 * 3600];
 /// Seconds to wait after each attempt without a verdict.
 const AFTER_INTERRUPTION_S: &[u64] = &[2, 10, 30, 60, 5 * 60, 15 * 60];
+/// Seconds after which the CA is asked about a name that seems to lead elsewhere, in case only the leader sees it so.
+/// The second applies once the CA has agreed.
+const FIRST_HOLD_S: &[u64] = &[15 * 60];
+const LATER_HOLD_S: &[u64] = &[6 * 3600];
 /// A renewal waits at most this fraction of the certificate's lifetime, so that a short-lived one gets
 /// many attempts before it expires, but never less than [`SHORTENED_WAIT_MIN_S`].
 const WAITS_PER_LIFETIME: u64 = 100;
@@ -145,7 +149,13 @@ pub(super) fn back_off(
         record.url = None;
     }
 
+    let mut holds = 0;
     let (count, schedule) = match error {
+        Error::Held(_) => {
+            record.name.is_held = true;
+            record.interruptions = 0;
+            (&mut holds, if record.rejections == 0 { FIRST_HOLD_S } else { LATER_HOLD_S })
+        }
         // The next attempt reads the order's status, which tells whether it has become invalid.
         Error::Refused { .. } | Error::Unauthorized { .. } if record.url.is_some() => {
             (&mut record.interruptions, AFTER_INTERRUPTION_S)
@@ -155,6 +165,7 @@ pub(super) fn back_off(
         | Error::Validation { .. }
         | Error::Unauthorized { .. } => {
             (record.url, record.interruptions) = (None, 0);
+            record.name.is_held = false;
             (&mut record.rejections, AFTER_REJECTION_S)
         }
         Error::AccountDiscarded(_) => {

@@ -3,7 +3,7 @@
 use super::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::{ACME_CHALLENGE, CERTIFICATE};
-use nodectl_model::edge::{EdgeCertificate, EdgeConfig, wildcard_for};
+use nodectl_model::edge::{EdgeCertificate, EdgeConfig, probe_prefix, wildcard_for};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::certificate_set::{CertificateChanges, ServedCertificate, StoredChanges};
 use nodectl_model::ingress::certificates::{CHALLENGES, Certificate, acme_key};
@@ -36,6 +36,7 @@ impl Vault {
                 .settings_under(CHALLENGES)
                 .filter_map(|(_, setting)| setting.readable(&ACME_CHALLENGE))
                 .collect(),
+            probe_prefix: Some(probe_prefix(state.cluster_id)),
             // The last entry for a port wins.
             tcp: state
                 .apps

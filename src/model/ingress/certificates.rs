@@ -8,6 +8,7 @@ use crate::ids::{AppKey, TenantName};
 use crate::project::common::differing;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 /// Followed by `manual/NAME`, `tenant/TENANT/NAME` or `acme/HOST`. The secret is the private key in PEM.
@@ -152,6 +153,48 @@ pub struct OrderRecord {
     /// Belongs to the order at `url`, and means nothing without it.
     #[doc(hidden)]
     pub progress: OrderProgress,
+    #[doc(hidden)]
+    pub name: NameProgress,
+}
+
+/// The facts that decide whether an order waits for its name to reach the cluster.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameProgress {
+    /// As of the last attempt.
+    pub location: Option<NameLocation>,
+    /// The order was held back, and the CA has not rejected it since.
+    pub is_held: bool,
+    /// A proxy has had a TLS handshake for the name.
+    pub is_visited: bool,
+    /// How often a new location has cut the backoff after a rejection short.
+    pub restarts: u32,
+}
+
+/// The place that a name leads to, as the leader sees it.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameLocation {
+    pub target: NameTarget,
+    /// The name's addresses that are not known to lead to the cluster.
+    pub other_addresses: BTreeSet<IpAddr>,
+}
+
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NameTarget {
+    Cluster,
+    /// Another server, or no address at all.
+    Elsewhere,
+    Unknown,
+}
+
+impl NameLocation {
+    pub fn without_addresses(target: NameTarget) -> Self {
+        Self { target, other_addresses: BTreeSet::new() }
+    }
 }
 
 /// The facts that decide how long an open order is kept.

@@ -1,4 +1,4 @@
-//! Passes the names for which the proxy's clients want an on-demand certificate to the cluster.
+//! Passes the names for which the proxy's clients lack a certificate to the cluster.
 
 use crate::member::Cluster;
 use crate::run::Context;

@@ -169,7 +169,7 @@ async fn negotiate(
         return Some(Negotiated::Plain(stream, peer));
     }
 
-    let stream = match edge.has_on_demand {
+    let stream = match edge.has_on_demand || edge.certificates.has_pending_hosts() {
         true => Box::pin(accept_on_demand(&worker, stream)).await?,
         false => TlsAcceptor::from(edge.tls.clone()?).accept(stream).await.ok()?,
     };
@@ -177,7 +177,7 @@ async fn negotiate(
     (!is_validation).then(|| Negotiated::Tls(Box::new(stream), peer))
 }
 
-/// Reads the client's server name first, and may wait for its certificate.
+/// Reads the client's server name first, and may ask for its certificate and wait for it.
 async fn accept_on_demand(worker: &Worker, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await.ok()?;
     let host = {

@@ -16,7 +16,7 @@ use super::tls::{self, CertificateResolver};
 use bytes::Bytes;
 use http::StatusCode;
 use ipnet::IpNet;
-use nodectl_model::edge::{EdgeConfig, TcpTarget};
+use nodectl_model::edge::{EdgeConfig, PROBE_RESPONSE, TcpTarget};
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::certificate_set::CertificateChanges;
 use nodectl_model::sign_in::edge::DashboardEdge;
@@ -35,6 +35,7 @@ pub struct Edge {
     on_demand: Arc<on_demand::Requests>,
     /// http-01 key authorizations by token.
     challenges: HashMap<String, Bytes>,
+    probe_prefix: Option<String>,
     tcp: BTreeMap<u16, TcpTarget>,
     trusted_proxies: Vec<IpNet>,
     proxy_protocol: bool,
@@ -63,6 +64,7 @@ impl Edge {
                 .into_iter()
                 .map(|one| (one.token, one.key_authorization.into()))
                 .collect(),
+            probe_prefix: config.probe_prefix,
             trusted_proxies: config
                 .trusted_proxies
                 .iter()
@@ -111,7 +113,11 @@ impl Edge {
             "nodectl/health" if !has_routes => Some((StatusCode::SERVICE_UNAVAILABLE, "starting\n".into())),
             "nodectl/health" => Some((StatusCode::OK, "ok\n".into())),
             other => {
-                Some((StatusCode::OK, self.challenges.get(other.strip_prefix("acme-challenge/")?)?.clone()))
+                let token = other.strip_prefix("acme-challenge/")?;
+                if self.probe_prefix.as_ref().is_some_and(|prefix| token.starts_with(prefix)) {
+                    return Some((StatusCode::OK, PROBE_RESPONSE.into()));
+                }
+                Some((StatusCode::OK, self.challenges.get(token)?.clone()))
             }
         }
     }

@@ -60,7 +60,12 @@ impl Requests {
 
 /// Runs before the handshake for `host`.
 pub async fn prepare_handshake(worker: &Worker, host: &str) {
-    if !worker.edge().certificates.has_certificate(host) {
+    if worker.edge().certificates.awaits_certificate(host) {
+        // A visitor is a sign that the name has reached the cluster, for which its order may be waiting.
+        if worker.edge().on_demand.next_step(host, Instant::now()) == Step::Ask {
+            worker.want_certificate(host);
+        }
+    } else if !worker.edge().certificates.has_certificate(host) {
         wait(worker, host, || worker.edge().certificates.has_certificate(host)).await;
     } else if is_unknown(worker, host) {
         // The certificate is left from a route, and the name may now be an on-demand one.

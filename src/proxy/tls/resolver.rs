@@ -68,6 +68,21 @@ impl CertificateResolver {
         has(host) || wildcard_for(host).is_some_and(|name| has(&name))
     }
 
+    pub fn has_pending_hosts(&self) -> bool {
+        !self.temporary.is_empty()
+    }
+
+    /// Whether `host` waits for its first certificate, and no upload covers it meanwhile.
+    pub fn awaits_certificate(&self, host: &str) -> bool {
+        let has_upload = |name: &str| {
+            let mut entries = self.store.named(name).iter();
+            entries.any(|entry| !self.inline.contains(&inline_id(&entry.served.certificate)))
+        };
+        self.temporary.contains_key(host)
+            && !has_upload(host)
+            && !wildcard_for(host).is_some_and(|name| has_upload(&name))
+    }
+
     /// The app that has `host` as an on-demand name.
     pub fn app_of(&self, host: &str) -> Option<&AppKey> {
         self.store.named(host).iter().find_map(|entry| entry.served.app.as_ref())

@@ -384,7 +384,7 @@ impl Worker {
         }
     }
 
-    /// Asks the node for an on-demand certificate. Returns false if the node is not keeping up.
+    /// Tells the node that a client needs a certificate. Returns false if the node is not keeping up.
     pub fn want_certificate(&self, host: &str) -> bool {
         self.hints.try_send(wire::Body::CertificateWanted(wire::HostName { host: host.to_owned() })).is_ok()
     }

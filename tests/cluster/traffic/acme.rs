@@ -151,6 +151,30 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
     });
 }
 
+/// The nodes cannot resolve the name, as with split DNS, so only the visitor shows that it has arrived.
+#[test]
+fn the_first_visitor_ends_the_wait_after_failed_validations() {
+    const HOST: &str = "shop.apps.test";
+    if !has_tools(TOOLS) {
+        return;
+    }
+    with_nodes(2, |stage| {
+        workers::everywhere(stage, "node-1", "shop", "count = 1");
+        let address = stage.addresses()["node-2"];
+        let pebble = Pebble::start(stage, address, 80, false);
+        let point_at = |ip: Ipv4Addr| {
+            let set = format!("--data {{\"ip\":\"{ip}\"}} http://127.0.0.1:8055/set-default-ipv4");
+            wait_for("the name server", SOON, || pebble.curl(&set));
+        };
+
+        point_at(pebble.address);
+        stage.ok_at("node-1", &["ingress", "set", "--domain", "apps.test"]);
+        wait_for_text(" min, or run", || Ok(stage.ok_at("node-1", &["cert", "ls"])));
+        point_at(address);
+        wait_for("the certificate", SOON, || pebble.served(address, HOST));
+    });
+}
+
 #[test]
 fn why_asks_for_the_external_account_and_setting_it_gets_the_certificate() {
     const HOST: &str = "shop.apps.test";
