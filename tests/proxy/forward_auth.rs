@@ -6,6 +6,7 @@ use nodectl::model::ids::TenantName;
 use nodectl::model::routes::RoutingTable;
 use nodectl::model::routes::internal::Internal;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
@@ -13,7 +14,8 @@ const ROUTES: &str = "{host='a', forward_auth='http://auth.internal/check?group=
     {host='open'}, {host='missing', forward_auth='http://gone.internal'}, \
     {host='foreign', forward_auth='http://auth.other.tenant.internal'}";
 
-/// Approves the cookie `session=ann`. Any other request gets a redirect whose body is that request's head.
+/// Approves the cookie `session=ann`, except for the host `admins`. A request without that cookie gets a redirect whose
+/// body is that request's head.
 pub async fn authenticator() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -23,6 +25,7 @@ pub async fn authenticator() -> SocketAddr {
             let Some(head) = read_request(&mut stream).await else { continue };
             let head = head.to_lowercase();
             let status = match head.split("session=").nth(1).and_then(|rest| rest.lines().next()) {
+                Some("ann") if head.contains("x-forwarded-host: admins") => "403 Forbidden",
                 Some("ann") => {
                     "202 Accepted\r\nRemote-User: ann\r\nX-Id: 7\r\nX-Other: 1\r\nSet-Cookie: s=new"
                 }
@@ -73,6 +76,40 @@ async fn app_learns_the_user_only_from_the_authenticator() {
 
     let open = post(&proxy, "open", "/headers", "ann").await;
     assert!(open.contains("post /headers\n") && !open.contains("forged"), "{open}");
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn unlisted_identity_headers_of_a_client_do_not_reach_the_app() {
+    let (proxy, _app) = protected().await;
+    // `X-Other` is known only from the authenticator's response.
+    for (host, more) in [("a", "X_Other: forged\r\n"), ("open", "")] {
+        let request = format!(
+            "GET /headers HTTP/1.1\r\nHost: {host}\r\nCookie: session=ann\r\nConnection: close\r\n{more}\
+             X-authentik-username: forged\r\nX_WEBAUTH_USER: forged\r\nX-Auth-Token: own\r\n\r\n"
+        );
+        let response = raw(proxy.address, request.as_bytes()).await;
+        assert!(response.contains("x-auth-token: own") && !response.contains("forged"), "{response}");
+    }
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn default_host_admits_only_those_whom_every_host_of_the_app_admits() {
+    let app = App::start("shop").await;
+    let proxy = Proxy::start().await;
+    for (index, hosts, status) in [(1, ["a", "b"], "200"), (2, ["a", "admins"], "403")] {
+        let mut table =
+            table(index, &[("shop", &[(1, app.address)]), ("auth", &[(index + 1, authenticator().await)])]);
+        let internal = Internal { number: 1, main: Some(key("auth").process), ..Internal::default() };
+        table.internal.insert(key("auth").app, internal);
+        table.rules = rules("{host='shop.localhost', forward_auth='http://auth.internal'}");
+        let auth = Arc::make_mut(&mut table.rules[0].options).forward_auth.as_mut().unwrap();
+        auth.route_hosts = hosts.map(str::to_owned).into();
+        proxy.serve(table).await;
+
+        assert_eq!(&post(&proxy, "shop.localhost", "/", "ann").await[9..12], status);
+    }
     proxy.end().await;
 }
 

@@ -9,6 +9,7 @@ use crate::routes::{Rule, path_matches};
 use crate::tenant::handover::is_exclusive;
 use crate::tenant::hosts::LOCALHOST;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Returns an app's rules in manifest order, followed by those for `APP.localhost`.
@@ -39,8 +40,34 @@ fn on_demand_rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
 pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
     let is_claimed =
         spec.routes.iter().any(|route| route.host.as_deref() == Some(host) && is_catch_all(route));
-    let main = public_process(spec).filter(|_| !is_claimed);
-    main.map(|main| implicit_rules_to(key, spec, host, main)).unwrap_or_default()
+    let Some(main) = public_process(spec).filter(|_| !is_claimed) else { return Vec::new() };
+
+    let mut rules = implicit_rules_to(key, spec, host, main);
+    for rule in rules.iter_mut().filter(|rule| rule.options.forward_auth.is_some()) {
+        let route_hosts = hosts_with_same_authenticator(spec, rule);
+        if let Some(auth) = &mut Arc::make_mut(&mut rule.options).forward_auth {
+            auth.route_hosts = route_hosts;
+        }
+    }
+    rules
+}
+
+/// The other hosts at which the rule's authenticator protects the rule's requests. An authenticator decides by host,
+/// and its rule for a default host is often a laxer one for a whole domain.
+fn hosts_with_same_authenticator(spec: &AppSpec, rule: &Rule) -> Vec<String> {
+    let url = |options: &RouteOptions| options.forward_auth.as_ref().map(|auth| auth.url.clone());
+    let covers = |route: &&RouteSpec| {
+        route.host != rule.host
+            && route.process == rule.to.process
+            && url(&route.options) == url(&rule.options)
+            && path_matches(&route.path, &rule.path)
+            && (!route.options.has_conditions() || route.options.has_same_conditions(&rule.options))
+    };
+
+    let hosts = spec.routes.iter().filter(covers).filter_map(|route| route.host.as_ref());
+    let concrete: BTreeSet<String> =
+        hosts.map(|host| host.replacen('*', rule.to.app.app.as_str(), 1)).collect();
+    concrete.into_iter().collect()
 }
 
 /// [`implicit_rules`] for a host of the process `main`.
@@ -100,7 +127,8 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
 /// A route that rewrites paths may protect any path of its process, so its restriction covers them all.
 ///
 /// If two such routes admit different clients, those of one could request the target of the other. No client is
-/// admitted then, unless one of the `routes` already opens every path to everyone.
+/// admitted then, unless one of the `routes` already opens every path to everyone. The same goes for a route with an
+/// authenticator, whose rules name the paths before the rewrite.
 fn restriction_of_all_paths(routes: &[&RouteSpec]) -> Option<RouteOptions> {
     let options = routes.iter().map(|route| &route.options);
     let mut rewriting = options.filter(|options| options.restricts_access() && options.changes_path());
@@ -109,7 +137,8 @@ fn restriction_of_all_paths(routes: &[&RouteSpec]) -> Option<RouteOptions> {
     let serves_all_paths = routes.iter().any(|route| {
         is_catch_all(route) && !route.options.changes_path() && !route.options.restricts_access()
     });
-    let is_closed = !serves_all_paths && rewriting.any(|other| other.is_bypassed_by(first));
+    let is_closed = !serves_all_paths
+        && (first.forward_auth.is_some() || rewriting.any(|other| other.is_bypassed_by(first)));
     let mut options = RouteOptions::default();
     options.restrict_like(first);
     if is_closed {
@@ -187,6 +216,36 @@ mod tests {
         let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
         let ports: Vec<_> = rules(&key, &spec).iter().map(|rule| rule.options.target_port).collect();
         assert_eq!(ports, [Some(9001), None]);
+    }
+
+    /// Each rule of the default host as `PATH HOSTS`, or as `PATH closed`.
+    fn authenticated(routes: &str) -> Vec<String> {
+        let routes = routes.replace("AUTH", "forward_auth = 'http://auth.internal'");
+        let text = format!("app = 'shop'\nroute = [{routes}]\n[process.web]\nport = 80");
+        let spec = crate::manifest::parse("f", &text).unwrap().spec;
+        let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+
+        let derived = rules(&key, &spec).into_iter().skip(spec.routes.len());
+        derived
+            .map(|rule| match &rule.options.forward_auth {
+                _ if rule.options.allow == ["0.0.0.0/32"] => format!("{} closed", rule.path),
+                Some(auth) => format!("{} {}", rule.path, auth.route_hosts.join(",")),
+                None => rule.path,
+            })
+            .collect()
+    }
+
+    #[test]
+    fn default_host_names_every_host_at_which_the_authenticator_protects_a_path() {
+        for (routes, expected) in [
+            ("{host='b.test', AUTH}, {host='a.test', AUTH}", &["/ a.test,b.test"][..]),
+            ("{host='*.a.test', AUTH}", &["/ shop.a.test"]),
+            ("{host='a.test', path='/x', AUTH}, {host='b.test', AUTH}", &["/x a.test,b.test", "/ b.test"]),
+            ("{host='a.test', path='/x', AUTH}, {host='a.test'}", &["/x a.test", "/"]),
+            ("{host='a.test', path='/x', strip_prefix=true, AUTH}", &["/x a.test", "/ closed"]),
+        ] {
+            assert_eq!(authenticated(routes), expected, "{routes}");
+        }
     }
 
     /// Checks which process is public. Each case lists processes; those after `|` have a TCP service.

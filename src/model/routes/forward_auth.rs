@@ -17,6 +17,26 @@ const USUAL_HEADERS: [&str; 8] = [
     "x-auth-request-user",
 ];
 
+/// The starts of the names with which well-known authenticators describe the user. An app may trust these although
+/// its route does not list them.
+pub const IDENTITY_PREFIXES: [&str; 15] = [
+    "remote-",
+    "tailscale-user-",
+    "x-auth-request-",
+    "x-auth-user",
+    "x-authentik-",
+    "x-forwarded-access-token",
+    "x-forwarded-email",
+    "x-forwarded-groups",
+    "x-forwarded-preferred-username",
+    "x-forwarded-user",
+    "x-pomerium-",
+    "x-remote-",
+    "x-token-user-",
+    "x-vouch-",
+    "x-webauth-",
+];
+
 /// The stored form of the manifest's `forward_auth` and `forward_auth_headers`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ForwardAuth {
@@ -24,6 +44,10 @@ pub struct ForwardAuth {
     pub url: String,
     /// Lower-case names, in addition to the usual ones.
     pub headers: Vec<String>,
+    /// Only in the rules of a default host: the hosts of the app's routes, for each of which the authenticator must
+    /// approve a request too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub route_hosts: Vec<String>,
 }
 
 impl ForwardAuth {

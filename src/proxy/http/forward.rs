@@ -342,6 +342,9 @@ impl Call<'_> {
         let protocol = headers::wanted_upgrade(&parts).filter(|_| !has_body);
         let upgrade = protocol.is_some();
         let peer = &self.client.peer;
+        if let Some(approval) = &self.approval {
+            approval.remove_contradictions(&mut parts.headers);
+        }
         let may_edit_forwarded = peer.is_trusted || upgrade || self.route.edits_named_headers();
         if may_edit_forwarded {
             headers::prepare_request(&mut parts, host, peer, self.origin, protocol, id);

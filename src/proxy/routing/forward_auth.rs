@@ -24,7 +24,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body_util::BodyExt;
 use nodectl_model::ids::AppKey;
 use nodectl_model::routes::RoutingTable;
-use nodectl_model::routes::forward_auth::{Endpoint, ForwardAuth};
+use nodectl_model::routes::forward_auth::{Endpoint, ForwardAuth, IDENTITY_PREFIXES};
 use nodectl_model::routes::matcher::RequestFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -51,6 +51,21 @@ pub struct Verdict {
 }
 
 impl Verdict {
+    /// Removes the client's own values for the `X-` headers that the authenticator has set, whatever their names.
+    /// A value that the authenticator has only echoed stays.
+    pub fn remove_contradictions(&self, headers: &mut HeaderMap) {
+        let is_contradicted = |name: &&HeaderName| {
+            self.headers.keys().filter(|set| may_describe_user(set.as_str())).any(|set| {
+                headers::is_spelling_of(name.as_str().as_bytes(), set.as_str())
+                    && self.headers.get_all(set) != headers.get_all(*name)
+            })
+        };
+
+        for name in headers.keys().filter(is_contradicted).cloned().collect::<Vec<_>>() {
+            headers.remove(name);
+        }
+    }
+
     /// Gives the app the headers that describe the user.
     pub fn edit_request(&self, auth: &ForwardAuth, headers: &mut HeaderMap) {
         for (name, value) in &self.headers {
@@ -66,6 +81,11 @@ impl Verdict {
             headers.append(SET_COOKIE, cookie.clone());
         }
     }
+}
+
+/// A load balancer's `X-Forwarded-` headers describe the connection.
+fn may_describe_user(name: &str) -> bool {
+    name.starts_with("x-") && !name.starts_with("x-forwarded-")
 }
 
 /// For each app with an authenticator, the headers that no client may send to any of its routes: the app trusts them
@@ -107,8 +127,13 @@ fn remove_spellings<'a, I: Iterator<Item = &'a str>>(
     headers: &mut HeaderMap,
 ) {
     let is_claim = |name: &&HeaderName| {
+        let name = name.as_str().as_bytes();
+        let starts_with = |prefix: &&str| {
+            name.get(..prefix.len()).is_some_and(|start| headers::is_spelling_of(start, prefix))
+        };
         let mut names = trusted.iter().map(String::as_str).chain(more());
-        names.any(|identity| headers::is_spelling_of(name.as_str().as_bytes(), identity))
+        names.any(|identity| headers::is_spelling_of(name, identity))
+            || IDENTITY_PREFIXES.iter().any(starts_with)
     };
 
     for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
@@ -136,10 +161,27 @@ pub async fn check(
     visit: Visit<'_>,
 ) -> Result<Box<Verdict>, Problem> {
     let endpoint = Endpoint::parse(&auth.url, &visit.route.service.key.app.tenant).map_err(|_| UNKNOWN)?;
-    let headers = visit.headers_for(&endpoint)?;
     let authenticator = find_route(worker, visit.route, &endpoint).ok_or(UNKNOWN)?;
+
+    // The client's own host comes first, so that a sign-in leads back to it.
+    let approval = ask(worker, &authenticator, &endpoint, &visit, &visit.host.name).await?;
+    for host in &auth.route_hosts {
+        Box::pin(ask(worker, &authenticator, &endpoint, &visit, host)).await?;
+    }
+    Ok(approval)
+}
+
+/// Asks about the request as if it were for `host`.
+async fn ask(
+    worker: &Rc<Worker>,
+    authenticator: &Route,
+    endpoint: &Endpoint,
+    visit: &Visit<'_>,
+    host: &str,
+) -> Result<Box<Verdict>, Problem> {
+    let headers = visit.headers_for(endpoint, host)?;
     let request = UpstreamRequest {
-        uri: endpoint.target,
+        uri: endpoint.target.clone(),
         headers,
         settings: Settings::new(authenticator.options(), &http::Request::new(()).into_parts().0),
         ..UpstreamRequest::default()
@@ -157,7 +199,7 @@ pub async fn check(
 
 impl Visit<'_> {
     /// The client's headers, with a description of its request.
-    fn headers_for(&self, endpoint: &Endpoint) -> Result<HeaderMap, Problem> {
+    fn headers_for(&self, endpoint: &Endpoint, host: &str) -> Result<HeaderMap, Problem> {
         let value = |text: &str| {
             HeaderValue::from_str(text)
                 .map_err(|_| Problem::Malformed("its target or host can't be passed on"))
@@ -166,7 +208,7 @@ impl Visit<'_> {
         // The authenticator's rules must see the host that chose the route, and not another spelling of it.
         let typed = self.host.authority.as_ref().and_then(|it| Authority::try_from(it.as_bytes()).ok());
         let port = typed.and_then(|it| it.port_u16()).map_or_else(String::new, |port| format!(":{port}"));
-        let name = self.host.name.clone();
+        let name = host.to_owned();
         let host = Host { authority: Some(value(&format!("{name}{port}"))?), name };
 
         // Untrusted, because a load balancer passes on a client's X-Forwarded-Uri and similar claims.

@@ -30,7 +30,7 @@ pub(super) fn read(section: &Section<'_>, options: &RouteOptions) -> Option<Forw
     }
 
     let headers = headers.map_or(Some(Vec::new()), |field| header_names(&field))?;
-    Some(ForwardAuth { url: url.to_owned(), headers })
+    Some(ForwardAuth { url: url.to_owned(), headers, route_hosts: Vec::new() })
 }
 
 fn header_names(field: &Field<'_>) -> Option<Vec<String>> {
