@@ -14,6 +14,7 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_model::outside::{Address, OutsideService, Server, Status, guard, status_key};
+use nodectl_model::routes::normal_host;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 const ERROR_BYTES_MAX: usize = 200;
+const MISDIRECTED: u16 = 421;
 
 /// The reason that a server is unhealthy.
 #[derive(Debug, thiserror::Error)]
@@ -151,16 +153,27 @@ async fn check(state: &ClusterState, service: &OutsideService, server: &mut Serv
 async fn probe(service: &OutsideService, to: &Server) -> Result<(), Failure> {
     let declaration = &service.declaration;
     let host = host_header(service, to);
-    let stream = server::connect(to.address).await?;
+    let path = &declaration.health_path;
     let Some(name) = declaration.tls_name_of(to) else {
-        return get(stream, &host, &declaration.health_path).await;
+        return get(server::connect(to.address).await?, &host, path).await;
     };
 
-    let stream = Trust::new(&declaration.tls_ca, false).handshake(name, stream).await;
-    let stream = stream.map_err(|error| {
+    let trust = Trust::new(&declaration.tls_ca, false);
+    match (get_with_tls(&trust, name, to, &host, path).await, normal_host(&host)) {
+        // As the proxies do for a server that wants the request's host in SNI.
+        (Err(Failure::Status(MISDIRECTED)), Some(virtual_host)) if server::is_sni_name(&virtual_host) => {
+            get_with_tls(&trust.also_accepting(name)?, &virtual_host, to, &host, path).await
+        }
+        (result, _) => result,
+    }
+}
+
+async fn get_with_tls(trust: &Trust, name: &str, to: &Server, host: &str, path: &str) -> Result<(), Failure> {
+    let stream = server::connect(to.address).await?;
+    let stream = trust.handshake(name, stream).await.map_err(|error| {
         if is_untrusted(&error.to_string()) { Failure::Untrusted } else { Failure::Io(error) }
     })?;
-    get(stream, &host, &declaration.health_path).await
+    get(stream, host, path).await
 }
 
 /// The host that requests have, since a server with several sites chooses by it.

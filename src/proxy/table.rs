@@ -4,7 +4,7 @@
 use super::access::Access;
 use super::by_address::Subnets;
 use super::http::pages::Problem;
-use super::outside::{self, split::Split};
+use super::outside::{self, share::Share};
 use super::routing::access_log::AccessLog;
 use super::routing::{Index, InternalRoutes, Route, forward_auth, sign_in};
 use super::stats::ServiceCounters;
@@ -17,9 +17,10 @@ use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, Vi
 use nodectl_model::routes::instances::{NamedSlots, SERVICE_SLOT};
 use nodectl_model::routes::internal::is_internal;
 use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::outside::Outside;
 use nodectl_model::routes::project::{ProjectService, SERVICE_INDEX};
 use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -78,8 +79,9 @@ pub struct Service {
     pub chosen: Option<Vec<InstanceId>>,
     /// The name of the release affinity cookie, if the service is sticky and its traffic is split.
     pub cookie: Option<Box<str>>,
-    /// Set for an outside service whose app has a share.
-    pub split: OnceCell<Split>,
+    pub outside: Option<Arc<Outside>>,
+    /// Set for an outside service whose app has or had a share.
+    pub share: Option<Share>,
 }
 
 /// A worker's state for a service, which outlives routing tables.
@@ -89,6 +91,8 @@ pub struct ServiceState {
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
     pub departed: Rc<Departed>,
+    /// For an outside service: the last app that had a share.
+    last_app: Rc<RefCell<Option<AppKey>>>,
     newest: Rc<RefCell<Weak<Service>>>,
 }
 
@@ -101,37 +105,68 @@ impl Table {
         mut lasting: impl FnMut(&ProcessKey) -> ServiceState,
         random: impl Fn() -> u64,
     ) -> Self {
-        let mut places = HashMap::new();
-        let mut services = Vec::new();
-        for (key, service) in &table.services {
-            places.insert(key, services.len());
+        let mut backends_of = |key: &ProcessKey, service: &routes::Service| -> Vec<(Rc<Backend>, bool)> {
             let near = |listed: &Listed| table.zone.is_none() || table.zone_of(listed) == table.zone.as_ref();
-            let backends = match &service.outside {
+            match &service.outside {
                 None => service.backends.iter().map(|listed| (backend(listed, None), near(listed))).collect(),
                 Some(declared) => {
                     let servers = outside::backends(key, declared).into_iter();
                     servers.map(|(listed, server)| (backend(&listed, Some(server)), true)).collect()
                 }
-            };
-            services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
+            }
+        };
+
+        let mut places = HashMap::new();
+        let mut services = Vec::new();
+        for (key, service) in table.services.iter().filter(|(_, service)| service.outside.is_none()) {
+            places.insert(key, services.len());
+            services.push(Rc::new(Service::new(
+                key,
+                backends_of(key, service),
+                lasting(key),
+                service,
+                &random,
+            )));
         }
 
         let mut shared_with = HashMap::new();
-        for (key, service) in &table.services {
-            let Some(declared) = service.outside.as_ref().filter(|it| it.app_percent > 0) else { continue };
-            let main = declared.app.as_ref().and_then(|app| {
-                Some(ProcessKey { app: app.clone(), process: table.internal.get(app)?.main.clone()? })
-            });
-            let app = match main.as_ref().and_then(|main| table.services.get_key_value(main)) {
-                Some((main, _)) => Rc::clone(&services[places[main]]),
-                // The app's release has no port, so its share has no backends.
-                None => Rc::new(Service::new(key, Vec::new(), ServiceState::default(), service, &random)),
+        for (key, listed) in &table.services {
+            let Some(declared) = &listed.outside else { continue };
+            let state = lasting(key);
+            let has_had_share = {
+                let mut last_app = state.last_app.borrow_mut();
+                if declared.app_percent > 0 {
+                    last_app.clone_from(&declared.app);
+                }
+                last_app.is_some() && *last_app == declared.app
             };
-            // The routes of both lead to the app, so a path on one could bypass a restriction of the other.
-            shared_with.insert(key.clone(), app.key.clone());
-            app.has_restricted_route.set(true);
-            services[places[key]].has_restricted_route.set(true);
-            services[places[key]].split.get_or_init(|| Split::new(key, app, declared.app_percent));
+            let mut service = Service::new(key, backends_of(key, listed), state, listed, &random);
+
+            if has_had_share {
+                let main = declared.app.as_ref().and_then(|app| {
+                    Some(ProcessKey { app: app.clone(), process: table.internal.get(app)?.main.clone()? })
+                });
+                let main = main.and_then(|main| table.services.get_key_value(&main));
+                let none = routes::Service::default();
+                let (app, app_listed) = match main.and_then(|(main, it)| Some((*places.get(main)?, it))) {
+                    Some((place, app_listed)) => (Rc::clone(&services[place]), app_listed),
+                    // The app's release has no port, so its share has no backends.
+                    None => (
+                        Rc::new(Service::new(key, Vec::new(), ServiceState::default(), &none, &random)),
+                        &none,
+                    ),
+                };
+                if declared.app_percent > 0 {
+                    // The routes of both lead to the app, so a path on one could bypass a restriction of the other.
+                    shared_with.insert(key.clone(), app.key.clone());
+                    app.has_restricted_route.set(true);
+                    service.has_restricted_route.set(true);
+                }
+                let instances = backends_of(&app.key, app_listed);
+                service.share_with(app, instances, &app_listed.shares, declared.app_percent, &random);
+            }
+            places.insert(key, services.len());
+            services.push(Rc::new(service));
         }
 
         let with_sign_in = table.rules.iter().filter(|rule| rule.options.sign_in.is_some());
@@ -294,7 +329,7 @@ impl Service {
         listed: &routes::Service,
         random: impl Fn() -> u64,
     ) -> Self {
-        let ServiceState { counters, queue, log, departed, newest } = lasting;
+        let ServiceState { counters, queue, log, departed, newest, .. } = lasting;
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
 
         let backends = Balance::new(backends, &listed.shares, random);
@@ -317,7 +352,8 @@ impl Service {
             wake_timeout: listed.wake_timeout_ms.map_or(ON_DEMAND_TIMEOUT, Duration::from_millis),
             chosen: listed.chosen.clone(),
             cookie,
-            split: OnceCell::new(),
+            outside: listed.outside.clone(),
+            share: None,
         }
     }
 
@@ -326,13 +362,20 @@ impl Service {
         self.newest.borrow().upgrade()
     }
 
-    /// Returns the listed and the departed backends.
+    /// Returns the listed and the departed backends, and those of a side without a share.
     pub fn recent_backends(&self) -> impl Iterator<Item = Rc<Backend>> {
-        self.backends.iter().cloned().chain(self.departed.backends())
+        let idle = self.share.iter().flat_map(|share| &share.idle);
+        self.backends.iter().chain(idle).cloned().chain(self.departed.backends())
     }
 
     pub fn may_run_several_releases(&self) -> bool {
-        self.backends.has_several_releases || !self.departed.is_empty()
+        self.backends.has_several_releases || !self.departed.is_empty() || self.share.is_some()
+    }
+
+    /// Whether it has scaled to zero, so that only a waiting request gets it an instance.
+    #[inline]
+    pub fn is_asleep(&self) -> bool {
+        self.on_demand && self.expected && self.backends.iter().next().is_none()
     }
 
     /// Whether a request that no backend accepts is worth queueing: an instance is expected, or one is still

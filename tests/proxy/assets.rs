@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 const PAGE: &str = "200 OK\r\ncontent-type: text/html";
 
 /// An app that has the paths that contain `name`, and answers others with the head `otherwise`.
-async fn release(name: &'static str, otherwise: &'static str) -> SocketAddr {
+pub async fn release(name: &'static str, otherwise: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

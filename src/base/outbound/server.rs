@@ -1,5 +1,6 @@
 //! Connections to one server of a declared outside service, for requests and health checks alike.
 
+use super::tls::{self, Verifier};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nodectl_model::outside::guard::Forbidden;
 use rustls::ClientConfig;
@@ -14,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// By the extra CAs, and whether it is for HTTP/2.
-type Configs = BTreeMap<(String, bool), Weak<ClientConfig>>;
+type Configs = BTreeMap<(String, bool), Weak<Settings>>;
 
 /// Each configuration has its own copy of the system's CAs, so equal ones are shared.
 static CONFIGS: Mutex<Configs> = Mutex::new(BTreeMap::new());
@@ -63,7 +64,18 @@ fn conflict(interface: &InterfaceAddress, ip: IpAddr) -> Option<Forbidden> {
 
 /// The TLS settings for a service.
 #[derive(Clone, Debug)]
-pub struct Trust(Arc<ClientConfig>);
+pub struct Trust(Arc<Settings>);
+
+#[derive(Debug)]
+struct Settings {
+    config: Arc<ClientConfig>,
+    verifier: Verifier,
+}
+
+/// Whether `host` is a DNS name, since SNI cannot carry an IP address.
+pub fn is_sni_name(host: &str) -> bool {
+    matches!(ServerName::try_from(host), Ok(ServerName::DnsName(_)))
+}
 
 impl Trust {
     /// Trusts the system's CAs and the certificates in `ca_pem`.
@@ -71,22 +83,33 @@ impl Trust {
         let mut configs = CONFIGS.lock().expect("no panic while it is locked");
         configs.retain(|_, config| config.strong_count() > 0);
         let shared = configs.entry((ca_pem.to_owned(), is_http2)).or_default();
-        if let Some(config) = shared.upgrade() {
-            return Self(config);
+        if let Some(settings) = shared.upgrade() {
+            return Self(settings);
         }
 
-        let mut config = super::tls::client_config(ca_pem);
+        let verifier = Verifier::new(ca_pem);
+        let mut config = tls::config_with(verifier.clone());
         config.alpn_protocols.extend(is_http2.then(|| b"h2".to_vec()));
         // A resumed session would hide a certificate that has expired or was replaced.
         config.resumption = rustls::client::Resumption::disabled();
-        let config = Arc::new(config);
-        *shared = Arc::downgrade(&config);
-        Self(config)
+        let settings = Arc::new(Settings { config: Arc::new(config), verifier });
+        *shared = Arc::downgrade(&settings);
+        Self(settings)
+    }
+
+    /// These settings for a handshake with one of the virtual hosts of the server `name`, which may present the
+    /// certificate of either.
+    pub fn also_accepting(&self, name: &str) -> io::Result<Self> {
+        let mut verifier = self.0.verifier.clone();
+        verifier.other_name = Some(ServerName::try_from(name.to_owned()).map_err(io::Error::other)?);
+        let mut config = ClientConfig::clone(&self.0.config);
+        config.dangerous().set_certificate_verifier(Arc::new(verifier.clone()));
+        Ok(Self(Arc::new(Settings { config: Arc::new(config), verifier })))
     }
 
     /// Starts TLS with a server that must have a certificate for `name`.
     pub async fn handshake(&self, name: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
+        TlsConnector::from(Arc::clone(&self.0.config)).connect(name, stream).await
     }
 }

@@ -25,7 +25,11 @@ pub fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
 
 /// Trusts the system's CAs and the certificates in `ca_pem`.
 pub fn client_config(ca_pem: &str) -> ClientConfig {
-    let (provider, verifier) = (rustls::crypto::ring::default_provider(), Verifier::new(ca_pem));
+    config_with(Verifier::new(ca_pem))
+}
+
+pub(super) fn config_with(verifier: Verifier) -> ClientConfig {
+    let provider = rustls::crypto::ring::default_provider();
     ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default TLS versions")
@@ -55,15 +59,17 @@ pub fn is_untrusted(error: &str) -> bool {
 /// Standard verification, except that a server may present a trusted certificate itself.
 /// `openssl req -x509` marks self-signed certificates as CAs, which webpki rejects from a server,
 /// and that command is how most private servers get theirs.
-#[derive(Debug)]
-struct Verifier {
-    roots: RootCertStore,
-    trusted: Vec<CertificateDer<'static>>,
+#[derive(Clone, Debug)]
+pub(super) struct Verifier {
+    roots: Arc<RootCertStore>,
+    trusted: Arc<[CertificateDer<'static>]>,
+    /// Accepted in place of the name that the connection is for.
+    pub other_name: Option<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    fn new(ca_pem: &str) -> Self {
+    pub fn new(ca_pem: &str) -> Self {
         let from_environment = std::env::var("SSL_CERT_FILE").ok();
         let mut bundles = from_environment.as_deref().into_iter().chain(SYSTEM_BUNDLES);
         let system = bundles.find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
@@ -74,7 +80,7 @@ impl Verifier {
         roots.add_parsable_certificates(trusted.iter().cloned());
 
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-        Verifier { roots, trusted, algorithms }
+        Verifier { roots: Arc::new(roots), trusted: trusted.into(), other_name: None, algorithms }
     }
 }
 
@@ -101,7 +107,9 @@ impl ServerCertVerifier for Verifier {
             )?;
         }
 
-        verify_server_name(&parsed, name)?;
+        if self.other_name.as_ref().is_none_or(|other| verify_server_name(&parsed, other).is_err()) {
+            verify_server_name(&parsed, name)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 

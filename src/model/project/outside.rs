@@ -12,6 +12,7 @@ use crate::routes::{Rule, Service};
 use crate::state::ClusterState;
 use crate::tenant::network;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(super) fn part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
@@ -22,9 +23,13 @@ pub(super) fn part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         address: server.address,
         tls_name: declaration.tls_name_of(server).map(str::to_owned),
     };
-    let servers: BTreeSet<OutsideServer> = state.usable_servers(key).iter().map(listed).collect();
+    let usable = state.usable_servers(key);
+    let servers: BTreeSet<OutsideServer> = usable.iter().map(listed).collect();
+    let hosts = usable.into_iter().map(|server| server.source.host);
+    let names: BTreeSet<String> = hosts.filter(|host| host.parse::<IpAddr>().is_err()).collect();
     let outside = Outside {
         servers: servers.into_iter().collect(),
+        names: names.into_iter().collect(),
         tls_ca: declaration.tls_ca.clone(),
         host_header: Some(declaration.host_header.clone()).filter(|host| !host.is_empty()),
         app: declared.app(),

@@ -9,6 +9,8 @@ use std::sync::Arc;
 #[serde(default)]
 pub struct Outside {
     pub servers: Vec<OutsideServer>,
+    /// The host names among the declared addresses, which the servers' redirects may contain.
+    pub names: Vec<String>,
     /// PEM certificates to trust besides the system's.
     pub tls_ca: String,
     /// Replaces the client's.

@@ -11,7 +11,7 @@ use super::received::Received;
 use super::{buffer, host, location, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
-use crate::outside::split::Choice;
+use crate::outside::{redirect, share};
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, compress, sign_in};
@@ -29,6 +29,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use nodectl_base::clock;
+use nodectl_model::ids::ReleaseNumber;
 use nodectl_model::ingress::on_demand::rule_host;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::options::SignIn;
@@ -107,8 +108,9 @@ async fn serve_request(
         Ok((host, Destination::App(route))) => {
             let (began, id) =
                 (tick::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
-            let choice = Choice::new(&route.service, &parts.headers, || worker.random());
-            let service = choice.service;
+            let affinity =
+                route.service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
+            let (service, preferred_release) = route.service.assign(affinity, || worker.random());
             let only_failures = route.options().access_log == Some(false);
             active.belongs_to(&service.counters);
             active.log =
@@ -119,7 +121,8 @@ async fn serve_request(
                 client: &client,
                 route: &route,
                 service,
-                fallback: choice.fallback,
+                affinity,
+                preferred_release,
                 origin,
                 number,
                 began,
@@ -156,7 +159,6 @@ async fn serve_request(
                 approval.edit_response(response.headers_mut());
             }
             route.edit_response(response.headers_mut(), origin);
-            choice.edit_response(response.headers_mut());
 
             response
         }
@@ -266,9 +268,11 @@ struct Call<'a> {
     worker: &'a Rc<Worker>,
     client: &'a Rc<Client>,
     route: &'a Route,
-    /// The route's service, or the app that shares its requests; see [`Choice`].
+    /// The service that counts the request, and in whose queue it waits; see [`Service::assign`].
     service: &'a Rc<Service>,
-    fallback: Option<&'a Rc<Service>>,
+    /// The release that the client's cookie names.
+    affinity: Option<ReleaseNumber>,
+    preferred_release: Option<ReleaseNumber>,
     origin: Origin,
     /// Position among the requests of its connection.
     number: u64,
@@ -358,8 +362,6 @@ impl Call<'_> {
             approval.edit_request(auth, &mut parts.headers);
         }
 
-        let preferred_release =
-            service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
         let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
         self.route.edit_request(&mut parts, || self.worker.random());
         if self.route.receives_cookies {
@@ -380,7 +382,7 @@ impl Call<'_> {
             forwarded_for: (!may_edit_forwarded).then(|| Rc::clone(peer)),
             upload,
             upgrade,
-            preferred_release,
+            preferred_release: self.preferred_release,
             pinned,
             settings,
             ..UpstreamRequest::default()
@@ -422,25 +424,18 @@ impl Call<'_> {
         }
 
         let unanswered = InFlightGuard::new(&service.counters);
-        let result = if service.queue.moves() {
+        let target = &self.route.service;
+        let result = if service.queue.moves() || service.is_asleep() {
             Err(Failed { problem: Problem::NothingReady, sent: false, may_wait: true })
         } else {
-            exchange(worker, Backends::Of(service), &service.counters, request, Some(self.began)).await
+            exchange(worker, Backends::Of(target), &service.counters, request, Some(self.began)).await
         };
         let result = match result {
-            Err(failed) if Choice::may_fall_back(self.fallback, request, &failed) => {
-                let other = self.fallback.unwrap_or(service);
-                Box::pin(exchange(worker, Backends::Of(other), &other.counters, request, Some(self.began)))
-                    .await
-                    .map(|response| UpstreamResponse { is_from_other_release: true, ..response })
-            }
             Err(failed) if pending::helps(worker, service, request, &failed) => {
                 Box::pin(pending::wait(worker, watched, service, request, self.began, failed)).await
             }
-            Ok(exchanged)
-                if service.may_run_several_releases() && assets::is_missing(request, &exchanged) =>
-            {
-                Ok(Box::pin(assets::find_in_other_release(worker, service, request, exchanged)).await)
+            Ok(exchanged) if target.may_run_several_releases() && assets::is_missing(request, &exchanged) => {
+                Ok(Box::pin(assets::find_in_other_release(worker, target, request, exchanged)).await)
             }
             result => result,
         };
@@ -484,11 +479,21 @@ impl Call<'_> {
         });
 
         let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
-        let sets_affinity = !exchanged.is_from_other_release;
+        let sets_affinity = !exchanged.is_from_other_release && !share::is_other_side(self.affinity, release);
+        if let Some(server) = &exchanged.lease.backend().outside {
+            let visit = redirect::Visit { request, is_https: self.origin.is_https };
+            redirect::correct(
+                self.worker,
+                &self.route.service,
+                server,
+                visit,
+                exchanged.response.headers_mut(),
+            );
+        }
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
         service.counters.answered(response.status(), now - self.began);
         if let Some(name) =
-            service.cookie.as_ref().filter(|_| sets_affinity && request.preferred_release != Some(release))
+            self.route.service.cookie.as_ref().filter(|_| sets_affinity && self.affinity != Some(release))
         {
             sticky::set(response.headers_mut(), name, release);
         }

@@ -1,21 +1,23 @@
 //! The servers of outside services. Each is a backend of the usual balancer, and every node connects to it directly.
-//! `split.rs` divides a service's clients between it and an app.
+//! `share.rs` adds an app's instances to those backends, and `redirect.rs` keeps visitors at the cluster.
 
-pub mod split;
+pub mod redirect;
+pub mod share;
 
 use crate::upstream::Settings;
-use crate::upstream::backend::Lease;
+use crate::upstream::backend::{self, Lease};
 use crate::upstream::exchange::{Failure, UpstreamRequest, UpstreamResponse, send_local};
 use crate::upstream::h2c;
 use crate::upstream::socket::Socket;
 use crate::worker::Worker;
-use http::HeaderValue;
 use http::header::HOST;
+use http::{HeaderValue, StatusCode};
 use nodectl_base::outbound::server::{self, Trust};
-use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
+use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::routes::outside::{Outside, OutsideServer};
-use nodectl_model::routes::{Backend, BackendLocation};
-use std::cell::OnceCell;
+use nodectl_model::routes::{Backend, BackendLocation, normal_host};
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,6 +27,8 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// No instance has an id this high.
 const FIRST_ID: u64 = 1 << 63;
+/// Clients choose the hosts of a wildcard route.
+const VIRTUAL_HOSTS_MAX: usize = 256;
 
 /// The connection settings of one server.
 #[derive(Debug)]
@@ -33,6 +37,10 @@ pub struct Server {
     listed: OutsideServer,
     /// For HTTP/1.1 and HTTP/2. Built on first use, which reads the system's CAs.
     trust: [OnceCell<Trust>; 2],
+    /// Replaces the TLS name in SNI.
+    virtual_host: Option<String>,
+    /// A backend with connections of its own for each host that the server has refused under its TLS name.
+    virtual_hosts: RefCell<BTreeMap<String, Rc<backend::Backend>>>,
 }
 
 /// The backends of a service. An id is the same on every node, for sticky routes, and changes with the connection
@@ -46,16 +54,29 @@ pub fn backends(key: &ProcessKey, service: &Arc<Outside>) -> Vec<(Backend, Box<S
             instance: InstanceId(FIRST_ID | id),
             attempt: 0,
             place: BackendLocation::Here(listed.address),
-            release: ReleaseNumber(0),
+            release: share::OLD_SERVER,
         };
-        let server =
-            Server { service: Arc::clone(service), listed: listed.clone(), trust: Default::default() };
-        (backend, Box::new(server))
+        (backend, Server::new(service, listed, None))
     };
     service.servers.iter().map(backend).collect()
 }
 
 impl Server {
+    fn new(service: &Arc<Outside>, listed: &OutsideServer, virtual_host: Option<String>) -> Box<Self> {
+        Box::new(Self {
+            service: Arc::clone(service),
+            listed: listed.clone(),
+            trust: Default::default(),
+            virtual_host,
+            virtual_hosts: RefCell::default(),
+        })
+    }
+
+    /// Closes the idle connections of its virtual hosts.
+    pub fn sweep(&self) {
+        self.virtual_hosts.borrow().values().for_each(|backend| backend.sweep());
+    }
+
     pub fn uses_tls(&self) -> bool {
         self.listed.tls_name.is_some()
     }
@@ -68,7 +89,11 @@ impl Server {
 
         let trust =
             self.trust[usize::from(is_http2)].get_or_init(|| Trust::new(&self.service.tls_ca, is_http2));
-        Ok(Socket::with_tls(trust.handshake(name, stream).await?))
+        let stream = match &self.virtual_host {
+            None => trust.handshake(name, stream).await?,
+            Some(host) => trust.also_accepting(name)?.handshake(host, stream).await?,
+        };
+        Ok(Socket::with_tls(stream))
     }
 
     /// Makes one attempt with a copy of the request, because the original may still go to the app.
@@ -99,14 +124,45 @@ impl Server {
             request.headers.insert(HOST, host);
         }
 
-        let result = if request.settings.is_h2c && !request.upgrade {
-            h2c::attempt(worker, lease, &request).await
+        let own = Rc::clone(lease.backend());
+        let host = request.headers.get(HOST).and_then(|host| normal_host(host.to_str().ok()?));
+        let host = host.filter(|host| self.uses_tls() && server::is_sni_name(host));
+        let virtual_host = host.as_deref().and_then(|host| self.virtual_hosts.borrow().get(host).cloned());
+        let used = virtual_host.as_ref().map_or(lease, |backend| backend.lease());
+
+        let mut result = if request.settings.is_h2c && !request.upgrade {
+            h2c::attempt(worker, used, &request).await
         } else {
-            send_local(worker, lease, &request, needs_new_connection).await
+            send_local(worker, used, &request, needs_new_connection).await
         };
+        match (&result, host.as_deref(), virtual_host) {
+            // Apache serves a host only over a connection that was opened for it. It has not processed the request.
+            (Ok(exchanged), Some(host), None)
+                if exchanged.response.status() == StatusCode::MISDIRECTED_REQUEST
+                    && self.listed.tls_name.as_deref() != Some(host) =>
+            {
+                self.add_virtual_host(&own, host);
+                if request.is_whole() {
+                    result = Err(Failure::Closed);
+                }
+            }
+            (Err(Failure::Refused), _, Some(_)) => _ = own.refused(),
+            (Ok(_), _, Some(_)) => own.answered(),
+            _ => {}
+        }
+
         if let Some(cause) = request.cause.take() {
             original.record_cause(format!("{}: {cause}", self.listed.address));
         }
         result
+    }
+
+    fn add_virtual_host(&self, own: &backend::Backend, host: &str) {
+        let mut known = self.virtual_hosts.borrow_mut();
+        if known.len() >= VIRTUAL_HOSTS_MAX {
+            known.clear();
+        }
+        let server = Self::new(&self.service, &self.listed, Some(host.to_owned()));
+        known.entry(host.to_owned()).or_insert_with(|| Rc::new(own.with_own_connections(server)));
     }
 }

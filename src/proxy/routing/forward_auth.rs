@@ -8,10 +8,9 @@ use crate::http::guard::Watched;
 use crate::http::headers;
 use crate::http::host::Host;
 use crate::http::pages::Problem;
-use crate::outside::split::Choice;
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, UpstreamRequest, UpstreamResponse, exchange};
-use crate::upstream::{Settings, pending};
+use crate::upstream::{Settings, pending, sticky};
 use crate::worker::Worker;
 use bytes::Bytes;
 use http::header::{
@@ -180,15 +179,18 @@ async fn ask(
     host: &str,
 ) -> Result<Box<Verdict>, Problem> {
     let headers = visit.headers_for(endpoint, host)?;
+    let target = &authenticator.service;
+    let affinity = target.cookie.as_ref().and_then(|name| sticky::release(&headers, name));
+    let (service, preferred_release) = target.assign(affinity, || worker.random());
     let request = UpstreamRequest {
         uri: endpoint.target.clone(),
         headers,
+        preferred_release,
         settings: Settings::new(authenticator.options(), &http::Request::new(()).into_parts().0),
         ..UpstreamRequest::default()
     };
 
-    let choice = Choice::new(&authenticator.service, &request.headers, || worker.random());
-    let sent = send(worker, choice.service, choice.fallback, &request, visit.origin);
+    let sent = send(worker, target, service, &request, visit.origin);
     let verdict = Box::new(tokio::time::timeout(TIMEOUT, sent).await.map_err(|_| NO_RESPONSE)??);
     match verdict.status.as_u16() {
         ..200 => Err(NO_RESPONSE),
@@ -247,10 +249,11 @@ fn find_route(worker: &Worker, from: &Route, endpoint: &Endpoint) -> Option<Rc<R
     app.routes.find(&request, |route| route.options().percent.is_none()).ok().cloned()
 }
 
+/// `service` is the one that `target` has assigned the request to.
 async fn send(
     worker: &Rc<Worker>,
+    target: &Service,
     service: &Rc<Service>,
-    fallback: Option<&Rc<Service>>,
     request: &UpstreamRequest,
     origin: Origin,
 ) -> Result<Verdict, Problem> {
@@ -261,12 +264,8 @@ async fn send(
     active.belongs_to(&service.counters);
     let entry = service.counters.ledger.begin_request(request, origin.ip, began);
 
-    let result = match exchange(worker, Backends::Of(service), &service.counters, request, Some(began)).await
-    {
-        Err(failed) if Choice::may_fall_back(fallback, request, &failed) => {
-            let other = fallback.unwrap_or(service);
-            exchange(worker, Backends::Of(other), &other.counters, request, Some(began)).await
-        }
+    let backends = Backends::Of(if service.is_asleep() { service } else { target });
+    let result = match exchange(worker, backends, &service.counters, request, Some(began)).await {
         Err(failed) if pending::helps(worker, service, request, &failed) => {
             pending::wait(worker, &watched, service, request, began, failed).await
         }

@@ -149,6 +149,12 @@ impl Backend {
         Self { outside, ..self }
     }
 
+    /// A second backend for the same outside server, which connects by `server` and shares only the load.
+    pub fn with_own_connections(&self, server: Box<outside::Server>) -> Self {
+        let backend = Self::open(self.key, self.release, self.way.clone(), false);
+        Self { load: Arc::clone(&self.load), outside: Some(server), ..backend }
+    }
+
     /// The expected time until the instance starts on a new request, if each one before it takes `request_us`.
     pub fn expected_wait_us(&self, request_us: u64) -> u64 {
         let travel_us = match &self.way {
@@ -303,6 +309,9 @@ impl Backend {
     pub fn sweep(&self) {
         let now = tick::now_ms();
         self.h2c.sweep(now);
+        if let Some(server) = &self.outside {
+            server.sweep();
+        }
         self.idle.borrow_mut().retain(|(connection, since)| now - since < IDLE_MS && connection.is_open());
     }
 

@@ -373,7 +373,8 @@ mod tests {
             wake_timeout: ON_DEMAND_TIMEOUT,
             chosen: None,
             cookie: None,
-            split: Default::default(),
+            outside: None,
+            share: None,
         })
     }
 

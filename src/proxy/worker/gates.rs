@@ -96,6 +96,10 @@ impl Worker {
 /// Whether the instance may be the last of a release that another one replaces. If every instance waited, a fast
 /// rollout would run far more containers than `max_surge`.
 fn needs_for_assets(service: &Service, key: Key) -> bool {
+    // An outside service lists its app's instances too, and its old server replaces none of them.
+    if service.outside.is_some() {
+        return false;
+    }
     let Some(own) = service.recent_backends().find(|backend| backend.key == key) else { return false };
     let is_replaced = service.backends.iter().any(|backend| backend.release != own.release);
     let has_sibling =

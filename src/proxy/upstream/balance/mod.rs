@@ -156,6 +156,11 @@ impl Balance {
         Drawn(next_turn(groups, |group| group.has_good(&[])).unwrap_or(0))
     }
 
+    /// The release that was drawn; `None` if all are treated alike.
+    pub fn release(&self, drawn: Drawn) -> Option<ReleaseNumber> {
+        self.groups[drawn.0].release
+    }
+
     /// Returns the instance that a sticky cookie names, if it is healthy and its release receives traffic.
     pub fn pinned(&self, instance: InstanceId, tried: &[Key]) -> Option<Rc<Backend>> {
         let mut eligible = self.eligible().iter().flat_map(Group::iter);
