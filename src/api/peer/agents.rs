@@ -90,6 +90,7 @@ impl v1::agents_server::Agents for Api {
             must_claim: must_claim(&state, node, session),
             leader_node_id: leader_node.unwrap_or_default(),
             now_ms: (leader.is_this && self.store.is_time_known()).then(|| self.store.now().unix_ms),
+            applied_index: state.index,
             lacks_quorum: cut_off.is_none(),
             cut_off_servers: cut_off.iter().flatten().map(NodeId::to_string).collect(),
         }))

@@ -5,6 +5,7 @@ pub(crate) mod chooser;
 mod heartbeats;
 pub(crate) mod identity;
 pub(crate) mod keys;
+mod lag;
 mod listen;
 mod peers;
 mod registration;
@@ -82,6 +83,8 @@ pub struct Cluster {
     /// while a server is called, so that a renewal cannot undo a phase.
     rotation_step: Arc<tokio::sync::Mutex<(u64, u64)>>,
     lifelines: ConnectionRegistry,
+    /// Whether this server's state is behind the leader's, or may be.
+    pub(crate) is_lagging: Arc<watch::Sender<bool>>,
     /// Whether this node has learned that it was removed.
     out: Arc<watch::Sender<bool>>,
     dir: PathBuf,
@@ -157,6 +160,7 @@ impl Cluster {
             proxy_identity: Arc::default(),
             rotation_step: Arc::default(),
             lifelines: ConnectionRegistry::default(),
+            is_lagging: Arc::default(),
             out: Arc::new(watch::Sender::new(false)),
             dir: dir.to_owned(),
             node,

@@ -1,5 +1,7 @@
 //! Connects the cluster's ingress state to this node's proxy: listeners and certificates.
 
+use crate::run::Context;
+use crate::state::fallback::{self, Fallback};
 use crate::state::source::StateSource;
 use crate::state::worker::{Link, WorkerState};
 use nodectl_api::IngressStatus;
@@ -121,12 +123,14 @@ impl Ingress {
     }
 
     /// Keeps the proxy's edge configuration current.
-    pub fn spawn(self, tasks: &mut Tasks, state_source: &StateSource, vault: Option<Vault>, node: NodeId) {
+    pub fn spawn(self, tasks: &mut Tasks, context: &Context) {
         let (sender, configs) = watch::channel(None);
-        match (state_source, vault) {
+        match (&context.state_source, context.vault.clone()) {
             (StateSource::Server(raft), Some(vault)) => {
                 let served = ViewVersion { own: 0, ..self.supervisor.served().borrow().unwrap_or_default() };
-                spawn(tasks, "edge source", follow_state(raft.subscribe(), vault, node, served, sender));
+                let fallback = context.fallback.clone();
+                let work = follow_state(raft.subscribe(), fallback, vault, context.node, served, sender);
+                spawn(tasks, "edge source", work);
             }
             (StateSource::Worker(link), _) => {
                 spawn(tasks, "edge source", follow_projection(link.clone(), sender))
@@ -250,19 +254,33 @@ fn spawn(tasks: &mut Tasks, name: &'static str, work: impl Future<Output = ()> +
 }
 
 /// Skips views older than `served`, so that a server that is catching up takes no certificate away
-/// from the proxy that it adopted.
+/// from the proxy that it adopted, or that it gave the configuration from `fallback`.
 async fn follow_state(
     mut views: nodectl_raft::Subscription,
+    mut fallback: Fallback,
     vault: Vault,
     node: NodeId,
-    served: ViewVersion,
+    mut served: ViewVersion,
     configs: watch::Sender<Configs>,
 ) {
     let (mut previous, mut certificates) = (None, CertificateSet::default());
-    while let Ok((view, _)) = views.changed().await {
+    loop {
+        let changed = tokio::select! {
+            changed = views.changed() => changed,
+            newer = fallback::wait_for_newer(&mut fallback, served) => {
+                configs.send_replace(Some(newer.edge.clone()));
+                served = newer.version;
+                previous = None;
+                certificates = CertificateSet::default();
+                continue;
+            }
+        };
+        let Ok((view, _)) = changed else { return };
         if view_version(&view.state) < served {
             continue;
         }
+
+        served = view_version(&view.state);
         if let Some(config) = vault.edge_update(previous.as_ref(), &view.state, node) {
             let changes = match &previous {
                 Some(previous) => StoredChanges::between(previous, &view.state),

@@ -78,8 +78,7 @@ pub(crate) fn spawn(
         None => watch::Sender::new(None),
     };
 
-    let supervisor = context.supervisor.clone();
-    context.state_source.spawn_routes(tasks, context.node, agent, supervisor, served, REPORTS_TIMEOUT)
+    context.state_source.spawn_routes(tasks, context, agent, served, REPORTS_TIMEOUT)
 }
 
 /// Keeps the firewall's lists of app services and cluster members current. Send updates to the returned

@@ -2,6 +2,7 @@
 
 use crate::member::Cluster;
 use crate::network::direct::DirectPaths;
+use crate::state::fallback::Fallback;
 use crate::state::source::StateSource;
 use nodectl_controller::vault::Vault;
 use nodectl_model::ids::NodeId;
@@ -24,6 +25,8 @@ pub(crate) struct Context {
     pub run_dir: PathBuf,
     pub program: SealedExe,
     pub state_source: StateSource,
+    /// Stays empty on a worker.
+    pub fallback: Fallback,
     /// `None` for a standalone node.
     pub cluster: Option<Cluster>,
     /// `None` on a worker.

@@ -10,11 +10,12 @@ use crate::serve::local_host::LocalHost;
 use crate::setup::data_dir::DataDir;
 use crate::setup::enrol::keyring_dir;
 use crate::setup::settings::Settings;
+use crate::state::fallback::{self, Projection};
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
 use crate::{health, keys, metrics, network, serve, state, trial};
 use anyhow::Context as _;
-use nodectl_base::background::Tasks;
+use nodectl_base::background::{Policy, Tasks};
 use nodectl_controller::counts::Ledger;
 use nodectl_controller::leader;
 use nodectl_controller::vault::Vault;
@@ -23,7 +24,7 @@ use nodectl_runtime::SealedExe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// A node whose tasks are running.
 pub(super) struct Started {
@@ -134,6 +135,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
 
     let vault = open_vault(cluster.as_ref(), &data_dir.path, unlocked)?;
     let (state_source, name) = state::open(cluster.as_ref(), &data_dir, &run_dir).await?;
+    let (projections, fallback) = watch::channel(None);
     let context = Context {
         node: data_dir.node,
         name,
@@ -142,6 +144,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
         run_dir,
         program,
         state_source,
+        fallback,
         cluster,
         vault,
         direct: network.clone().map(|network| Arc::new(DirectPaths::new(network, supervisor.tables()))),
@@ -160,7 +163,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let ingress_status = ingress.status.subscribe();
     let https_port = ingress_status.borrow().https_port;
     warnings.append(&mut ingress.warnings);
-    ingress.spawn(&mut tasks, &context.state_source, context.vault.clone(), context.node);
+    ingress.spawn(&mut tasks, &context);
     network::on_demand::spawn(&mut tasks, &context, http, ingress_status.borrow().has_local_ca);
     let agent_shutdown = tasks.shutdown.child_token();
     let agent = instances.spawn(&mut tasks, &context, agent_shutdown.clone());
@@ -198,7 +201,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
     spawn_leader_loops(&mut tasks, &context, &host, &images, ledger, http);
     serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener, options.leave_running)?;
-    spawn_membership(&mut tasks, &context);
+    spawn_membership(&mut tasks, &context, projections);
 
     let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };
     let node =
@@ -272,10 +275,18 @@ fn spawn_leader_loops(
 }
 
 /// Does nothing on a standalone node.
-fn spawn_membership(tasks: &mut Tasks, context: &Context) {
+fn spawn_membership(
+    tasks: &mut Tasks,
+    context: &Context,
+    projections: watch::Sender<Option<Arc<Projection>>>,
+) {
     let Some(cluster) = &context.cluster else { return };
     match &context.state_source {
-        StateSource::Server(raft) => cluster.spawn_server(tasks, raft),
+        StateSource::Server(raft) => {
+            cluster.spawn_server(tasks, raft);
+            let routes = fallback::follow(cluster.clone(), projections);
+            tasks.spawn_until_shutdown("fallback routes", Policy::Essential, routes);
+        }
         StateSource::Worker(link) => link.spawn(tasks),
     }
     if let Some((raft, keys)) = context.state_source.store().zip(cluster.keys.clone()) {

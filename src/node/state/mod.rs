@@ -3,6 +3,7 @@
 
 mod cache;
 mod certificates;
+pub(crate) mod fallback;
 pub(crate) mod proxy_progress;
 pub mod publish;
 pub(crate) mod source;

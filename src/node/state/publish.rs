@@ -1,5 +1,6 @@
 //! Publishes the latest routing table to the proxy and the latest assignments to the agent.
 
+use super::fallback::{self, Fallback};
 use super::proxy_progress::TableProgress;
 use nodectl_agent::Agent;
 use nodectl_agent::reporter::Sightings;
@@ -24,12 +25,14 @@ pub async fn tables(
     served: watch::Receiver<Option<ViewVersion>>,
     to: watch::Sender<Option<Told>>,
 ) -> anyhow::Result<()> {
-    tables_with_progress(views, node, served, to, watch::Sender::default()).await
+    let (_, no_fallback) = watch::channel(None);
+    tables_with_progress(views, no_fallback, node, served, to, watch::Sender::default()).await
 }
 
-/// As [`tables`], and reports each view that it has processed to `progress`.
+/// As [`tables`], but prefers a newer table from `fallback`, and reports each view that it has processed to `progress`.
 pub(crate) async fn tables_with_progress(
     mut views: nodectl_raft::Subscription,
+    mut fallback: Fallback,
     node: NodeId,
     served: watch::Receiver<Option<ViewVersion>>,
     to: watch::Sender<Option<Told>>,
@@ -37,12 +40,30 @@ pub(crate) async fn tables_with_progress(
 ) -> anyhow::Result<()> {
     let mut tables = Tables::default();
     let mut is_behind = true;
-    while let Ok((view, touched)) = views.changed().await {
-        let (state, version) = (&view.state, project::view_version(&view.state));
+    let mut version = ViewVersion::default();
+    let mut fallback_version = ViewVersion::default();
+    loop {
+        let changed = tokio::select! {
+            changed = views.changed() => changed,
+            newer = fallback::wait_for_newer(&mut fallback, version) => {
+                to.send_replace(Some(newer.routes.clone()));
+                fallback_version = newer.version;
+                is_behind = true;
+                continue;
+            }
+        };
+        let Ok((view, touched)) = changed else { return Ok(()) };
+
+        let state = &view.state;
+        version = project::view_version(state);
         let mut table = tables.next(state, &touched, node);
+        if version < fallback_version {
+            continue;
+        }
+
         let held = ViewVersion { own: 0, ..served.borrow().unwrap_or_default() };
         if is_behind && version >= held {
-            // The proxy's table dates from a previous run of the node and may differ, so always publish.
+            // The proxy's table is from a previous run or another server and may differ, so always publish.
             is_behind = false;
             table = table.or_else(|| tables.current(node, version));
         }
@@ -60,8 +81,6 @@ pub(crate) async fn tables_with_progress(
         let table = to.borrow().as_ref().map(|(table, _)| table.version).unwrap_or_default();
         progress.send_replace(TableProgress { index: state.index, table });
     }
-
-    Ok(())
 }
 
 /// Publishes this node's table whenever the cluster's view or the agent's observations change it.

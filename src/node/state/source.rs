@@ -4,6 +4,7 @@
 use super::proxy_progress::{ProxyProgress, TableProgress};
 use super::publish;
 use super::worker::{Link, WorkerState};
+use crate::run::Context;
 use nodectl_agent::{Agent, StatusSink};
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_model::command::{Action, Report};
@@ -11,7 +12,6 @@ use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use nodectl_model::instance::Instance;
 use nodectl_model::project::{self, Assignment, Assignments};
 use nodectl_model::routes::RoutingTable;
-use nodectl_proxy::Supervisor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -107,13 +107,13 @@ impl StateSource {
     pub(crate) fn spawn_routes(
         &self,
         tasks: &mut Tasks,
-        node: NodeId,
+        context: &Context,
         agent: Agent,
-        supervisor: Arc<Supervisor>,
         served: watch::Sender<Option<Served>>,
         timeout: Duration,
     ) -> ProxyProgress {
         let state_source = self.clone();
+        let supervisor = context.supervisor.clone();
         let known = supervisor.served();
         let table_progress = watch::Sender::new(TableProgress::default());
         let progress = ProxyProgress { tables: table_progress.subscribe(), served: known.clone() };
@@ -136,7 +136,8 @@ impl StateSource {
                     Policy::Essential,
                     publish::tables_with_progress(
                         raft.subscribe(),
-                        node,
+                        context.fallback.clone(),
+                        context.node,
                         known.clone(),
                         sender,
                         table_progress,

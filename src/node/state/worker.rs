@@ -50,6 +50,53 @@ pub struct WorkerState {
     pub certificates: CertificateSet,
 }
 
+impl WorkerState {
+    /// Applies a projection update. Fails if it is older than the current view, which means that the server
+    /// is behind.
+    pub(super) fn apply(
+        &mut self,
+        part: v1::Projection,
+        key: &NodeKey,
+        cluster: &Cluster,
+    ) -> anyhow::Result<()> {
+        use v1::projection::Routes;
+
+        let version: ViewVersion = part.version.unwrap_or_default().into();
+        if version < self.assignments.version {
+            anyhow::bail!(
+                "the server is behind: it has {version:?}, this node has {:?}",
+                self.assignments.version
+            );
+        }
+
+        if let Some(list) = part.assignments {
+            self.assignments = wire::assignments(list, version)?;
+        }
+        if let Some(secrets) = part.secrets {
+            self.secrets = secrets;
+        }
+        if let Some(edge) = part.edge {
+            self.edge = edge;
+        }
+
+        match part.routes {
+            None => {}
+            Some(Routes::Table(table)) => {
+                let table = RoutingTable::try_from(table)?;
+                if table.version >= self.table.version {
+                    self.table = table;
+                }
+            }
+            Some(Routes::Delta(delta)) => self.table.apply(delta.try_into()?)?,
+        }
+
+        if let Some(sealed) = &part.certificate_changes {
+            self.certificates.apply(key.open_certificates(cluster.cluster_id(), cluster.node, sealed)?);
+        }
+        Ok(())
+    }
+}
+
 pub struct Link {
     cluster: Cluster,
     held: watch::Sender<WorkerState>,
@@ -78,15 +125,15 @@ struct Feed {
 }
 
 /// As long as the lease loop waits for one confirmation.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(4);
+pub(super) const CONFIRM_WITHIN: Duration = Duration::from_secs(4);
 /// There is no backoff, because a node starts no instance before it holds its identity.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(350);
 /// A feed that fails sooner does not reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The pause after a failed move of the feed. Each attempt costs a server a linearizable read.
 const MOVE_INTERVAL: Duration = Duration::from_secs(2);
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-const MESSAGE_BYTES_MAX: usize = 256 << 20;
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 impl Link {
     /// Opens the link with the state cached by the previous run.
@@ -361,58 +408,25 @@ impl Link {
         }
     }
 
-    /// Applies a projection update. Fails if it is older than the current view, which means that the server
-    /// is behind.
-    fn take(&self, part: v1::Projection, format: Format) -> anyhow::Result<()> {
-        use v1::projection::Routes;
-
-        let version: ViewVersion = part.version.unwrap_or_default().into();
-        let mut held = self.held.borrow().clone();
-        if version < held.assignments.version {
-            anyhow::bail!(
-                "the server is behind: it has {version:?}, this node has {:?}",
-                held.assignments.version
-            );
-        }
-
-        if let Some(list) = part.assignments {
-            held.assignments = wire::assignments(list, version)?;
-        }
+    /// Applies a projection update, and caches the result.
+    fn take(&self, mut part: v1::Projection, format: Format) -> anyhow::Result<()> {
         let has_new_secrets = part.secrets.is_some() || part.edge.is_some();
-        if let Some(secrets) = part.secrets {
-            held.secrets = secrets;
-        }
-        if let Some(edge) = part.edge {
-            held.edge = edge;
-        }
+        let certificate_changes = part.certificate_changes.clone();
+        let servers = part.servers.take();
+        let mut held = self.held.borrow().clone();
+        held.apply(part, &self.key, &self.cluster)?;
 
-        match part.routes {
-            None => {}
-            Some(Routes::Table(table)) => {
-                let table = RoutingTable::try_from(table)?;
-                if table.version >= held.table.version {
-                    held.table = table;
-                }
-            }
-            Some(Routes::Delta(delta)) => held.table.apply(delta.try_into()?)?,
-        }
-
-        if let Some(servers) = part.servers {
+        if let Some(servers) = servers {
             let hints: BTreeMap<String, Vec<String>> =
                 servers.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
             self.cluster.learn_servers(hints)?;
         }
         self.cluster.servers.learn_zones(&held.table);
 
-        if let Some(sealed) = &part.certificate_changes {
-            held.certificates.apply(self.key.open_certificates(
-                self.cluster.cluster_id(),
-                self.cluster.node,
-                sealed,
-            )?);
-            if let Err(error) = self.certificate_file.record(sealed, &held.certificates) {
-                tracing::warn!("could not cache the certificates: {error:#}");
-            }
+        if let Some(sealed) = &certificate_changes
+            && let Err(error) = self.certificate_file.record(sealed, &held.certificates)
+        {
+            tracing::warn!("could not cache the certificates: {error:#}");
         }
 
         let changed = *self.held.borrow() != held;

@@ -54,3 +54,34 @@ fn with_wan_timing_a_one_way_partition_is_named_as_a_lost_quorum() {
         assert_contains(&third.fails("status"), "quorum is lost");
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn follower_without_a_link_to_the_leader_routes_to_new_instances_and_later_by_its_own_state() {
+    with_lab(|lab| {
+        let first = lab.init("");
+        let hosts = [lab.join(2, &first, ""), lab.join(3, &first, ""), first];
+        let voters = || hosts[0].ok("node ls").matches("voter").count().to_string();
+        wait_for_text("3", voters);
+
+        let leads = |name: &str| {
+            let status = hosts[0].ok("cluster show");
+            status.lines().any(|line| line.split_whitespace().take(2).eq(["leader", name]))
+        };
+        let names = ["m2", "m3", "m1"];
+        let leader = names.iter().position(|name| leads(name)).expect("a leader");
+        let lagging = &hosts[(leader + 1) % 3];
+        let connected = (leader + 2) % 3;
+        let route = format!("blackhole 10.77.0.{}", &names[leader][1..]);
+        let placement = format!("where = {{ node = '{}' }}", names[connected]);
+
+        lagging.shell(&format!("ip route add {route}"));
+        hosts[connected].deploy("shop", &placement);
+        assert_contains(&lagging.page("shop", "/"), "hello from busybox");
+
+        lagging.shell(&format!("ip route del {route}"));
+        lagging.wait_for("status shop", "1/1");
+        hosts[connected].deploy("blog", &placement);
+        assert_contains(&lagging.page("blog", "/"), "hello from busybox");
+    });
+}
