@@ -39,6 +39,8 @@ pub struct Keyring {
 }
 
 const NODE: &str = "node.pem";
+/// On a worker, which cannot issue its proxy's certificate itself.
+const PROXY: &str = "proxy.pem";
 const AUTHORITY: &str = "authority.pem";
 const AUTHORITY_KEY: &str = "authority-key.pem";
 const CLUSTER_KEY: &str = "cluster-key";
@@ -48,7 +50,7 @@ const RENEWAL_PROOF: &str = "renewal-proof";
 const RECIPIENT: &str = "recovery.pub";
 /// Exists during a rotation, and then outranks the CA key and the cluster key, which cannot be replaced at once.
 const ROTATION: &str = "rotation-keys";
-const PRIVATE: [&str; 5] = [NODE, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY, ROTATION];
+const PRIVATE: [&str; 6] = [NODE, PROXY, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY, ROTATION];
 
 /// Takes the place of two plain files. Version 0.2 would generate a missing cluster key, but refuses this one.
 const NOTICE: &[u8] =
@@ -76,8 +78,28 @@ impl Keyring {
     /// # Errors
     /// There are none, or they are damaged.
     pub fn credentials(&self) -> Result<Credentials, Error> {
-        let path = self.dir.join(NODE);
-        let text = self.read(NODE)?;
+        self.read_credentials(NODE)
+    }
+
+    /// The credentials that a worker's proxy was given last, if any.
+    ///
+    /// # Errors
+    /// They are damaged.
+    #[doc(hidden)]
+    pub fn proxy_credentials(&self) -> Result<Option<Credentials>, Error> {
+        self.has(PROXY)?.then(|| self.read_credentials(PROXY)).transpose()
+    }
+
+    /// # Errors
+    /// The file cannot be written.
+    #[doc(hidden)]
+    pub fn put_proxy_credentials(&self, credentials: &Credentials) -> Result<(), Error> {
+        self.write(PROXY, encode_credentials(credentials).as_bytes())
+    }
+
+    fn read_credentials(&self, name: &str) -> Result<Credentials, Error> {
+        let path = self.dir.join(name);
+        let text = self.read(name)?;
         let damaged = |problem: String| Error::Damaged { path: path.clone(), problem };
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(&text)
             .collect::<Result<_, _>>()
@@ -92,14 +114,9 @@ impl Keyring {
     /// # Errors
     /// A file cannot be written.
     pub fn put_credentials(&self, credentials: &Credentials) -> Result<(), Error> {
-        let mut text = String::new();
-        for certificate in credentials.chain() {
-            text.push_str(&armour("CERTIFICATE", certificate));
-        }
-        text.push_str(&armour("PRIVATE KEY", credentials.key().secret_der()));
         let roots: String = credentials.roots().iter().map(|root| armour("CERTIFICATE", root)).collect();
         self.write(AUTHORITY, roots.as_bytes())?;
-        self.write(NODE, text.as_bytes())
+        self.write(NODE, encode_credentials(credentials).as_bytes())
     }
 
     /// The proof that the latest key rotation gave this worker, if any.
@@ -398,6 +415,12 @@ impl Keyring {
             source,
         })
     }
+}
+
+/// The certificate chain, and then the private key.
+fn encode_credentials(credentials: &Credentials) -> String {
+    let chain = credentials.chain().iter().map(|certificate| armour("CERTIFICATE", certificate));
+    chain.chain([armour("PRIVATE KEY", credentials.key().secret_der())]).collect()
 }
 
 /// PEM (RFC 7468).

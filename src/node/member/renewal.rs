@@ -71,6 +71,10 @@ impl Cluster {
     pub fn spawn_proxy_identity(&self, tasks: &mut Tasks, supervisor: Arc<Supervisor>) {
         let cluster = self.clone();
         let work = async move {
+            if let Some(stored) = cluster.stored_proxy_credentials() {
+                supervisor.set_identity(stored);
+            }
+
             let mut changes = cluster.credentials.subscribe();
             loop {
                 let own = cluster.credentials.current();
@@ -78,6 +82,7 @@ impl Cluster {
                     Ok(credentials) => {
                         supervisor.set_identity(credentials.clone());
                         cluster.proxy_identity.send_replace(Some(credentials.clone()));
+                        cluster.store_proxy_credentials(&credentials);
                         let rotated =
                             async { changes.wait_for(|now| !now.has_authorities_of(&own)).await.is_ok() };
                         tokio::select! {
@@ -93,6 +98,29 @@ impl Cluster {
             }
         };
         tasks.spawn_until_shutdown("proxy certificate", Policy::Essential, work);
+    }
+
+    /// The proxy's credentials from before this start, if they are still valid. With them, a worker forwards
+    /// requests although no server can issue new ones.
+    fn stored_proxy_credentials(&self) -> Option<Credentials> {
+        let stored = self.keyring.proxy_credentials().unwrap_or_else(|error| {
+            tracing::warn!(%error, "could not read the proxy's stored certificate");
+            None
+        })?;
+
+        let own = self.credentials.current();
+        let is_valid = stored.identity() == nodectl_pki::Identity { role: Role::Proxy, ..own.identity() }
+            && own.roots().contains(stored.issuer())
+            && clock::now() < stored.not_after();
+        is_valid.then_some(stored)
+    }
+
+    fn store_proxy_credentials(&self, credentials: &Credentials) {
+        if self.keys.is_none()
+            && let Err(error) = self.keyring.put_proxy_credentials(credentials)
+        {
+            tracing::warn!(%error, "could not store the proxy's certificate");
+        }
     }
 
     async fn renew_at_a_server(&self, request: &[u8], proxy: bool) -> anyhow::Result<v1::RenewReply> {

@@ -85,3 +85,21 @@ fn follower_without_a_link_to_the_leader_routes_to_new_instances_and_later_by_it
         assert_contains(&lagging.page("blog", "/"), "hello from busybox");
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn worker_that_reboots_without_a_server_forwards_to_another_worker() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let _owner = lab.join(2, &server, "--worker");
+        let mut worker = lab.join(3, &server, "--worker");
+        server.deploy("shop", "where = { node = 'm2' }");
+        worker.page("shop", "/");
+
+        drop(server);
+        drop(worker);
+        worker = lab.boot(3);
+        worker.spawn("node run");
+        assert_contains(&worker.page("shop", "/"), "hello from busybox");
+    });
+}
