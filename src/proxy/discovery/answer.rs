@@ -95,7 +95,12 @@ fn judge(
     }
 
     let empty = Names::default();
-    let Some(mut found) = names.unwrap_or(&empty).find(caller, &labels) else { return Ok(Verdict::Forward) };
+    let own_name = match (names, caller, from) {
+        (Some(names), Some(caller), IpAddr::V4(from)) => names.find_own_name(caller, from, &labels),
+        _ => None,
+    };
+    let found = own_name.or_else(|| names.unwrap_or(&empty).find(caller, &labels));
+    let Some(mut found) = found else { return Ok(Verdict::Forward) };
     let Some(names) = names else { return Err(Rcode::SERVFAIL) };
     if let (Found::Addresses(addresses), Some(caller), IpAddr::V4(from)) = (&mut found, caller, from) {
         names.correct_own_address(addresses, caller, from);

@@ -1,4 +1,4 @@
-//! Lookup of instances: one by its full name or its container's host name, or all of a process. Pure.
+//! Lookup of instances: one by its full name, its container's host name or its address, or all of a process. Pure.
 
 use ipnet::Ipv4Net;
 use nodectl_model::ids::{InstanceId, NodeId};
@@ -21,7 +21,13 @@ impl Reach {
     pub fn of(table: &RoutingTable) -> Self {
         let subnets =
             table.peers.iter().filter_map(|(id, peer)| Some((*id, peer.endpoints.subnet.network()?)));
-        Self { own_node: table.node, subnets: subnets.collect() }
+        let own = table.node.zip(table.subnet.network());
+        Self { own_node: table.node, subnets: subnets.chain(own).collect() }
+    }
+
+    /// Whether the address is in any node's subnet.
+    pub fn is_assigned(&self, address: Ipv4Addr) -> bool {
+        self.subnets.values().any(|subnet| subnet.contains(&address))
     }
 
     fn includes(&self, node: NodeId, address: Ipv4Addr) -> bool {
@@ -61,11 +67,26 @@ impl Instances {
         addresses.collect()
     }
 
+    /// The reachable address of each container, with the address of its slot.
+    pub fn containers(&self, reach: &Reach) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr)> {
+        self.slots.iter().filter_map(move |(index, named)| {
+            let (_, node) = named.instance?;
+            let own = named.address.filter(|address| reach.includes(node, *address))?;
+            Some((own, address_of(self.app_number, *index)))
+        })
+    }
+
     /// The address under which [`Self::all`] lists an instance of this node.
     pub fn local_address(&self, instance: InstanceId) -> Option<Ipv4Addr> {
         let (index, named) =
             self.slots.iter().find(|(_, it)| it.instance.is_some_and(|(id, _)| id == instance))?;
         Some(named.address.unwrap_or_else(|| address_of(self.app_number, *index)))
+    }
+
+    /// The labels `SLOT.PROCESS` of the slot at `index`.
+    pub fn labels(&self, index: u16) -> Option<String> {
+        let named = self.slots.get(&index).filter(|named| named.slot != SERVICE_SLOT)?;
+        Some(format!("{}.{}", named.slot, named.process))
     }
 
     fn slot_address(&self, process: &str, number: u32) -> Option<Ipv4Addr> {
@@ -91,15 +112,17 @@ pub fn split_host_name(label: &str) -> impl Iterator<Item = (&str, &str, &str)> 
 mod tests {
     use super::super::names::{Found, Names};
     use super::*;
+    use nodectl_model::cluster::subnets::Allocation;
     use nodectl_model::ids::{AppKey, AppName, ProcessName};
     use nodectl_model::routes::instances::NamedSlot;
     use nodectl_model::routes::internal::{self, Internal};
     use nodectl_model::routes::policy::{Caller, Source};
     use std::sync::Arc;
 
-    /// Each app has slot 2 of one process, at index 5, and allows the app `store/shop`.
+    /// Each app has slot 2 of one process, at index 5, and allows the app `store/shop`. Only `x` has a container.
     fn names() -> Names {
-        let mut table = RoutingTable::default();
+        let subnet = Allocation::Assigned("10.1.0.0/22".parse().unwrap());
+        let mut table = RoutingTable { node: Some(NodeId(1)), subnet, ..RoutingTable::default() };
         for (number, (app, process)) in
             (1_u16..).zip([("db", "web"), ("a-b", "c"), ("a", "b-c"), ("x", "y"), ("x-y-2", "web")])
         {
@@ -109,7 +132,7 @@ mod tests {
                 slot: 2,
                 is_wanted: true,
                 instance: Some((InstanceId(number.into()), NodeId(1))),
-                address: None,
+                address: (app == "x").then_some(Ipv4Addr::new(10, 1, 0, 4)),
             };
             let mut internal =
                 Internal { number, slots: Arc::new([(5, named)].into()), ..Internal::default() };
@@ -128,6 +151,44 @@ mod tests {
         let mut addresses = [address_of(1, 4), address_of(1, 5)];
         names().correct_own_address(&mut addresses, &caller, Ipv4Addr::new(10, 1, 0, 2));
         assert_eq!(format!("{addresses:?}"), "[248.0.8.4, 10.1.0.2]");
+    }
+
+    #[test]
+    fn addresses_of_instances_have_reverse_names_for_callers_that_may_see_the_app() {
+        let pointer = |name: &str| Some(Found::Pointer(name.into()));
+        for (from, address, expected) in [
+            ("billing/x", "5.8.0.248", pointer("2.web.db.internal.")),
+            ("billing/x", "4.0.1.10", pointer("2.y.x.internal.")),
+            ("store/shop", "4.0.1.10", pointer("2.y.x.billing.tenant.internal.")),
+            ("store/cart", "4.0.1.10", Some(Found::Nothing)),
+            ("billing/x", "6.8.0.248", Some(Found::Nothing)),
+            // Only addresses outside the cluster are looked up elsewhere.
+            ("billing/x", "9.0.1.10", Some(Found::Nothing)),
+            ("billing/x", "9.0.2.10", None),
+            ("billing/x", "04.0.1.10", None),
+        ] {
+            let Source { tenant, app } = from.parse().unwrap();
+            let caller = Caller { app, ..Caller::of_tenant(tenant) };
+            assert_eq!(
+                names().find(Some(&caller), &reverse_labels(address)),
+                expected,
+                "{address} from {from}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_member_finds_its_own_name_before_the_table_has_its_address() {
+        let Source { tenant, app } = "billing/db".parse().unwrap();
+        let caller = Caller { app, instance: Some(InstanceId(1)), ..Caller::of_tenant(tenant) };
+        let find =
+            |address| names().find_own_name(&caller, Ipv4Addr::new(10, 1, 0, 2), &reverse_labels(address));
+        assert_eq!(find("2.0.1.10"), Some(Found::Pointer("2.web.db.internal.".into())));
+        assert_eq!(find("3.0.1.10"), None);
+    }
+
+    fn reverse_labels(octets: &str) -> Vec<Vec<u8>> {
+        octets.split('.').chain(["in-addr", "arpa"]).map(Vec::from).collect()
     }
 
     #[test]

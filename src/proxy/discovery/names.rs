@@ -6,6 +6,7 @@ use super::instances::{ALL, Instances, Reach, split_host_name};
 use super::projects::Projects;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
+use nodectl_model::routes::instances::parse_address;
 use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
 use nodectl_model::routes::policy::{Caller, CallerPolicy};
 use std::collections::BTreeMap;
@@ -16,6 +17,8 @@ use std::net::Ipv4Addr;
 pub struct Names {
     apps: BTreeMap<AppKey, App>,
     by_number: BTreeMap<u16, AppKey>,
+    /// From a container's address to that of its slot.
+    containers: BTreeMap<Ipv4Addr, Ipv4Addr>,
     projects: Projects,
     reach: Reach,
     /// Stands in for an unknown source while all apps are in the default tenant.
@@ -62,6 +65,7 @@ impl Names {
                 instances: Instances { app_number: internal.number, slots: internal.slots.clone() },
                 processes: BTreeMap::new(),
             };
+            names.containers.extend(app.instances.containers(&names.reach));
             names.by_number.insert(internal.number, key.clone());
             names.apps.insert(key.clone(), app);
         }
@@ -86,6 +90,13 @@ impl Names {
         }
         if let Some(host) = reverse(&labels) {
             return Some(self.pointer(caller, host));
+        }
+        if let Some(address) = reverse_address(&labels) {
+            let is_ours = self.containers.contains_key(&address)
+                || parse_address(address).is_some()
+                || self.reach.is_assigned(address);
+            let name = caller.and_then(|caller| self.instance_name(caller, address));
+            return is_ours.then(|| name.map_or(Found::Nothing, Found::Pointer));
         }
 
         let (last, rest) = labels.split_last()?;
@@ -121,12 +132,30 @@ impl Names {
     /// Lists the caller under the address that it asks `from`. A member looks for its peers before the table has its
     /// address, and would take itself for one of them.
     pub fn correct_own_address(&self, addresses: &mut [Ipv4Addr], caller: &Caller, from: Ipv4Addr) {
-        let Some((app, instance)) = caller.app.clone().zip(caller.instance) else { return };
-        let app = self.apps.get(&AppKey { tenant: caller.tenant.clone(), app });
-        let listed = app.and_then(|app| app.instances.local_address(instance));
+        let listed = self.listed_address(caller);
         if let Some(own) = addresses.iter_mut().find(|address| Some(**address) == listed) {
             *own = from;
         }
+    }
+
+    /// Answers a caller's reverse lookup of the address that it asks `from`, for the same reason.
+    pub fn find_own_name(&self, caller: &Caller, from: Ipv4Addr, labels: &[Vec<u8>]) -> Option<Found> {
+        let labels: Vec<&[u8]> = labels.iter().map(Vec::as_slice).collect();
+        reverse_address(&labels).filter(|address| *address == from)?;
+        self.instance_name(caller, self.listed_address(caller)?).map(Found::Pointer)
+    }
+
+    fn listed_address(&self, caller: &Caller) -> Option<Ipv4Addr> {
+        let app = self.apps.get(&AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? })?;
+        app.instances.local_address(caller.instance?)
+    }
+
+    /// The name of the instance whose container or slot has the address. Within a tenant, it is `NODECTL_HOST`.
+    fn instance_name(&self, caller: &Caller, address: Ipv4Addr) -> Option<String> {
+        let (number, index) = parse_address(self.containers.get(&address).copied().unwrap_or(address))?;
+        let key = self.by_number.get(&number)?;
+        let app = self.apps.get(key).filter(|app| app.callers.is_visible_to(caller, key))?;
+        Some(format!("{}.{}", app.instances.labels(index)?, host_for(caller, key)))
     }
 
     /// Returns an app with its name for `caller`. Without `tenant`, the app is in the caller's own.
@@ -233,20 +262,28 @@ fn reverse(labels: &[&[u8]]) -> Option<Vec<u8>> {
         return None;
     }
 
-    let number = |label: &&[u8]| {
-        let text = std::str::from_utf8(label).ok()?;
-        let number: u8 = text.parse().ok()?;
-        (number.to_string() == text).then_some(number)
-    };
-    let numbers: Option<Vec<u8>> = host.iter().rev().map(number).collect();
-    Some(numbers.unwrap_or_else(|| vec![0; 3]))
+    let octets: Option<Vec<u8>> = host.iter().rev().copied().map(parse_octet).collect();
+    Some(octets.unwrap_or_else(|| vec![0; 3]))
 }
 
-/// Returns the zone of a name, which is the owner name of its SOA record.
+/// Parses the reverse name of a whole IPv4 address.
+fn reverse_address(labels: &[&[u8]]) -> Option<Ipv4Addr> {
+    let [fourth, third, second, first, b"in-addr", b"arpa"] = *labels else { return None };
+    Some(Ipv4Addr::new(parse_octet(first)?, parse_octet(second)?, parse_octet(third)?, parse_octet(fourth)?))
+}
+
+fn parse_octet(label: &[u8]) -> Option<u8> {
+    let text = std::str::from_utf8(label).ok()?;
+    let octet: u8 = text.parse().ok()?;
+    (octet.to_string() == text).then_some(octet)
+}
+
+/// Returns the zone of one of our names, which is the owner name of its SOA record.
 pub fn zone_of(labels: &[Vec<u8>]) -> String {
-    let [one, two, ..] = range().0.octets();
-    match labels.last().map(Vec::as_slice) {
-        Some(b"arpa") => format!("{two}.{one}.in-addr.arpa."),
+    match labels {
+        [.., second, first, _, last] if last == b"arpa" => {
+            format!("{}.{}.in-addr.arpa.", second.escape_ascii(), first.escape_ascii())
+        }
         _ => format!("{DOMAIN}."),
     }
 }
