@@ -47,7 +47,7 @@ use nodectl_runtime::volumes::Volumes;
 use nodectl_runtime::{Container, Launch, Runtime, State};
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -602,6 +602,10 @@ impl Containers for Host {
 
     fn has_answered(&self, instance: InstanceId, attempt: u32) -> bool {
         self.get(instance, attempt).is_some_and(|watched| watched.has_answered.load(Ordering::Relaxed))
+    }
+
+    fn ip(&self, instance: InstanceId, attempt: u32) -> Option<IpAddr> {
+        self.get(instance, attempt)?.container.address()
     }
 
     async fn connections(&self, instance: InstanceId, attempt: u32) -> Vec<Incoming> {

@@ -120,6 +120,11 @@ pub trait Containers: Send + Sync + 'static {
     fn has_answered(&self, _instance: InstanceId, _attempt: u32) -> bool {
         false
     }
+    /// The IP address of the attempt's container, while it has one.
+    #[doc(hidden)]
+    fn ip(&self, _instance: InstanceId, _attempt: u32) -> Option<IpAddr> {
+        None
+    }
     /// The TCP connections that the attempt serves; empty if they cannot be listed.
     #[doc(hidden)]
     fn connections(

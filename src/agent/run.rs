@@ -283,7 +283,12 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 let effects = self.engine.hear(instance, attempt, lines);
                 self.perform(effects.into_iter().collect());
             }
-            Effect::Report { instance, observed } => self.reporter.put(instance, observed),
+            Effect::Report { instance, mut observed } => {
+                if observed.address.is_none() {
+                    observed.portless_ip = self.containers.ip(instance, observed.attempt);
+                }
+                self.reporter.put(instance, observed);
+            }
             Effect::Forget { instance } => self.reporter.forget(instance),
             Effect::Remember(memory) => self.remember(&memory),
         }

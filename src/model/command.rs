@@ -351,6 +351,17 @@ pub struct Report {
     pub observed: Observed,
 }
 
+impl Action {
+    /// Records a node's reports, without the fields that `feature_level` would refuse.
+    #[doc(hidden)]
+    pub fn observe(node: NodeId, mut reports: Vec<Report>, feature_level: u32) -> Self {
+        if feature_level < crate::cluster::features::LEVEL_7 {
+            reports.iter_mut().for_each(|report| report.observed.portless_ip = None);
+        }
+        Action::Observe { node, reports }
+    }
+}
+
 /// The image that a name refers to in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageRecord {

@@ -4,7 +4,7 @@
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use super::time::Timestamp;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
@@ -81,6 +81,8 @@ pub struct Observed {
     pub ready: bool,
     /// Where the process listens, once it runs and has a port.
     pub address: Option<SocketAddr>,
+    /// The container's IP address, if the process has no port and so no `address`.
+    pub portless_ip: Option<IpAddr>,
     /// How the previous attempt ended.
     pub last_exit: Option<Exit>,
     /// The current status for users, such as the failing probe or the reason for a backoff.

@@ -232,6 +232,8 @@ impl Track {
         self.begin_after(begun);
         let mut current = self.observed();
         current.step = observed.step;
+        // Added as a report is sent, so it is no difference.
+        current.portless_ip = observed.portless_ip;
         self.step = if current == *observed { observed.step } else { observed.step.saturating_add(1) };
     }
 
@@ -520,6 +522,7 @@ impl Track {
             phase,
             ready: self.ready,
             address: self.address,
+            portless_ip: None,
             last_exit: self.last_exit.clone(),
             message: self.message.clone(),
             started_at: self.started_at,

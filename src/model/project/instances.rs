@@ -46,7 +46,9 @@ fn occupied(state: &ClusterState, app: &App) -> Slots {
 }
 
 fn container_address(instance: &Instance) -> Option<Ipv4Addr> {
-    let IpAddr::V4(address) = instance.observed.address?.ip() else { return None };
+    let observed = &instance.observed;
+    let ip = observed.address.map(|address| address.ip()).or(observed.portless_ip)?;
+    let IpAddr::V4(address) = ip else { return None };
     has_container(instance).then_some(address)
 }
 

@@ -37,7 +37,7 @@ pub struct NamedSlot {
     pub is_wanted: bool,
     /// The instance that the name leads to, ready or not; `None` until one is placed.
     pub instance: Option<(InstanceId, NodeId)>,
-    /// The address of the instance's container, while it runs. Nodes report it only for processes with a port.
+    /// The address of the instance's container, while it runs. Below feature level 7, only for processes with a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<Ipv4Addr>,
 }

@@ -105,6 +105,7 @@ impl From<&Observed> for v1::Observed {
             phase: v1::Phase::from(seen.phase).into(),
             ready: seen.ready,
             address: seen.address.map(|address| address.to_string()),
+            portless_ip: seen.portless_ip.map(|ip| ip.to_string()),
             last_exit: seen.last_exit.as_ref().map(Into::into),
             message: seen.message.clone(),
             started_at_ms: seen.started_at.map(ms),
@@ -125,12 +126,16 @@ impl TryFrom<v1::Observed> for Observed {
                     .map_err(|_| Error::new("address", format!("{text:?} is not an address with a port")))?,
             ),
         };
+        let portless_ip = seen.portless_ip.map(|text| {
+            text.parse().map_err(|_| Error::new("portless_ip", format!("{text:?} is not an IP address")))
+        });
         Ok(Observed {
             attempt: seen.attempt,
             step: seen.step,
             phase: known::<v1::Phase>(seen.phase, "phase")?.into(),
             ready: seen.ready,
             address,
+            portless_ip: portless_ip.transpose()?,
             last_exit: seen.last_exit.map(Exit::try_from).transpose().within("last_exit")?,
             message: seen.message,
             started_at: seen.started_at_ms.map(timestamp),

@@ -71,6 +71,27 @@ fn three_etcd_members_form_a_cluster_as_one_app() {
 }
 
 #[test]
+fn members_without_a_port_are_listed_under_their_own_addresses_and_names() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let _worker = lab.join(2, &server, "--worker");
+        server.wait_for("cluster subnet ls", "10.209.132.0/22");
+        let manifest =
+            "app = 'queue'\nimage = 'shop:1'\n[process.member]\ncount = 2\nunique = 'node'\nmemory = '32MB'";
+        fs::write(lab.path("app.toml"), manifest).unwrap();
+        server.ok("deploy -f app.toml");
+
+        for slot in [1, 2] {
+            let address = run_in(&server, &format!("queue/member.{slot}"), "busybox hostname -i");
+            let look_up =
+                |query: &str| run_in(&server, "queue/member.1", &format!("busybox nslookup {query}"));
+            wait_for_text(&format!("Address: {address}"), || look_up("-type=a all.member.queue.internal"));
+            assert_contains(&look_up(address.trim()), &format!("name = {slot}.member.queue.internal"));
+        }
+    });
+}
+
+#[test]
 fn containers_reach_only_public_ports_at_every_address_of_a_node() {
     with_lab(|lab| {
         let server = lab.init("");

@@ -50,16 +50,17 @@ fn observed() -> impl Strategy<Value = Observed> {
     let address = any::<(IpAddr, u16)>().prop_map(|(ip, port)| SocketAddr::new(ip, port));
     (
         (any::<u32>(), any::<u32>(), phase(), any::<bool>(), of(address), of(exit())),
-        (text(), of(at()), of(at()), any::<u32>(), vec(text(), 0..3)),
+        (text(), of(at()), of(at()), any::<u32>(), vec(text(), 0..3), of(any::<IpAddr>())),
     )
         .prop_map(|((attempt, step, phase, ready, address, last_exit), rest)| {
-            let (message, started_at, retry_at, failures, log_tail) = rest;
+            let (message, started_at, retry_at, failures, log_tail, portless_ip) = rest;
             Observed {
                 attempt,
                 step,
                 phase,
                 ready,
                 address,
+                portless_ip,
                 last_exit,
                 message,
                 started_at,
