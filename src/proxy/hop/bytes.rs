@@ -33,7 +33,7 @@ use tokio::net::TcpStream;
 #[derive(Debug)]
 pub enum Opened {
     Dedicated(dedicated::Stream),
-    Multiplexed { feed: Feed, body: Incoming, _stream: Stream },
+    Multiplexed { feed: Feed, body: Incoming, peer: Rc<Peer>, _stream: Stream },
 }
 
 /// The far end of a TCP connection.
@@ -62,7 +62,7 @@ impl Opened {
     pub async fn notify(self, message: &[u8]) -> Option<()> {
         match self {
             Self::Dedicated(stream) => stream.notify(message).await.ok(),
-            Self::Multiplexed { feed, mut body, _stream } => {
+            Self::Multiplexed { feed, mut body, _stream, .. } => {
                 feed.send(Ok(Frame::data(::bytes::Bytes::copy_from_slice(message)))).await.ok()?;
                 body.frame().await.map(drop)
             }
@@ -148,7 +148,11 @@ async fn request_stream(
     if let Some(call) = &request.call {
         head::set_call(head.headers_mut(), call)?;
     }
-    request_multiplexed(worker, peer, head).await
+    tokio::select! {
+        biased;
+        () = peer.until_lost() => None,
+        answer = request_multiplexed(worker, peer, head) => answer,
+    }
 }
 
 async fn request_multiplexed(
@@ -192,8 +196,9 @@ async fn request_multiplexed(
     }
 
     // A response without the marker header comes from a proxy that does not support streams.
-    head::is_stream(response.headers())
-        .then(|| Ok(Opened::Multiplexed { feed, body: response.into_body(), _stream: stream }))
+    head::is_stream(response.headers()).then(|| {
+        Ok(Opened::Multiplexed { feed, body: response.into_body(), peer: Rc::clone(peer), _stream: stream })
+    })
 }
 
 /// Copies bytes between a client connection and the stream until both directions end. On error, resets the
@@ -202,7 +207,11 @@ pub async fn join(client: TcpStream, opened: Opened, counters: Rc<ServiceCounter
     let bytes = (&counters.bytes_in, &counters.bytes_out);
     match opened {
         Opened::Dedicated(stream) => stream.join(client, bytes).await,
-        Opened::Multiplexed { feed, body, _stream } => carry(client, feed, body, bytes).await,
+        Opened::Multiplexed { feed, body, peer, _stream } => tokio::select! {
+            biased;
+            () = carry(client, feed, body, bytes) => {}
+            () = peer.until_lost() => {}
+        },
     }
 }
 

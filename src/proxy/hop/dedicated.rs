@@ -100,12 +100,12 @@ impl Pool {
 }
 
 impl Stream {
-    /// Copies bytes between a client and the instance until both directions end, or the peer leaves the cluster.
+    /// Copies bytes between a client and the instance until both directions end, or the peer is lost.
     pub(super) async fn join(mut self, client: TcpStream, counters: Counters<'_>) {
         let carried = tokio::select! {
             biased;
             carried = frames::carry(client, &mut self.connection, counters) => carried,
-            () = self.peer.until_removed() => return,
+            () = self.peer.until_lost() => return,
         };
         if carried.is_ok() {
             self.peer.dedicated.put(self.connection);
@@ -148,6 +148,7 @@ pub(super) async fn open(worker: &Worker, peer: &Rc<Peer>, request: &Request) ->
 /// The owner's side: serves one stream after another, until the connection is idle or is asked to finish.
 pub(super) async fn serve(
     registration: PeerRegistration,
+    sender: Rc<Peer>,
     mut connection: server::TlsStream<TcpStream>,
     signals: Rc<Signals>,
 ) {
@@ -176,6 +177,7 @@ pub(super) async fn serve(
             biased;
             () = by_address::revocation(grant) => return,
             carried = frames::carry(app, &mut connection, counters) => carried,
+            () = sender.until_lost() => return,
         };
         if carried.is_err() {
             return;

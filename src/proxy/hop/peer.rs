@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 
 /// (streams, connections): another connection is opened when the least loaded one has this many streams, up
 /// to this many connections. The first threshold is low, so that both ends spread load over their workers and
@@ -63,12 +62,14 @@ pub struct Peer {
     zone: RefCell<Option<Zone>>,
     /// The number of successful probes.
     probes: Cell<u64>,
+    /// The number of failed attempts to open a connection for streams.
+    failed_connects: Cell<u64>,
     up: Cell<bool>,
     suspected: Cell<bool>,
     set_aside_until_ms: Cell<u64>,
     /// Notified when the peer becomes suspected, goes down or is removed.
     suspicion: Notify,
-    removed: CancellationToken,
+    is_removed: Cell<bool>,
     pub(super) dedicated: Pool,
     connections: RefCell<Vec<Rc<Connection>>>,
     /// Held while connecting, so that other requests wait for the result.
@@ -125,11 +126,12 @@ impl Peer {
             addresses: RefCell::new(Rc::new(Addresses::parse(&[]))),
             zone: RefCell::default(),
             probes: Cell::new(0),
+            failed_connects: Cell::new(0),
             up: Cell::new(false),
             suspected: Cell::new(false),
             set_aside_until_ms: Cell::new(0),
             suspicion: Notify::new(),
-            removed: CancellationToken::new(),
+            is_removed: Cell::new(false),
             dedicated: Pool::default(),
             connections: RefCell::default(),
             connecting: tokio::sync::Mutex::default(),
@@ -158,7 +160,7 @@ impl Peer {
     /// Aborts all connections to a peer that has left the cluster.
     pub fn leave(&self) {
         self.up.set(false);
-        self.removed.cancel();
+        self.is_removed.set(true);
         self.dedicated.clear();
         for connection in self.connections.take() {
             connection.sever();
@@ -179,9 +181,22 @@ impl Peer {
         }
     }
 
-    /// Waits until the peer has left the cluster.
-    pub(super) async fn until_removed(&self) {
-        self.removed.cancelled().await;
+    /// Waits until the peer has left the cluster, or is marked down and does not answer this proxy's pings either.
+    /// One of the two signs is not enough: the peer may have lost only its link to the leader, or only a few packets.
+    pub(super) async fn until_lost(&self) {
+        loop {
+            let suspicion = self.suspicion.notified();
+            if self.is_removed.get() {
+                return;
+            }
+            if !self.up.get() {
+                self.mark_used();
+                if self.suspected.get() {
+                    return;
+                }
+            }
+            suspicion.await;
+        }
     }
 
     pub(super) fn addresses(&self) -> Rc<Addresses> {
@@ -303,6 +318,7 @@ impl Peer {
             return Ok(stream);
         }
 
+        let failed_connects = self.failed_connects.get();
         let _turn = match self.connecting.try_lock() {
             Ok(turn) => turn,
             // Another request is already connecting: prefer an existing connection to waiting.
@@ -316,6 +332,10 @@ impl Peer {
         if let Some(stream) = self.take(FEW_STREAMS) {
             return Ok(stream);
         }
+        // Otherwise each waiting request would add its own timeout to the wait of those behind it.
+        if self.failed_connects.get() != failed_connects && !self.is_trusted() {
+            return self.take(ANY_ROOM).ok_or_else(|| io::Error::from(io::ErrorKind::HostUnreachable).into());
+        }
 
         let tls = tls.ok_or(Unreachable::NoIdentity)?;
         if tls.is_expired() {
@@ -328,7 +348,10 @@ impl Peer {
                 self.connections.borrow_mut().push(Rc::clone(&connection));
                 Ok(Stream::on(&connection))
             }
-            Err(error) => self.take(ANY_ROOM).ok_or(error),
+            Err(error) => {
+                self.failed_connects.set(self.failed_connects.get() + 1);
+                self.take(ANY_ROOM).ok_or(error)
+            }
         }
     }
 

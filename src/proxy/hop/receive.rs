@@ -112,7 +112,8 @@ async fn serve(
         signals.finish();
     }
     if is_dedicated(stream.get_ref().1.alpn_protocol()) {
-        return dedicated::serve(registration, stream, signals).await;
+        let sender = registration.worker.hops.peer(met.node);
+        return dedicated::serve(registration, sender, stream, signals).await;
     }
 
     let worker = Rc::clone(&registration.worker);

@@ -242,6 +242,25 @@ async fn either_node_resets_its_streams_when_the_other_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_to_a_node_that_is_marked_down_is_reset_only_if_its_pings_fail() {
+    let mut service = Service::start(limits()).await;
+    let (mut client, mut app) = service.connect().await;
+    service.serve(0, |table| table.peers.get_mut(&node(1)).unwrap().up = false).await;
+    assert_passes(&mut client, &mut app, b"still there").await;
+
+    // The stream's own connection stays healthy, so only the two signs can end it.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let lose = |table: &mut RoutingTable| {
+        let peer = table.peers.get_mut(&node(1)).unwrap();
+        peer.up = false;
+        peer.hops = vec![silent.local_addr().unwrap().to_string()];
+    };
+    service.serve(0, lose).await;
+    assert_is_reset(client).await;
+    service.mesh.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_outlasts_a_stalled_reader_but_not_a_frozen_peer() {
     let (frozen, alive) = (Service::start(limits()).await, Service::start(limits()).await);
     let (mut client, mut app) = alive.connect().await;
