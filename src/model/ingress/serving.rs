@@ -95,7 +95,8 @@ impl ClusterState {
     }
 
     /// The addresses at which visitors reach each node: its public ones, else its cluster address.
-    /// A private cluster address is left out if other nodes have global addresses.
+    /// A private cluster address is left out if other nodes have global addresses. An address that was only detected
+    /// does not displace those in published records, which may be right for clients on the private network.
     #[doc(hidden)]
     pub fn public_addresses(&self) -> BTreeMap<NodeId, Vec<IpAddr>> {
         let of = |node: &Node| {
@@ -109,10 +110,18 @@ impl ClusterState {
         let mut all: Vec<(&Node, Vec<IpAddr>)> = public.map(|node| (&**node, of(node))).collect();
 
         let is_global = |addresses: &[IpAddr]| addresses.iter().any(|address| !is_private(*address));
-        if all.iter().any(|(_, addresses)| is_global(addresses)) {
+        let is_chosen = |node: &Node| {
+            node.labels.contains_key(ADDRESS_LABEL) || node.cluster_ip().is_some_and(|ip| !is_private(ip))
+        };
+        let mut global = all.iter().filter(|(_, addresses)| is_global(addresses));
+        if global.any(|(node, _)| is_chosen(node) || !self.publishes_private_addresses()) {
             all.retain(|(node, addresses)| node.labels.contains_key(ADDRESS_LABEL) || is_global(addresses));
         }
         all.into_iter().filter(|(_, its)| !its.is_empty()).map(|(node, its)| (node.id, its)).collect()
+    }
+
+    fn publishes_private_addresses(&self) -> bool {
+        self.dns_records().any(|(_, record)| record.owned.into_iter().any(is_private))
     }
 
     /// The addresses for DNS. Empty as in [`Self::serving_nodes`].

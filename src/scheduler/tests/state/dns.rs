@@ -2,9 +2,10 @@
 
 use super::host_claims::{act, deploy, key, route, set, world};
 use crate::testing::World;
+use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
-use nodectl_model::command::Action;
+use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::dns::records::{NameRecord, name_key};
 use nodectl_model::dns::{PROVIDER, Provider, ProviderApi};
 use nodectl_model::ids::{NodeId, TenantName};
@@ -96,6 +97,27 @@ fn addresses_follow_the_nodes_and_a_drained_node_is_better_than_none() {
 
     act(&mut world, Action::SetNodeStatus { node: one, status: NodeStatus::Down }).unwrap();
     assert_eq!(joined(world.state.serving_addresses()), "192.0.2.2");
+}
+
+#[test]
+fn a_detected_address_displaces_private_ones_only_if_they_are_not_published() {
+    let mut world = world_with_provider();
+    let register = |world: &mut World, id: u128, label: Option<(&str, &str)>| {
+        let mut facts = NodeFacts::plain(NodeId(id), &format!("node-{id}"));
+        facts.addresses = vec![format!("10.0.0.{id}:7400")];
+        facts.labels.extend(label.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        act(world, Action::RegisterNode(facts)).unwrap();
+    };
+    register(&mut world, 91, None);
+    register(&mut world, 92, Some((DETECTED_LABEL, "203.0.113.2")));
+    assert_eq!(joined(world.state.serving_addresses()), "203.0.113.2");
+
+    let record = NameRecord { owned: ["10.0.0.91".parse().unwrap()].into(), ..NameRecord::default() };
+    set(&mut world, SettingChange::json(name_key("corp.test"), &record)).unwrap();
+    assert_eq!(joined(world.state.serving_addresses()), "10.0.0.91 203.0.113.2");
+
+    register(&mut world, 93, Some((ADDRESS_LABEL, "203.0.113.3")));
+    assert_eq!(joined(world.state.serving_addresses()), "203.0.113.2 203.0.113.3");
 }
 
 #[test]
