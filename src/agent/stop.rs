@@ -1,5 +1,7 @@
 //! The steps of a planned stop: drain the requests, run `pre_stop`, and signal.
 //!
+//! Requests may take their route's timeout, and streams only the shorter drain time.
+//!
 //! A stop is *urgent* if the replacement cannot start beside the instance, or no other instance serves meanwhile.
 //! It still waits for the proxy's requests and downloads, but not for endless streams. On other connections the two
 //! look alike, so it waits only for a first response.
@@ -61,27 +63,49 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
     }
 
     async fn drain(&self) {
+        let closed_at = Instant::now();
         self.gate.close(self.instance, self.attempt, self.time_left()).await;
-        if self.assignment.as_ref().is_some_and(busy::serves_http) {
-            self.await_connections(requests::is_active, |it| !requests::is_one_way(it)).await;
-        } else {
+        let Some(assignment) = self.assignment.as_ref().filter(|it| busy::serves_http(it)) else {
             let is_request = |it: &Incoming| it.sent_bytes > 0 || requests::is_first_request(it);
-            self.await_connections(requests::awaits_first_response, is_request).await;
+            return self
+                .await_connections(self.drain_deadline, requests::awaits_first_response, is_request)
+                .await;
+        };
+        self.await_connections(self.drain_deadline, requests::is_active, |it| !requests::is_one_way(it))
+            .await;
+
+        let deadline = closed_at + busy::request_timeout(assignment);
+        // The proxy's timer may end a moment early.
+        let has_run_out = self.time_left() < POLL_INTERVAL;
+        if has_run_out && Instant::now() < deadline {
+            self.gate.close_ignoring_streams(self.instance, self.attempt, deadline - Instant::now()).await;
+            self.await_connections(deadline, requests::awaits_first_response, requests::is_first_request)
+                .await;
         }
     }
 
     async fn drain_urgently(&self) {
         self.gate.close_ignoring_streams(self.instance, self.attempt, self.time_left()).await;
         if self.assignment.as_ref().is_some_and(busy::is_only_tcp) {
-            self.await_connections(requests::awaits_first_response, |_| false).await;
+            self.await_connections(self.drain_deadline, requests::awaits_first_response, |_| false).await;
         } else {
-            self.await_connections(requests::awaits_first_response, requests::is_first_request).await;
+            self.await_connections(
+                self.drain_deadline,
+                requests::awaits_first_response,
+                requests::is_first_request,
+            )
+            .await;
         }
     }
 
     /// Waits for the present requests that the proxy cannot see. A connection gets [`STREAM_WAIT_MAX`] from the last
     /// moment at which it was clearly a request. A managed database ends its sessions itself.
-    async fn await_connections(&self, is_awaited: fn(&Incoming) -> bool, is_request: fn(&Incoming) -> bool) {
+    async fn await_connections(
+        &self,
+        deadline: Instant,
+        is_awaited: fn(&Incoming) -> bool,
+        is_request: fn(&Incoming) -> bool,
+    ) {
         if self.assignment.as_ref().and_then(Assignment::process).is_none_or(|it| it.is_database_server()) {
             return;
         }
@@ -89,7 +113,7 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
         let mut awaited = self.containers.connections(self.instance, self.attempt).await;
         awaited.retain(is_awaited);
         let mut last_request = Instant::now();
-        while !awaited.is_empty() && !self.time_left().is_zero() && last_request.elapsed() < STREAM_WAIT_MAX {
+        while !awaited.is_empty() && Instant::now() < deadline && last_request.elapsed() < STREAM_WAIT_MAX {
             sleep(POLL_INTERVAL).await;
             let open = self.containers.connections(self.instance, self.attempt).await;
             let open: BTreeMap<u64, Incoming> = open.into_iter().map(|it| (it.id, it)).collect();

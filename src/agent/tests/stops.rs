@@ -27,12 +27,16 @@ impl Fake {
         self.calls.lock().unwrap().push(call);
     }
 
-    async fn calls_in_stop(self, mut story: Story) -> Vec<&'static str> {
+    async fn calls_in_stop(self, story: Story) -> Vec<&'static str> {
+        self.calls_in_drain_of(Duration::from_secs(60), story).await
+    }
+
+    async fn calls_in_drain_of(self, drain: Duration, mut story: Story) -> Vec<&'static str> {
         let assignment = story.assigned.instances.pop();
-        let drain_deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        let drain_deadline = tokio::time::Instant::now() + drain;
         let stop =
             Stop { containers: &self, gate: &self, instance: ID, attempt: 1, assignment, drain_deadline };
-        tokio::time::timeout_at(drain_deadline, stop.run(&StopPolicy::default())).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), stop.run(&StopPolicy::default())).await.unwrap();
         self.calls.into_inner().unwrap()
     }
 }
@@ -107,6 +111,18 @@ async fn streams_are_awaited_only_if_the_replacement_runs_beside_them() {
 
     let recreated = Fake { is_unserved: true, streams_ended: Some(Notify::new()), ..Fake::default() };
     assert_eq!(recreated.calls_in_stop(Story::serving()).await, ["drain requests", "signal", "end streams"]);
+}
+
+#[tokio::test]
+async fn requests_outlast_the_drain_time_unless_the_stop_is_urgent() {
+    let calls = Fake::default().calls_in_drain_of(Duration::ZERO, Story::serving()).await;
+    assert_eq!(calls, ["drain all", "drain requests", "signal"]);
+
+    let urgent = Fake { is_unserved: true, ..Fake::default() };
+    assert_eq!(
+        urgent.calls_in_drain_of(Duration::ZERO, Story::serving()).await,
+        ["drain requests", "signal"]
+    );
 }
 
 #[tokio::test]
