@@ -123,6 +123,31 @@ async fn container_starts_with_a_tiny_pids_limit() {
 }
 
 #[tokio::test]
+async fn server_below_a_shell_gets_the_stop_signal_once_and_the_script_does_not_go_on() {
+    if cannot_run() {
+        return;
+    }
+
+    let host = Host::new().await;
+    let server = "sh -c 'trap \"echo signal; n=1\" TERM; echo up; until [ $n ]; do sleep 0.05; done; sleep 0.2; echo flushed'";
+    let cases =
+        [(1, server.to_owned(), false), (2, server.to_owned(), true), (3, format!("{server} | cat"), false)];
+    for (number, command, init) in cases {
+        let mut launch = host.launch(number, &format!("{command}; echo next; exit"));
+        launch.options.init = init;
+        let container = host.start(launch).await;
+        let log = || host.log(&format!("test/web.{number}"));
+        until("the trap is set", || log().contains("up")).await;
+
+        let exit = within(container.stop(None, Some(Duration::from_secs(600)))).await;
+        assert_eq!(exit, Exit::Signal { number: 15 }, "{command}");
+        assert_eq!(log(), "up\nsignal\nflushed\n", "{command}");
+        container.remove().await.expect("removed");
+    }
+    host.close().await;
+}
+
+#[tokio::test]
 async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     if cannot_run() {
         return;
@@ -136,7 +161,8 @@ async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     assert_eq!(within(polite.stop(None, Some(Duration::from_secs(25)))).await, Exit::Code(5));
     assert!(host.log("test/web.1").contains("bye"));
 
-    let deaf = host.start(host.launch(2, "trap '' TERM; sleep 100 & sleep 100")).await;
+    let deaf = host.start(host.launch(2, "trap '' TERM; echo deaf; sleep 100 & sleep 100")).await;
+    until("the signal is ignored", || host.log("test/web.2").contains("deaf")).await;
     let exit = within(deaf.stop(None, Some(Duration::from_millis(50)))).await;
     assert_eq!(exit, Exit::Signal { number: 9 });
 

@@ -125,12 +125,15 @@ pub(super) fn make(
     Ok(pid)
 }
 
+/// Whether the container's init broadcasts the stop signal. Procfiles are written for Heroku, which does so.
+pub(super) fn signals_every_process(order: &ContainerConfig) -> bool {
+    order.options.init && order.env.iter().any(|(name, _)| name == PROCFILE_VARIABLE)
+}
+
 fn inside(order: &ContainerConfig) -> Inside {
-    // Procfiles are written for Heroku, which signals every process: `npm start` does not pass a signal on.
-    let is_from_procfile = order.env.iter().any(|(name, _)| name == PROCFILE_VARIABLE);
     Inside {
         init: order.options.init,
-        broadcast_signal: is_from_procfile.then_some(order.stop_signal),
+        broadcast_signal: signals_every_process(order).then_some(order.stop_signal),
         idle_for: order.options.idle_for,
         ..Inside::default()
     }

@@ -20,6 +20,7 @@ mod probe;
 pub mod protocol;
 mod serve;
 pub(super) mod spawn;
+mod wrappers;
 
 use crate::exit::Exit;
 use crate::host::sys;

@@ -3,7 +3,9 @@
 use super::ShimDirectory;
 use super::create::Created;
 use super::lease::Lease;
+use super::maker::signals_every_process;
 use super::oom::OomKills;
+use super::wrappers::Delivery;
 use crate::exit::Exit;
 use crate::host::boottime::BootTime;
 use crate::host::sys;
@@ -76,6 +78,10 @@ pub(super) struct Shim {
     start_time: u64,
     address: String,
     kill_at: Option<Instant>,
+    /// Set from a stop through wrappers until the kill.
+    delivery: Option<Delivery>,
+    /// The stop signal, if it has ended the processes below the wrappers. The exit reports it instead of SIGKILL.
+    delivered_signal: Option<i32>,
     lease: Option<Lease>,
     is_overdue: bool,
     /// The shim sent SIGKILL itself, so the exit is not an OOM kill.
@@ -131,6 +137,8 @@ impl Shim {
             start_time,
             address: String::new(),
             kill_at: None,
+            delivery: None,
+            delivered_signal: None,
             lease,
             is_overdue: false,
             killed: false,
@@ -164,9 +172,7 @@ impl Shim {
             self.read_executed();
             self.accept();
             self.read_requests();
-            if self.kill_at.is_some_and(|at| at <= Instant::now()) {
-                self.kill();
-            }
+            self.finish_stop();
 
             self.keep_deadline();
             if let Some(status) = self.reap() {
@@ -180,7 +186,8 @@ impl Shim {
     }
 
     fn wait(&self) -> io::Result<()> {
-        let until_kill = self.kill_at.map(|at| {
+        let signal_at = self.delivery.as_ref().and_then(|delivery| delivery.signal_readers_at);
+        let until_kill = self.kill_at.into_iter().chain(signal_at).min().map(|at| {
             let left = at.saturating_duration_since(Instant::now()).as_millis() + 1;
             u16::try_from(left).unwrap_or(u16::MAX)
         });
@@ -194,6 +201,7 @@ impl Shim {
             fds.extend(self.stdout.as_ref().map(AsFd::as_fd));
             fds.extend(self.stderr.as_ref().map(AsFd::as_fd));
         }
+        fds.extend(self.delivery.iter().flat_map(Delivery::descriptors));
         fds.extend(self.executing.then(|| self.created.executed.as_fd()));
         fds.extend(self.connections.iter().filter(|c| !c.gone).map(|c| c.socket.as_fd()));
 
@@ -408,14 +416,35 @@ impl Shim {
         if self.phase == Phase::Created {
             return self.kill();
         }
-        let _ = self.signal(signal, false);
+        let is_first_stop = self.kill_at.is_none() && !self.killed;
+        if is_first_stop && !grace.is_zero() && signal != libc::SIGKILL && !signals_every_process(&self.order)
+        {
+            self.delivery =
+                Delivery::begin(&self.order.cgroup, self.created.pid, self.order.options.init, signal);
+        }
+        if self.delivery.is_none() {
+            let _ = self.signal(signal, false);
+        }
+
         let at = Instant::now() + grace;
         self.kill_at = Some(self.kill_at.map_or(at, |earlier| earlier.min(at)));
+        self.finish_stop();
+    }
+
+    /// Kills the container once only suspended wrappers are left, or at the end of the grace period.
+    fn finish_stop(&mut self) {
+        if let Some(delivery) = self.delivery.take_if(Delivery::advance) {
+            self.delivered_signal = Some(delivery.signal);
+            self.kill();
+        } else if self.kill_at.is_some_and(|at| at <= Instant::now()) {
+            self.kill();
+        }
     }
 
     fn kill(&mut self) {
         self.killed = true;
         self.kill_at = None;
+        self.delivery = None;
         // Killing a pid namespace's first process kills all the others. The cgroup has the same processes,
         // and is the fallback if there is no pid namespace.
         let _ = self.signal(libc::SIGKILL, false);
@@ -473,7 +502,7 @@ impl Shim {
                 Exit::OutOfMemory { limit_bytes: limit.unwrap_or(0) }
             }
             Some(code) => Exit::Code(code),
-            None => Exit::Signal { number: signal },
+            None => Exit::Signal { number: self.delivered_signal.unwrap_or(signal) },
         }
     }
 

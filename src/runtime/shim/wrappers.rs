@@ -1,0 +1,240 @@
+//! Delivers the stop signal to a server that runs below *wrappers*: shells and package managers.
+//!
+//! ```text
+//!   npm start ─► sh -c "node app.js" ─► node app.js
+//!   └───────── suspended ───────────┘   signalled once, and awaited
+//! ```
+//! As PID 1, a shell ignores the signal. Lower down it dies, and the container ends with its server unwarned.
+//! Wrappers are suspended, so that they neither repeat the signal nor go on to their next command. A shell with a trap
+//! for the signal is no wrapper, and like any other supervisor stops its children itself.
+
+use crate::cgroup::CgroupPath;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rustix::process::{Pid, PidfdFlags};
+use std::fs;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
+const PACKAGE_MANAGERS: [&str; 4] = ["npm", "npx", "pnpm", "yarn"];
+/// They pass the signal to their one child, which is enough unless that is a wrapper.
+const INITS: [&str; 4] = ["tini", "tini-static", "docker-init", "catatonit"];
+/// The time for the rest of a pipeline to reach the end of its input, before it gets the signal too.
+const READERS_TIME: Duration = Duration::from_secs(2);
+
+/// A stop whose wrappers are suspended. The container is done once the signalled processes have exited.
+pub(super) struct Delivery {
+    pub signal: i32,
+    servers: Vec<Running>,
+    /// The later commands of pipelines, such as `tee`. The servers need them until they have exited.
+    readers: Vec<Running>,
+    /// Set from the servers' exit until the readers are signalled.
+    pub signal_readers_at: Option<Instant>,
+}
+
+/// A child of a suspended wrapper. That reaps no child, so the pid cannot be reused.
+struct Running {
+    pid: i32,
+    pidfd: OwnedFd,
+}
+
+#[derive(Debug, Default)]
+struct Process {
+    pid: i32,
+    parent: i32,
+    arguments: Vec<String>,
+    /// Bit n - 1 stands for signal n.
+    caught_signals: u64,
+    ignored_signals: u64,
+    stdin: PathBuf,
+    stdout: PathBuf,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Plan {
+    wrappers: Vec<i32>,
+    servers: Vec<i32>,
+    readers: Vec<i32>,
+}
+
+impl Delivery {
+    /// `None` if the container's `first` process should get the signal itself. `is_init` says that it is nodectl's init.
+    pub fn begin(cgroup: &CgroupPath, first: i32, is_init: bool, signal: i32) -> Option<Self> {
+        let suspend_wrappers = || {
+            let processes: Vec<Process> = cgroup.pids().into_iter().filter_map(Process::read).collect();
+            let plan = plan(&processes, first, is_init, signal)?;
+            plan.wrappers.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
+            Some(plan)
+        };
+        // A wrapper may have started another command before it was suspended.
+        let earlier = suspend_wrappers()?;
+        let plan = suspend_wrappers().unwrap_or(earlier);
+
+        let open = |pids: Vec<i32>| pids.into_iter().filter_map(Running::open).collect::<Vec<_>>();
+        let servers = open(plan.servers);
+        servers.iter().for_each(|server| send(server.pid, signal));
+        let signal_readers_at = servers.is_empty().then(Instant::now);
+        Some(Self { signal, servers, readers: open(plan.readers), signal_readers_at })
+    }
+
+    /// Each becomes readable when its process exits.
+    pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.servers.iter().chain(&self.readers).map(|running| running.pidfd.as_fd())
+    }
+
+    /// Takes note of exits, and returns whether only wrappers are left.
+    pub fn advance(&mut self) -> bool {
+        let had_servers = !self.servers.is_empty();
+        self.servers.retain(|server| !server.has_exited());
+        self.readers.retain(|reader| !reader.has_exited());
+
+        if had_servers && self.servers.is_empty() {
+            self.signal_readers_at = Some(Instant::now() + READERS_TIME);
+        }
+        if self.signal_readers_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.readers.iter().for_each(|reader| send(reader.pid, self.signal));
+        }
+        self.servers.is_empty() && self.readers.is_empty()
+    }
+}
+
+impl Running {
+    fn open(pid: i32) -> Option<Self> {
+        Some(Self { pid, pidfd: rustix::process::pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()? })
+    }
+
+    fn has_exited(&self) -> bool {
+        let mut descriptors = [PollFd::new(self.pidfd.as_fd(), PollFlags::POLLIN)];
+        poll(&mut descriptors, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+    }
+}
+
+/// Walks down from the first process, through wrappers and inits. `None` if it meets no wrapper.
+fn plan(processes: &[Process], first: i32, is_init: bool, signal: i32) -> Option<Plan> {
+    let mut plan = Plan::default();
+    let mut has_wrapper = false;
+    let mut pending = vec![processes.iter().find(|process| process.pid == first)?];
+    while let Some(process) = pending.pop() {
+        let is_init = (is_init && process.pid == first) || INITS.contains(&process.program());
+        let is_reader = |writer: &Process| {
+            writer.parent == process.parent && writer.pid != process.pid && writer.stdout == process.stdin
+        };
+
+        if process.stdin.to_string_lossy().starts_with("pipe:") && processes.iter().any(is_reader) {
+            plan.readers.push(process.pid);
+        } else if is_init || process.is_wrapper(signal) {
+            has_wrapper |= !is_init;
+            plan.wrappers.push(process.pid);
+            pending.extend(processes.iter().filter(|child| child.parent == process.pid));
+        } else {
+            plan.servers.push(process.pid);
+        }
+    }
+    has_wrapper.then_some(plan)
+}
+
+impl Process {
+    /// `None` if it has exited.
+    fn read(pid: i32) -> Option<Self> {
+        let directory = PathBuf::from(format!("/proc/{pid}"));
+        let status = fs::read(directory.join("status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let command_line = fs::read(directory.join("cmdline")).ok()?;
+
+        Some(Self {
+            pid,
+            parent: field("PPid:")?.parse().ok()?,
+            // npm replaces its arguments with one title, such as "npm start".
+            arguments: String::from_utf8_lossy(&command_line).split(['\0', ' ']).map(Into::into).collect(),
+            caught_signals: u64::from_str_radix(field("SigCgt:")?, 16).ok()?,
+            ignored_signals: u64::from_str_radix(field("SigIgn:")?, 16).ok()?,
+            stdin: fs::read_link(directory.join("fd/0")).unwrap_or_default(),
+            stdout: fs::read_link(directory.join("fd/1")).unwrap_or_default(),
+        })
+    }
+
+    /// The name of the executable, or of the script that Node.js runs.
+    fn program(&self) -> &str {
+        let name = |index: usize| Path::new(self.arguments.get(index)?).file_name()?.to_str();
+        match name(0) {
+            Some("node") => name(1).map_or("node", |script| script.split('.').next().unwrap_or(script)),
+            other => other.unwrap_or_default(),
+        }
+    }
+
+    fn is_wrapper(&self, signal: i32) -> bool {
+        let bit = |signal: i32| 1_u64.checked_shl((signal - 1).cast_unsigned()).unwrap_or(0);
+        // Shells catch SIGINT by themselves, so only the text of an inline script shows that it has no trap for it.
+        let is_plain_command = self.arguments.get(1).is_some_and(|option| option == "-c")
+            && !self.arguments.iter().any(|word| word.contains("trap"));
+        let trapped = if signal == libc::SIGINT && is_plain_command { libc::SIGTERM } else { signal };
+        // bash ignores SIGQUIT by itself, so only an ignored SIGTERM shows a script's intent.
+        let has_trap =
+            self.caught_signals & bit(trapped) != 0 || self.ignored_signals & bit(libc::SIGTERM) != 0;
+        PACKAGE_MANAGERS.contains(&self.program()) || (SHELLS.contains(&self.program()) && !has_trap)
+    }
+}
+
+fn send(pid: i32, signal: i32) {
+    // SAFETY: plain integers. It fails only if the process has exited or the signal is unknown.
+    unsafe { libc::kill(pid, signal) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each command is the child of the one before it, and the first has pid 1. `!` marks a handler for SIGTERM.
+    fn chain(commands: &[&str]) -> Vec<Process> {
+        let process = |(pid, command): (i32, &&str)| Process {
+            pid,
+            parent: pid - 1,
+            arguments: command.trim_start_matches('!').split(' ').map(Into::into).collect(),
+            caught_signals: if command.starts_with('!') { 0x4000 } else { 0 },
+            ..Process::default()
+        };
+        (1..).zip(commands).map(process).collect()
+    }
+
+    #[test]
+    fn signal_goes_to_the_first_process_that_is_no_wrapper() {
+        let cases: [(&[&str], Option<i32>); 9] = [
+            (&["/bin/sh -c", "!gunicorn", "!gunicorn"], Some(2)),
+            (&["!npm start", "sh -c", "!node app.js"], Some(3)),
+            (&["!node /opt/yarn/bin/yarn.js", "/bin/sh -c", "!node app.js"], Some(3)),
+            (&["/sbin/tini --", "bash /entrypoint.sh", "java -jar"], Some(3)),
+            (&["sh -c", "!bash /supervise.sh", "nginx"], Some(2)),
+            (&["!sh -c", "httpd"], None),
+            (&["!supervisord", "sh -c", "worker"], None),
+            (&["tini --", "!node app.js"], None),
+            (&["!node app.js", "sh -c", "convert"], None),
+        ];
+        for (commands, server) in cases {
+            let expected =
+                server.map(|pid| Plan { wrappers: (1..pid).collect(), servers: vec![pid], readers: vec![] });
+            assert_eq!(plan(&chain(commands), 1, false, libc::SIGTERM), expected, "{commands:?}");
+        }
+    }
+
+    #[test]
+    fn shell_that_catches_sigint_is_a_wrapper_only_if_its_script_shows_no_trap() {
+        for (command, is_wrapper) in
+            [("sh -c server", true), ("sh -c trap stop INT", false), ("sh run.sh", false)]
+        {
+            let shell = Process { caught_signals: 0x2, ..chain(&[command]).remove(0) };
+            assert_eq!(shell.is_wrapper(libc::SIGINT), is_wrapper, "{command}");
+        }
+    }
+
+    #[test]
+    fn reader_of_a_pipeline_is_signalled_after_its_writer() {
+        let mut processes = chain(&["sh -c", "server", "tee log"]);
+        processes[1].stdout = "pipe:[7]".into();
+        processes[2].stdin = "pipe:[7]".into();
+        processes[2].parent = 1;
+        let expected = Plan { wrappers: vec![1], servers: vec![2], readers: vec![3] };
+        assert_eq!(plan(&processes, 1, false, libc::SIGTERM), Some(expected));
+    }
+}
