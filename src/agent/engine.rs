@@ -386,7 +386,7 @@ impl Engine {
     }
 
     /// Adds the failure to the instance's next report, which is that of its end.
-    pub(crate) fn note_pre_stop_failure(&mut self, instance: InstanceId, failure: String) {
+    pub(crate) fn note_stop_failure(&mut self, instance: InstanceId, failure: String) {
         if let Some(track) = self.tracks.get_mut(&instance) {
             track.note(failure);
         }

@@ -73,7 +73,7 @@ struct Loop<C, G> {
     restart_turns: Arc<RestartTurns>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
     /// Written before `Seen::Stopped` is sent, and reported with it.
-    pre_stop_failures: Arc<Mutex<HashMap<InstanceId, String>>>,
+    stop_failures: Arc<Mutex<HashMap<InstanceId, String>>>,
 }
 
 /// Starts the agent. On `shutdown` it leaves the containers running; the node decides whether to stop them.
@@ -109,7 +109,7 @@ pub fn spawn<C: Containers, G: Gate>(
         assignments: assignments.clone(),
         restart_turns: Arc::default(),
         seen: seen_tx,
-        pre_stop_failures: Arc::default(),
+        stop_failures: Arc::default(),
     };
 
     let run = async move {
@@ -183,9 +183,9 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     fn see(&mut self, instance: InstanceId, attempt: u32, event: Seen) {
         if event == Seen::Stopped
             && let Some(failure) =
-                self.pre_stop_failures.lock().expect("no panic while it is held").remove(&instance)
+                self.stop_failures.lock().expect("no panic while it is held").remove(&instance)
         {
-            self.engine.note_pre_stop_failure(instance, failure);
+            self.engine.note_stop_failure(instance, failure);
         }
 
         let now = self.now();
@@ -238,7 +238,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 tracing::debug!(instance = instance.0, attempt, "stopping a container");
                 let (containers, gate, seen) =
                     (self.containers.clone(), self.gate.clone(), self.seen.clone());
-                let failures = self.pre_stop_failures.clone();
+                let failures = self.stop_failures.clone();
                 let assignment = self.engine.assignment(instance).cloned();
                 background::spawn(async move {
                     let drain_deadline = tokio::time::Instant::now() + drain;

@@ -11,6 +11,7 @@ use nodectl_model::app::StopPolicy;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_model::reason::Reason;
+use nodectl_model::syntax::quantity::Span;
 use nodectl_runtime::network::incoming::Incoming;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub(crate) struct Stop<'a, C, G> {
 }
 
 impl<C: Containers, G: Gate> Stop<'_, C, G> {
-    /// Returns when the container is gone, with the failure of `pre_stop`.
+    /// Returns when the container is gone, with the failure of `pre_stop` and the need for a kill, for users.
     pub async fn run(&self, policy: &StopPolicy) -> Option<String> {
         tokio::select! {
             biased;
@@ -44,12 +45,21 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
         }
         let failure = self.containers.pre_stop(self.instance, self.attempt, policy).await;
 
+        let signalled_at = Instant::now();
         let mut stopping = std::pin::pin!(self.containers.stop(self.instance, self.attempt, policy));
         tokio::select! {
             () = &mut stopping => {}
             () = self.end_streams_if_urgent() => stopping.await,
         }
-        failure
+
+        let was_killed = !policy.grace.is_zero() && signalled_at.elapsed() >= policy.grace;
+        let kill = was_killed.then(|| {
+            format!(
+                "killed, because it still ran {} after the stop signal; handle that signal, set init = true, or raise stop.grace",
+                Span(policy.grace)
+            )
+        });
+        failure.into_iter().chain(kill).reduce(|failure, kill| format!("{failure}; {kill}"))
     }
 
     /// The assignment does not show the next release's strategy, but `recreate` leaves the process unserved.
