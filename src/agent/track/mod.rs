@@ -14,6 +14,12 @@ use std::time::Duration;
 
 /// Being ready for this long resets the failure count: a recurring crash would have recurred by then.
 const HEALTHY_WHILE: Duration = Duration::from_secs(30);
+/// An attempt that was ready for this long has booted, so its crash is probably due to a request. Waiting longer
+/// would not cure that, and would fail all other requests.
+const BOOTED_AFTER: Duration = Duration::from_secs(2);
+/// Such crashes count up to here: enough to revert a release and raise an alert, and too few for the proxy to give up
+/// on the instance.
+const CRASHES_AFTER_BOOT_MAX: u32 = 3;
 const RESTART: Backoff = Backoff::from_secs(1, 300);
 /// Minimum time before one health check message replaces another.
 const SAID_FOR: Duration = Duration::from_secs(5);
@@ -89,6 +95,8 @@ pub struct Track {
     pub ready: bool,
     address: Option<SocketAddr>,
     failures: u32,
+    /// The failures since an attempt last booted, including its own. They decide the restart delay.
+    failures_since_boot: u32,
     last_exit: Option<Exit>,
     message: String,
     /// When a health check last set `message`.
@@ -138,6 +146,7 @@ impl Track {
             ready: false,
             address: None,
             failures: observed.failures,
+            failures_since_boot: observed.failures,
             last_exit: observed.last_exit.clone(),
             message: match (was_up, observed.has_exited()) {
                 (true, _) => "was not running when its node came up".into(),
@@ -444,10 +453,19 @@ impl Track {
             return;
         }
 
-        let healthy = self.ready_since.is_some_and(|since| now.since(since) >= HEALTHY_WHILE);
-        self.failures = if healthy { 1 } else { self.failures.saturating_add(1) };
+        let ready_for = self.ready_since.map(|since| now.since(since)).unwrap_or_default();
+        let healthy = ready_for >= HEALTHY_WHILE;
+        // A limit on restarts needs the full count.
+        let always_serves =
+            process.is_some_and(|it| it.port.is_some() && it.container.restart.retries().is_none());
+        let has_booted = always_serves && ready_for >= BOOTED_AFTER && !matches!(exit, Exit::Unhealthy(_));
+        self.failures_since_boot =
+            if healthy || has_booted { 1 } else { self.failures_since_boot.saturating_add(1) };
+        let failures_max = self.failures_since_boot.max(CRASHES_AFTER_BOOT_MAX);
+        self.failures = if healthy { 1 } else { self.failures.saturating_add(1).min(failures_max) };
+
         self.is_resuming = (self.is_resuming && !healthy) || exit == Exit::ShimLost;
-        self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures)) };
+        self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures_since_boot)) };
 
         if let Some(process) = process.filter(|process| !self.is_restarted(process, &exit)) {
             // A process with a port is meant to serve, so its exit is never a success.
@@ -541,6 +559,26 @@ pub fn backoff(failures: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restart_delay_grows_only_while_the_app_fails_to_boot() {
+        let process = ProcessSpec { port: Some(8080), ..ProcessSpec::default() };
+        let mut now = Timestamp::default();
+        let mut track = Track::absent(InstanceId(1), &Observed::default(), now);
+        let mut crash_after = |seconds| {
+            track.begin_attempt();
+            track.see(Seen::Started { address: None }, Some(&process), now);
+            track.see(Seen::Probed(Answer::Well), Some(&process), now);
+            now = now.saturating_add(Duration::from_secs(seconds));
+            track.see(Seen::Exited { exit: Exit::Code(1), log_tail: Vec::new() }, Some(&process), now);
+            let observed = track.observed();
+            (observed.retry_at.unwrap().since(now).as_secs(), observed.failures)
+        };
+
+        assert_eq!([19; 5].map(&mut crash_after), [(1, 1), (1, 2), (1, 3), (1, 3), (1, 3)]);
+        assert_eq!([0; 4].map(&mut crash_after), [(2, 3), (4, 3), (8, 4), (16, 5)]);
+        assert_eq!([19, 30].map(&mut crash_after), [(1, 3), (1, 1)]);
+    }
 
     #[test]
     fn an_exit_that_arrives_after_the_stop_keeps_the_failure_of_pre_stop() {
