@@ -22,6 +22,26 @@ async fn request_that_crashes_the_app_is_repeated_once_unless_the_route_says_oth
 }
 
 #[tokio::test]
+async fn path_that_broke_both_attempts_is_not_repeated_until_it_gets_a_response() {
+    let (arrival, mut arrivals) = tokio::sync::mpsc::unbounded_channel::<()>();
+    let mesh = start("{host='shop'}", move |mut stream| {
+        arrival.send(()).unwrap();
+        async move {
+            if read_until(&mut stream, "\r\n\r\n").await.contains("?fixed") {
+                stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await.unwrap();
+            }
+        }
+    })
+    .await;
+
+    for (path, expected) in [("/a?1", 2), ("/a?2", 1), ("/b", 2), ("/a?fixed", 1), ("/a?1", 1), ("/a", 2)] {
+        get(mesh.address(0), "shop", path).await;
+        assert_eq!(std::iter::from_fn(|| arrivals.try_recv().ok()).count(), expected, "{path}");
+    }
+    mesh.end().await;
+}
+
+#[tokio::test]
 async fn stale_connections_behind_a_hop_fail_no_request() {
     let mesh = start("{host='a'}", |mut stream| async move {
         read_until(&mut stream, "\r\n\r\n").await;

@@ -10,7 +10,7 @@
 use super::backend::{Backend, Key, Lease, Way};
 use super::balance::Balance;
 use super::retry::{BrokenAttempts, Decision, FailedAttempt, MAX_ATTEMPTS, Resend, Retries};
-use super::{endless, h2c, http1};
+use super::{crashers, endless, h2c, http1};
 use crate::by_release::Attempt;
 use crate::hop;
 use crate::http::body::{Outgoing, Source, Upload};
@@ -231,6 +231,9 @@ pub async fn exchange(
                 if let Some(upload) = &request.upload {
                     upload.settle();
                 }
+                if let Backends::Of(service) = backends {
+                    crashers::handle_response(&service.key, &request.uri);
+                }
                 worker.add_to_retry_budget();
                 let is_success = !exchanged.response.status().is_server_error();
                 record_health(worker, backends, counters, &backend, is_success);
@@ -257,11 +260,12 @@ pub async fn exchange(
             retries.avoided.extend(backends.with(|balance| in_same_zone(balance, &backend)));
         }
 
+        let is_last = request.settings.is_sent_once || crashes_app(backends, request, &failure, &retries);
         let decision = retries.handle_failure(FailedAttempt {
             failure,
             backend: backend.key,
             resend: request.resend(),
-            max_retries: if request.settings.is_sent_once { Some(0) } else { request.settings.retries },
+            max_retries: if is_last { Some(0) } else { request.settings.retries },
         });
         request.broken.set(retries.broken);
         match decision {
@@ -272,6 +276,27 @@ pub async fn exchange(
     }
 
     Err(retries.give_up(true))
+}
+
+/// Whether the request is known to crash the app. Takes note of one that has now broken two attempts. A route's own
+/// `retries` always apply.
+fn crashes_app(
+    backends: Backends<'_>,
+    request: &UpstreamRequest,
+    failure: &Failure,
+    retries: &Retries,
+) -> bool {
+    let (Backends::Of(service), Failure::Broken(By::App | By::PooledConnection)) = (backends, failure) else {
+        return false;
+    };
+    if request.settings.retries.is_some() {
+        return false;
+    }
+
+    if retries.broken.last.is_some_and(|by| by != By::Node) {
+        crashers::record(&service.key, &request.uri);
+    }
+    crashers::contains(&service.key, &request.uri)
 }
 
 /// The remote backends that may be about to fail with the node of `lost`. Empty while traffic is split, because

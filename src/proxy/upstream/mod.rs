@@ -3,6 +3,7 @@
 pub(super) mod assets;
 pub(super) mod backend;
 pub(super) mod balance;
+mod crashers;
 pub(super) mod departed;
 mod endless;
 pub(super) mod exchange;
