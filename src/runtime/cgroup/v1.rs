@@ -11,7 +11,7 @@ use crate::launch::Resources;
 use crate::rootfs::staging::{self, Stage};
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The controllers for limits (memory, pids, cpu) and accounting (cpuacct).
 const CONTROLLERS: [&str; 4] = ["memory", "cpu", "cpuacct", "pids"];
@@ -107,6 +107,12 @@ fn settings(
     }
 
     settings
+}
+
+/// The directory of this process's cpuset, which its containers share, because they have no such limit.
+pub(crate) fn inherited_cpuset() -> Option<PathBuf> {
+    let path = fs::read_to_string("/proc/self/cpuset").ok()?.trim_end().to_owned();
+    Some(CgroupPath { layout: Layout::V1, path }.file("cpuset", ""))
 }
 
 /// Whether this is a hybrid host, where libcontainer can be shown a decoy v2 tree.

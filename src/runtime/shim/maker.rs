@@ -154,10 +154,12 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
     let wrap = || io_error::<io::Error>("show the container its control group");
 
     // libcontainer would expose every hierarchy, writable. Expose only those from which language runtimes
-    // read their limits.
+    // read their limits. The JVM ignores them all unless it also finds cpuacct and cpuset.
     let view = place.join("cgroup");
-    for controller in ["cpu", "memory"] {
-        let source = group.file(controller, "");
+    let own_groups = ["cpu", "cpuacct", "memory"].map(|controller| (controller, group.file(controller, "")));
+    for (controller, source) in
+        own_groups.into_iter().chain(v1::inherited_cpuset().map(|dir| ("cpuset", dir)))
+    {
         if source.is_dir() {
             fs::create_dir(view.join(controller)).map_err(wrap())?;
             let tree = sys::open_tree(&source).map_err(wrap())?;
