@@ -96,6 +96,7 @@ impl Leader {
             self.certificates.refresh(&state);
             self.observed = rules::evaluate(&Inputs {
                 state: &state,
+                time_since_oom_kill: &|instance| usage.time_since_oom_kill(instance),
                 records: &self.records,
                 certificates: &self.certificates,
                 requests: &|app| usage.recent_requests(app),

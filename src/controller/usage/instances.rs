@@ -31,6 +31,8 @@ struct Report {
     instances: Vec<(v1::InstanceSample, bool)>,
     /// The requests that its proxy sent to each autoscaled process since the previous report.
     attempts: BTreeMap<ProcessKey, u64>,
+    /// When a report last counted a new OOM kill in each instance, by this server's clock.
+    oom_killed_at: BTreeMap<u64, Duration>,
 }
 
 /// The part of an instance's life that counts.
@@ -85,7 +87,14 @@ impl NodeSamples {
         instances.shrink_to_fit();
         self.0.truncate(REPORTS_KEPT - 1);
 
+        let previous = self.0.front();
+        let oom_killed_at = instances
+            .iter()
+            .filter(|(sample, _)| sample.oom_kills > 0)
+            .filter_map(|(sample, _)| Some((sample.instance, previous?.last_oom_kill(sample, received)?)));
+        let oom_killed_at = oom_killed_at.collect();
         self.0.push_front(Report {
+            oom_killed_at,
             received,
             clock_ms: report.clock_ms,
             has_proxy: report.has_proxy,
@@ -96,6 +105,11 @@ impl NodeSamples {
 
     pub fn has_proxy(&self, now: Duration) -> bool {
         self.newest(now).is_some_and(|report| report.has_proxy)
+    }
+
+    /// The time since the kernel last killed a process of the instance's running container.
+    pub fn time_since_oom_kill(&self, id: InstanceId, now: Duration) -> Option<Duration> {
+        Some(now.saturating_sub(*self.0.front()?.oom_killed_at.get(&id.0)?))
     }
 
     /// Averages over the whole window, even if the instance is younger. Otherwise the load that a new
@@ -166,6 +180,17 @@ impl NodeSamples {
 }
 
 impl Report {
+    /// The time of the last OOM kill that a later sample counts, if it is known.
+    fn last_oom_kill(&self, later: &v1::InstanceSample, received: Duration) -> Option<Duration> {
+        let earlier = self.find(InstanceId(later.instance), Selection::Always);
+        let known_kills = earlier.filter(|it| it.attempt == later.attempt).map_or(0, |it| it.oom_kills);
+        if later.oom_kills > known_kills {
+            Some(received)
+        } else {
+            self.oom_killed_at.get(&later.instance).copied()
+        }
+    }
+
     fn find(&self, id: InstanceId, selection: Selection) -> Option<&v1::InstanceSample> {
         let index = self.instances.binary_search_by_key(&id.0, |(sample, _)| sample.instance).ok()?;
         let (sample, was_ready) = &self.instances[index];

@@ -124,6 +124,12 @@ impl History {
         samples.nodes.entry(node).or_default().push(state, node, report, attempts, clock);
     }
 
+    /// The time since the kernel last killed one of the instance's processes, without ending its container.
+    pub(crate) fn time_since_oom_kill(&self, instance: &Instance) -> Option<Duration> {
+        let samples = self.lock();
+        samples.nodes.get(&instance.node)?.time_since_oom_kill(instance.id, samples.clock)
+    }
+
     /// Advances the time to the monotonic `clock` and the cluster time `now`.
     #[doc(hidden)]
     pub fn tick(&self, state: &ClusterState, clock: Duration, now: Timestamp) {

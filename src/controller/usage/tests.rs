@@ -19,6 +19,23 @@ fn web() -> ProcessKey {
     ProcessKey { app: key("shop"), process: ProcessName::new("web").unwrap() }
 }
 
+#[test]
+fn oom_kill_is_dated_by_the_report_that_first_counts_it() {
+    let mut fixture = Fixture::new();
+    let instance = fixture.world.state.instances_on(NODES[0]).next().unwrap().clone();
+    let ages = [(1, 0), (1, 1), (1, 1), (1, 2), (2, 0)].map(|(attempt, oom_kills)| {
+        fixture.second += 1;
+        let state = &fixture.world.state;
+        fixture.history.tick(state, Duration::from_secs(fixture.second), fixture.world.now);
+        let mut report = fixture.report(NODES[0]);
+        report.instances[0].attempt = attempt;
+        report.instances[0].oom_kills = oom_kills;
+        fixture.history.record(state, NODES[0], report);
+        fixture.history.time_since_oom_kill(&instance).map(|age| age.as_secs())
+    });
+    assert_eq!(ages, [None, Some(0), Some(1), Some(0), None]);
+}
+
 impl Fixture {
     fn new() -> Self {
         let mut world = World::new();

@@ -120,16 +120,16 @@ impl AppRules<'_> {
     /// The crash-loop and OOM alerts. A release that is being deployed fails its deployment instead.
     fn crashes(&self, process: &ProcessName) -> [Option<Alert>; 2] {
         let App { key, deployment, serving, .. } = self.app;
-        let restarted = || {
+        let watched = || {
             self.instances.iter().copied().filter(|instance| {
-                instance.observed.last_exit.is_some()
-                    && instance.process == *process
+                instance.process == *process
                     && instance.observed.phase != Phase::Stopped
                     && (deployment.is_none() || *serving == Some(instance.release))
                     && self.outages.of_node(instance.node).is_none()
             })
         };
 
+        let restarted = || watched().filter(|instance| instance.observed.last_exit.is_some());
         let uptime = |instance: &Instance| {
             instance.observed.started_at.map(|at| self.inputs.now.since(at)).unwrap_or_default()
         };
@@ -151,9 +151,23 @@ impl AppRules<'_> {
             };
             is_oom && uptime(instance) < OOM_KEPT
         });
+        let lost_process = || {
+            let had_kill = |instance: &&Instance| {
+                (self.inputs.time_since_oom_kill)(instance).is_some_and(|it| it < OOM_KEPT)
+            };
+            let details = format!(
+                "the kernel killed a process of {}, which still runs",
+                watched().find(had_kill)?.name()
+            );
+            let subject = format!("{key}/{process}");
+            Some(
+                Alert::new(OOM, Some(key), &subject, &format!("{subject} ran out of memory"))
+                    .with_details(&details),
+            )
+        };
         [
             looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
-            killed.map(|instance| alert(OOM, "ran out of memory", instance)),
+            killed.map(|instance| alert(OOM, "ran out of memory", instance)).or_else(lost_process),
         ]
     }
 

@@ -22,6 +22,7 @@ use nodectl_model::app::alert::{
 };
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
+use nodectl_model::instance::Instance;
 use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
 
 pub(super) struct Inputs<'a> {
     pub state: &'a ClusterState,
+    /// On cgroup v1, the kernel kills one process, such as a worker, and the instance goes on.
+    pub time_since_oom_kill: &'a dyn Fn(&Instance) -> Option<Duration>,
     /// Some rules take more to fire than to keep firing.
     pub records: &'a Records,
     pub certificates: &'a Certificates,

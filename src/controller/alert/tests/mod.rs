@@ -130,6 +130,7 @@ impl Cluster {
         let (records, led_for) = (&self.records, self.led_for);
         evaluate(&Inputs {
             state,
+            time_since_oom_kill: &|_| None,
             records,
             certificates: &certificates,
             requests: &|app| match requests {
