@@ -297,7 +297,7 @@ fn unresponsive_instance_is_killed_after_startup_grace_period() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::Started { address: address() });
-    story.later(Duration::from_secs(29));
+    story.later(Duration::from_secs(59));
     story.see(Seen::Probed(Answer::Failed("refused".into())));
     assert_eq!(story.tracks[&ID].state, State::Up);
     story.later(Duration::from_secs(1));

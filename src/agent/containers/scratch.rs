@@ -273,8 +273,8 @@ async fn wait_until_healthy(
             Answer::Well | Answer::Degraded(_) => return Ok(()),
             Answer::Maintenance(reason) | Answer::Unwell(reason) | Answer::Failed(reason) => reason,
         };
-        if began.elapsed() >= health.grace {
-            return Err(Unhealthy { grace: health.grace, reason });
+        if began.elapsed() >= health.start_time_limit() {
+            return Err(Unhealthy { grace: health.start_time_limit(), reason });
         }
 
         // Often at first, so that a quick start is timed well.

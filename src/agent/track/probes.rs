@@ -111,10 +111,10 @@ impl Track {
 
         if !self.proved {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
+            let limit = process.health.start_time_limit();
             // The leader ends the wait for a page, because only it can ask the old release.
-            if waited >= process.health.grace && !awaits_page(&reason) {
-                let reason =
-                    format!("{} {} s: {reason}", Reason::NotHealthyInTime, process.health.grace.as_secs());
+            if waited >= limit && !awaits_page(&reason) {
+                let reason = format!("{} {} s: {reason}", Reason::NotHealthyInTime, limit.as_secs());
                 self.kill(reason);
             } else {
                 self.set_message(&reason, now);

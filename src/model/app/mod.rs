@@ -343,6 +343,18 @@ impl Default for Health {
     }
 }
 
+impl Health {
+    /// The time for an app without settings to open its port, as on Heroku.
+    const DEFAULT_LISTEN_TIME: Duration = Duration::from_secs(60);
+
+    /// How long a started instance may take until its first success. Stored releases have the default of `grace`,
+    /// so changing that would redeploy every app.
+    #[doc(hidden)]
+    pub fn start_time_limit(&self) -> Duration {
+        if *self == Self::default() { Self::DEFAULT_LISTEN_TIME } else { self.grace }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// The port accepts a connection. A process without a port is ready when it runs.

@@ -100,7 +100,8 @@ pub(crate) fn undecided_until(ctx: &Context<'_>, failing: &Instance) -> Option<T
             && is_on_live_node(ctx, other)
     });
 
-    let allowed = spec.health.grace + spec.uptests.as_ref().map_or(Duration::ZERO, |uptests| uptests.timeout);
+    let allowed = spec.health.start_time_limit()
+        + spec.uptests.as_ref().map_or(Duration::ZERO, |uptests| uptests.timeout);
     let mut until = None;
     for other in elsewhere {
         if other.observed.failures > 0 || other.observed.phase == Phase::Running {
