@@ -230,7 +230,13 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
 
     match (&process.health.check, process.port.filter(|_| process.health.target.port.is_none())) {
         (Check::Tcp, Some(port)) => {
-            format!(" (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?)")
+            let as_worker = match instance.process.as_str() {
+                "web" => " A worker without a port needs [process.worker] in nodectl.toml, instead of web",
+                _ => "",
+            };
+            format!(
+                " (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?{as_worker})"
+            )
         }
         (Check::Http { path }, Some(port)) => {
             // Viewers read this message, and a query may contain a credential.
