@@ -17,7 +17,8 @@ pub mod node_version;
 pub mod package;
 pub mod php;
 pub mod pipeline;
-mod platforms;
+#[doc(hidden)]
+pub mod platforms;
 pub mod procfile;
 pub mod python;
 mod servers;

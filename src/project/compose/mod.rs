@@ -37,6 +37,7 @@ mod volumes;
 pub use app::{App, Data, Secret};
 pub(crate) use development::BACKING_SERVICES;
 pub use names::{is_secret_of, label as app_label, secret as secret_name};
+pub(crate) use passwords::password_in;
 pub(crate) use source::DEFAULT_FILES;
 pub use source::{Options, Source, is_compose_file};
 pub use stored::{Draft, Gaps, Inputs, Stored};
@@ -121,7 +122,7 @@ pub enum Outcome {
 }
 
 impl KeyReport {
-    fn new(key: impl Into<String>, outcome: Outcome) -> Self {
+    pub(crate) fn new(key: impl Into<String>, outcome: Outcome) -> Self {
         Self { key: key.into(), is_refused: matches!(outcome, Outcome::Refused(_)), outcome }
     }
 }
@@ -185,7 +186,7 @@ impl Source {
 }
 
 /// The way from the directory `from` to `to`. Both are absolute.
-fn relative(from: &Path, to: &Path) -> String {
+pub(crate) fn relative(from: &Path, to: &Path) -> String {
     let common = from.components().zip(to.components()).take_while(|(one, other)| one == other).count();
     let up = from.components().skip(common).map(|_| "..".to_owned());
     let down = to.components().skip(common).map(|part| part.as_os_str().to_string_lossy().into_owned());

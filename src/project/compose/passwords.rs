@@ -45,7 +45,7 @@ pub(super) fn suggests_password(name: &str) -> bool {
 }
 
 /// The whole value if its name suggests a password, or else the password of a URL.
-fn password_in<'a>(name: &str, value: &'a str) -> Option<&'a str> {
+pub(crate) fn password_in<'a>(name: &str, value: &'a str) -> Option<&'a str> {
     let is_switch =
         ["", "0", "1", "true", "false", "yes", "no"].iter().any(|it| it.eq_ignore_ascii_case(value));
     let is_path = ["_FILE", "_PATH", "_DIR"].iter().any(|end| name.ends_with(end));

@@ -1,18 +1,34 @@
-//! Reads the deployment files of other platforms into one form, a list of [`Service`]s. Pure; start at [`Format`].
+//! Reads the deployment files of other platforms. Start at [`Format`], or at [`Conversion`].
 //!
-//! The readers take the keys that decide how an app runs. They keep the names of variables, and never their values.
+//! ```text
+//!   fly.toml, render.yaml, app.json ──▶ Deployment ──▶ Conversion: manifests, and a report on every key
+//!                                           └──▶ Services, which `unused` compares with a deploy
+//!   Compose files, Procfile ───────────────────────┘
+//! ```
+//!
+//! A [`Service`] has the names of variables, and never their values.
 
 mod compose;
+mod conversion;
+mod deployment;
+mod document;
 mod fly;
 mod heroku;
+mod lines;
 mod render;
+#[cfg(test)]
+mod tests;
 
 pub use compose::{base as compose_base, is_database_file};
+pub use conversion::Conversion;
+pub use deployment::{App, Database, Deployment};
+pub use document::Key;
 
 use crate::compose::syntax::yaml;
 use crate::listing::{Listing, split};
 use crate::procfile;
 use serde_json::Value;
+use std::path::Path;
 
 /// Of one file. Each has a copy of the settings that they share.
 const SERVICES_MAX: usize = 100;
@@ -45,15 +61,29 @@ pub enum Error {
     #[error("it is empty, a link, unreadable or larger than 1 MiB")]
     NoText,
     #[error("line {line}: {problem}")]
-    Toml { line: usize, problem: String },
+    Syntax { line: usize, problem: String },
     #[error("{0}")]
     Yaml(String),
-    #[error("the service {name} has the unknown type {kind:?}")]
-    ServiceType { name: String, kind: String },
+    #[error("its name is not that of a fly.toml, render.yaml or app.json")]
+    NoFormat,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Procfile(#[from] procfile::InvalidLine),
+}
+
+/// A file to read, with its surroundings.
+struct Input<'a> {
+    /// From the top of the source.
+    path: &'a str,
+    text: &'a str,
+    source: &'a Listing<'a>,
+    /// The name that the user gave to the app.
+    name: Option<&'a str>,
+    /// The name of an app that has no other.
+    directory_name: &'a str,
 }
 
 /// A process, a command or a database.
@@ -106,6 +136,20 @@ pub struct Volume {
     pub path: String,
 }
 
+impl Error {
+    /// The line of a syntax error, or else 1.
+    pub fn line(&self) -> usize {
+        match self {
+            Self::Syntax { line, .. } => *line,
+            Self::Json(error) => error.line().max(1),
+            Self::Yaml(text) => {
+                text.strip_prefix("line ").and_then(|it| it.split(':').next()?.parse().ok()).unwrap_or(1)
+            }
+            _ => 1,
+        }
+    }
+}
+
 impl Format {
     /// `None` if the file is no deployment file.
     pub fn of(path: &str, source: &Listing<'_>) -> Option<Self> {
@@ -129,13 +173,22 @@ impl Format {
         match self {
             Self::Other => Ok(Vec::new()),
             _ if text.is_empty() => Err(Error::NoText),
-            // In a directory such as `deploy`, it describes the app at the top.
-            Self::Fly if !has_project(&source.below(directory)) => fly::read(text, ""),
-            Self::Fly => fly::read(text, directory),
-            Self::Render => render::read(text, directory),
             Self::Procfile => heroku::read_procfile(text),
-            Self::AppJson => heroku::read(text),
             Self::Compose => compose::read(text, directory, source),
+            Self::Fly | Self::Render | Self::AppJson => {
+                let input = Input { path, text, source, name: None, directory_name: "app" };
+                Ok(self.read_deployment(&input)?.outline(self == Self::Render))
+            }
+        }
+    }
+
+    fn read_deployment(self, input: &Input<'_>) -> Result<Deployment, Error> {
+        match self {
+            _ if input.text.trim().is_empty() => Err(Error::NoText),
+            Self::Fly => fly::read(input),
+            Self::Render => render::read(input),
+            Self::AppJson => heroku::read(input),
+            Self::Procfile | Self::Compose | Self::Other => Err(Error::NoFormat),
         }
     }
 }
@@ -202,4 +255,9 @@ fn join(directory: &str, path: &str) -> Option<String> {
         }
     }
     Some(names.join("/"))
+}
+
+/// The way from a directory of the source to a file in the source.
+fn relative(directory: &str, path: &str) -> String {
+    crate::compose::relative(&Path::new("/").join(directory), &Path::new("/").join(path))
 }

@@ -67,7 +67,16 @@ impl Survey<'_> {
             Format::Other => unused
                 .advice
                 .push("nodectl does not read this format: copy its settings to nodectl.toml".into()),
-            _ => {}
+            Format::Procfile => {}
+            Format::Fly | Format::Render | Format::AppJson => {
+                let file = self.deploy.argument(path);
+                // A conversion would not replace the manifest.
+                unused.advice.extend((!self.deploy.has_manifest).then(|| {
+                    format!(
+                        "`nodectl deploy -f {file}` uses all of it, and `nodectl project convert {file}` writes manifests"
+                    )
+                }));
+            }
         }
         Some(unused)
     }
@@ -231,6 +240,9 @@ impl Survey<'_> {
             Role::Release if has_release => None,
             Role::Release => {
                 Some(Declaration::new("a release command", set("deploy.release_command".into())).vital())
+            }
+            Role::Setup if specs.iter().flat_map(|spec| &spec.jobs).any(|job| job.name.as_str() == name) => {
+                None
             }
             Role::Setup => {
                 let advice = format!("nodectl run -a {} -- sh -c {}", self.deploy.app, quote(command?));

@@ -42,12 +42,18 @@ impl Dockerfile {
         arguments
     }
 
-    pub(super) fn ports(&self) -> Vec<u16> {
+    pub(crate) fn ports(&self) -> Vec<u16> {
         self.all("EXPOSE").flatten().filter_map(|port| port.trim_end_matches("/tcp").parse().ok()).collect()
     }
 
-    pub(super) fn command(&self) -> Option<String> {
+    pub(crate) fn command(&self) -> Option<String> {
         self.all("CMD").last().or_else(|| self.all("ENTRYPOINT").last()).map(|words| words.join(" "))
+    }
+
+    /// Its last `CMD`, as a manifest has it: a list of arguments, or shell text.
+    pub(crate) fn manifest_command(&self) -> Option<serde_json::Value> {
+        let (_, text) = self.instructions.iter().rfind(|(keyword, _)| keyword == "CMD")?;
+        Some(serde_json::from_str::<Vec<String>>(text).map_or_else(|_| text.as_str().into(), Into::into))
     }
 
     pub(super) fn text(&self) -> String {

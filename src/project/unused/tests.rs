@@ -54,6 +54,7 @@ fn each_part_of_a_fly_toml_gets_its_command() {
             &[
                 "it declares a volume at /data, the process mail-queue, a release command, port 3000, variables\n",
                 "-v shop-data:/data",
+                "`nodectl project convert fly.toml`",
                 "nodectl app set -a shop 'deploy.release_command=bin/migrate --all'",
                 "nodectl app set -a shop process.mail-queue.command=bin/mail",
             ],

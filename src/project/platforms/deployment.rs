@@ -1,0 +1,271 @@
+//! The result of reading a `fly.toml`, `render.yaml` or `app.json`: the manifests of its apps, and their databases.
+
+use super::document::{Key, Node};
+use super::{Build, Role, Service, Volume, join, keys, port, shell_text, string};
+use crate::compose::syntax::yaml::{entries, items, strings};
+use crate::compose::{app_label, password_in};
+use nodectl_model::database::Engine;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The ends of host names that lead to the old platform.
+const PLATFORM_HOSTS: [&str; 5] =
+    [".fly.dev", ".flycast", "fly-global-services", ".herokuapp.com", ".onrender.com"];
+
+#[derive(Default)]
+pub struct Deployment {
+    /// In the order of the file, which is also that of a deploy.
+    pub apps: Vec<App>,
+    pub databases: Vec<Database>,
+    pub keys: Vec<Key>,
+    /// The platform writes the 32 bytes of a generated secret in Base64, and not in hexadecimal.
+    pub generates_base64: bool,
+    /// The names of the add-ons that have no equivalent.
+    pub(super) add_ons: Vec<String>,
+}
+
+#[derive(Default)]
+pub struct App {
+    pub name: String,
+    /// The directory of the source in which the manifest lies. Empty for the top.
+    pub directory: String,
+    /// The variables whose values the user must set as secrets of the app.
+    pub required: BTreeSet<String>,
+    /// The names of the shared secrets that need a random value.
+    pub generated: BTreeSet<String>,
+    /// The job that runs once, after the first deploy.
+    pub setup_job: Option<String>,
+    /// The text of a Dockerfile that the source lacks, and that the manifest names.
+    pub dockerfile: Option<String>,
+    /// The ignore file of that Dockerfile.
+    pub dockerignore: String,
+    pub(super) manifest: Value,
+    /// The key of the file that each dotted key of the manifest comes from.
+    pub(super) origins: BTreeMap<String, Key>,
+    /// The names of the variables that the file declares.
+    pub(super) variables: BTreeSet<String>,
+    pub(super) build_command: Option<String>,
+    /// Its source is another repository.
+    pub(super) is_foreign: bool,
+    pub(super) links: Vec<Link>,
+}
+
+/// A variable with the address of another app, whose port is not known yet.
+pub(super) struct Link {
+    pub variable: String,
+    pub app: String,
+    /// The text before the port. `None` if the value is only the host.
+    pub before_port: Option<String>,
+}
+
+#[derive(Clone)]
+pub struct Database {
+    pub name: String,
+    pub engine: Engine,
+    pub image: Option<String>,
+    pub memory_bytes: Option<u64>,
+}
+
+impl App {
+    pub(super) fn new(name: &str, node: &Node<'_>) -> Self {
+        let mut app = Self { name: name.to_owned(), ..Self::default() };
+        app.set("app", name, node);
+        app
+    }
+
+    /// Sets a dotted key of the manifest.
+    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>, node: &Node<'_>) {
+        *self.slot(key) = value.into();
+        self.origins.insert(key.to_owned(), node.place());
+    }
+
+    /// Sets a key, which may have dots itself, in a table of the manifest.
+    pub(super) fn insert(&mut self, table: &str, key: &str, value: impl Into<Value>, node: &Node<'_>) {
+        self.slot(table)[key] = value.into();
+        self.origins.insert(format!("{table}.{key}"), node.place());
+    }
+
+    /// Adds to a list of the manifest, unless that has the value.
+    pub(super) fn push(&mut self, key: &str, value: impl Into<Value>, node: &Node<'_>) {
+        let value = value.into();
+        let slot = self.slot(key);
+        let mut list = if let Value::Array(list) = slot.take() { list } else { Vec::new() };
+        let index = list.len();
+        // A manifest has no list of more than 200 values, and a longer one is refused later.
+        if !list.iter().take(200).any(|it| *it == value) {
+            list.push(value);
+        }
+        *slot = list.into();
+
+        self.origins.entry(key.to_owned()).or_insert_with(|| node.place());
+        self.origins.insert(format!("{key}.{index}"), node.place());
+    }
+
+    pub(super) fn get(&self, key: &str) -> &Value {
+        key.split('.').fold(&self.manifest, |table, name| &table[name])
+    }
+
+    fn slot(&mut self, key: &str) -> &mut Value {
+        key.split('.').fold(&mut self.manifest, |table, name| &mut table[name])
+    }
+
+    /// Sets a variable to a value that the file has.
+    pub(super) fn set_variable(&mut self, name: &str, value: &str, node: &Node<'_>) {
+        report_old_host(value, node);
+        if password_in(name, value).is_some_and(|password| password.parse::<u32>().is_err()) {
+            node.change("it is stored unencrypted; if it is a password, use `nodectl secret set`");
+        }
+        self.declare(name);
+        self.insert("env", name, value, node);
+    }
+
+    pub(super) fn set_build_argument(&mut self, name: &str, node: &Node<'_>) {
+        let value = node.text().unwrap_or_default();
+        report_old_host(&value, node);
+        self.insert("build.args", name, value, node);
+    }
+
+    /// The variables that get the URL of a database.
+    pub fn database_variables(&self) -> Vec<String> {
+        keys(self.get("databases"))
+    }
+
+    /// Gives a variable a random value. Variables with the same `identity` share it.
+    pub(super) fn generate_variable(&mut self, name: &str, identity: &str, node: &Node<'_>) {
+        let secret = app_label(identity);
+        self.declare(name);
+        self.insert("env", name, json!({ "secret": secret }), node);
+        self.generated.insert(secret);
+    }
+
+    pub(super) fn require_variable(&mut self, name: &str, node: &Node<'_>) {
+        if let Err(problem) = nodectl_model::app::config::check_variable(name, "") {
+            return node.refuse(problem);
+        }
+        self.declare(name);
+        self.required.insert(name.to_owned());
+    }
+
+    /// Gives a variable the URL of a database.
+    pub(super) fn attach(&mut self, name: &str, database: &str, node: &Node<'_>) {
+        self.forget(name);
+        self.insert("databases", name, database, node);
+    }
+
+    fn declare(&mut self, name: &str) {
+        self.forget(name);
+        self.variables.insert(name.to_owned());
+    }
+
+    /// A later definition of a variable replaces the earlier one, of whatever kind.
+    pub(super) fn forget(&mut self, name: &str) {
+        self.required.remove(name);
+        self.variables.remove(name);
+        self.links.retain(|link| link.variable != name);
+        for table in ["env", "databases"] {
+            if let Some(table) = self.manifest.get_mut(table).and_then(Value::as_object_mut) {
+                table.remove(name);
+            }
+        }
+    }
+
+    /// Adds a job that runs once, after the first deploy.
+    pub(super) fn add_setup(&mut self, node: &Node<'_>) {
+        let Some(command) = node.string() else { return };
+        self.push("job", json!({ "name": "setup", "command": command }), node);
+        self.setup_job = Some("setup".to_owned());
+        node.change(format!(
+            "the first `deploy -f` runs it if it creates the databases; otherwise run `nodectl job run {}/setup` once",
+            self.name
+        ));
+    }
+
+    fn outline(&self, is_service: bool) -> Vec<Service> {
+        let table = self.get("build");
+        let directory =
+            join(&self.directory, table["context"].as_str().unwrap_or_default()).unwrap_or_default();
+        let build = Build {
+            dockerfile: string(&table["dockerfile"])
+                .filter(|_| self.dockerfile.is_none())
+                .and_then(|file| join(&directory, &file)),
+            buildpacks: strings(&table["buildpack"]).filter(|_| !is_service).map(str::to_owned).collect(),
+            command: self.build_command.clone(),
+            arguments: if is_service { Vec::new() } else { keys(&table["args"]) },
+            directory,
+        };
+        let base = Service {
+            name: self.name.clone(),
+            build: Some(build).filter(|_| !self.is_foreign && (!is_service || self.get("image").is_null())),
+            variables: self.variables.iter().cloned().collect(),
+            ..Service::default()
+        };
+
+        let mut processes: Vec<_> = entries(self.get("process")).filter(|(_, it)| it["count"] != 0).collect();
+        processes.sort_by_key(|(name, _)| *name != "web");
+        let mut services = Vec::new();
+        for &(name, process) in &processes {
+            let is_main = name == "web" || (name == "app" && self.get("process.web").is_null());
+            let command = shell_text(&process["command"]);
+            let volume = |it: &Value| Some(Volume { name: string(&it["name"])?, path: string(&it["path"])? });
+            services.push(Service {
+                name: if is_service { self.name.clone() } else { name.to_owned() },
+                role: if is_main { Role::Web } else { Role::Worker },
+                command: match shell_text(&process["entrypoint"]) {
+                    Some(entrypoint) => command.map(|command| format!("{entrypoint} {command}")),
+                    None => command,
+                },
+                port: port(&process["port"]),
+                health_path: string(&process["health"]["http"]),
+                volumes: items(&process["volumes"]).iter().filter_map(volume).collect(),
+                ..base.clone()
+            });
+        }
+
+        if !table["static"].is_null() {
+            services.push(base.clone());
+        }
+        services.extend(base.with_command(&self.name, Role::Release, self.get("deploy.release_command")));
+        for job in items(self.get("job")) {
+            let role = string(&job["schedule"]).map_or(Role::Setup, |schedule| Role::Job { schedule });
+            services.extend(base.with_command(
+                job["name"].as_str().unwrap_or_default(),
+                role,
+                &job["command"],
+            ));
+        }
+        services
+    }
+}
+
+impl Deployment {
+    /// The parts that a deploy is compared with. With `has_services`, each app is one named service.
+    pub(super) fn outline(&self, has_services: bool) -> Vec<Service> {
+        let databases = self.databases.iter().map(|database| match database.engine {
+            Engine::Postgres => Service::new(&database.name, Role::Postgres),
+            Engine::Valkey => Service::new(&database.name, Role::Redis),
+        });
+        let add_ons = self.add_ons.iter().map(|name| Service::new(name, Role::AddOn));
+        self.apps.iter().flat_map(|app| app.outline(has_services)).chain(databases).chain(add_ons).collect()
+    }
+}
+
+impl Database {
+    pub(super) fn new(name: &str, engine: Engine) -> Self {
+        Self { name: name.to_owned(), engine, image: None, memory_bytes: None }
+    }
+
+    pub(super) fn set_postgres_version(&mut self, node: &Node<'_>) {
+        let Some(version) = node.string() else { return };
+        match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
+            Some(major) if major >= 14 => self.image = Some(format!("postgres:{major}")),
+            Some(_) => node.change("this version is obsolete, so the database gets the current one"),
+            None => node.refuse("must be a version, such as 17"),
+        }
+    }
+}
+
+fn report_old_host(value: &str, node: &Node<'_>) {
+    if PLATFORM_HOSTS.iter().any(|host| value.contains(host)) {
+        node.change("its value names a host of the old platform; check it");
+    }
+}
