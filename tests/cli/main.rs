@@ -16,6 +16,7 @@ mod json_failures;
 mod logs;
 mod manual;
 mod node;
+mod platforms;
 mod reads;
 mod releases;
 mod secret;

@@ -175,6 +175,13 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// As `job run`, with text output.
+pub(crate) async fn run_once(app: &str, job: &str, client: &Client) -> anyhow::Result<ExitCode> {
+    let arguments =
+        JobArguments { name: job.to_owned(), app: Some(app.to_owned()), output: OutputArguments::default() };
+    run_now(Target::find(client.channel().await?, arguments).await?, false).await
+}
+
 /// Reads both ends in the job's zone, and returns them in RFC 3339. An empty end stays empty.
 async fn read_period(target: &Target, from: &str, to: &str) -> anyhow::Result<(String, String)> {
     let jobs = list(target.channel.clone(), Some(target.app.clone())).await?;

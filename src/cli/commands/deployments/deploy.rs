@@ -4,6 +4,7 @@
 use super::deploy_plan;
 use super::deploy_request::request_with_report;
 use super::deploy_watch::{self, Rollout};
+use super::platforms;
 use super::unused::Report;
 use crate::client::{Client, request, request_within};
 use crate::commands::projects::step::rollout_of;
@@ -27,7 +28,7 @@ pub struct SourceArguments {
     /// A directory with a nodectl.toml, an index.html, a Dockerfile, or source for a buildpack
     #[arg(value_hint = ValueHint::DirPath, conflicts_with_all = ["file", "image"])]
     pub dir: Option<PathBuf>,
-    /// Manifest or Compose file; further Compose files override the first [default: ./nodectl.toml]
+    /// Manifest, fly.toml, render.yaml, app.json or Compose file; further Compose files override the first [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
     pub file: Vec<PathBuf>,
     /// Apply the overrides in the manifest's [environment.NAME] table
@@ -60,6 +61,9 @@ pub struct SourceArguments {
     /// The cluster is known to have the image.
     #[arg(skip)]
     pub skips_pull: bool,
+    /// The manifest, if `file` is that of another platform.
+    #[arg(skip)]
+    pub converted: Option<platforms::deploy::Converted>,
     #[command(flatten)]
     pub fetched: FetchedArguments,
     #[command(flatten)]
@@ -144,19 +148,37 @@ pub async fn run(
             .await
             .map(|()| ExitCode::SUCCESS);
     }
+    if !args.compose.has_flag() && !args.remove_orphans {
+        if let Some(file) = Box::pin(platforms::deploy::offer(&args, &client, &out)).await? {
+            args.what.file = vec![file];
+        }
+        if let Some(source) = platforms::deploy::Source::find(&args.what, &out)? {
+            return Box::pin(source.deploy(args, client, &out, leaves_on_interrupt)).await;
+        }
+    }
     let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
     if let Some(source) = selected.source.take() {
         args.check_project_flags()?;
         return Box::pin(projects::deploy::run(source, selected.request.take(), args, client)).await;
     }
 
+    Box::pin(deploy_one(&args, client, &out, leaves_on_interrupt)).await
+}
+
+/// Deploys one app, and then reports the files that it does not use.
+pub(super) async fn deploy_one(
+    args: &DeployArguments,
+    client: Client,
+    out: &Out,
+    leaves_on_interrupt: bool,
+) -> anyhow::Result<ExitCode> {
     let mut unused = Report::default();
-    let result = Box::pin(deploy_app(&args, client, &out, leaves_on_interrupt, &mut unused)).await;
+    let result = Box::pin(deploy_app(args, client, out, leaves_on_interrupt, &mut unused)).await;
     // A connected repository keeps only the last lines of a failure, which must have its cause.
     if result.is_err() && args.what.fetched.source_url.is_some() {
-        unused.show_names(&out);
+        unused.show_names(out);
     } else {
-        unused.show(&out);
+        unused.show(out);
     }
     result
 }

@@ -1,6 +1,7 @@
 //! Finds the source that the arguments of a deploy name: a manifest, a site, code or an image.
 
 use super::deploy::SourceArguments;
+use super::platforms::deploy::Converted;
 use super::static_choice::{builds_site, site_root};
 use crate::commands::images::build::{self, Checkout};
 use crate::failure::Failure;
@@ -72,6 +73,9 @@ pub(super) fn select_environment(
 pub(super) fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {
     if let Some(image) = &args.image {
         return Ok(Source::Image { image: image.clone() });
+    }
+    if let Some(Converted { file_name, text, dir }) = args.converted.clone() {
+        return Ok(Source::Manifest { file_name, text, dir });
     }
     match &args.file[..] {
         [] => {}

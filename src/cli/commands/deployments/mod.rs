@@ -12,6 +12,7 @@ pub(crate) mod deploy_source;
 pub(crate) mod deploy_watch;
 mod files;
 pub(crate) mod plan;
+pub(crate) mod platforms;
 pub(crate) mod preview;
 pub(crate) mod redeploy;
 pub(crate) mod releases;

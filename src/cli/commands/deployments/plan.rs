@@ -3,6 +3,7 @@
 use super::deploy::SourceArguments;
 use super::deploy_plan::{headline, show_differences};
 use super::deploy_request::request_with_report;
+use super::platforms;
 use super::releases::parse_release;
 use super::unused::Report;
 use crate::client::{Client, request};
@@ -56,6 +57,18 @@ struct Comparison {
 
 pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    if let Some(source) = platforms::deploy::Source::find(&args.what, &out)? {
+        if !args.no_build {
+            source.check_plannable(&client).await?;
+        }
+        for what in source.arguments(&args.what)? {
+            match args.no_build {
+                true => Box::pin(super::build_plan::show(&out, what, &args.compose)).await?,
+                false => Box::pin(plan_app(&what, args.values, &client, &out)).await?,
+            }
+        }
+        return Ok(());
+    }
     if args.no_build {
         return Box::pin(super::build_plan::show(&out, args.what, &args.compose)).await;
     }
@@ -83,11 +96,15 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
             .await;
     }
 
+    Box::pin(plan_app(&args.what, args.values, &client, &out)).await
+}
+
+async fn plan_app(what: &SourceArguments, values: bool, client: &Client, out: &Out) -> anyhow::Result<()> {
     let mut notes = Vec::new();
     let mut unused = Report::default();
-    let message = request_with_report(&args.what, &client, &out, &mut notes, &mut unused).await;
-    unused.show(&out);
-    let message = DeployRequest { values: args.values, ..message? };
+    let message = request_with_report(what, client, out, &mut notes, &mut unused).await;
+    unused.show(out);
+    let message = DeployRequest { values, ..message? };
     let reply = client.apps().await?.plan(request(message)).await.map_err(from_status)?.into_inner();
     notes.extend(reply.notes.iter().cloned());
     if out.is_json() {
@@ -97,7 +114,7 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     }
 
     notes.iter().for_each(|note| out.note(note));
-    show(&out, &reply)
+    show(out, &reply)
 }
 
 fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  nodectl app validate\n  nodectl app validate deploy shop/nodectl.toml")]
 pub struct ValidateArguments {
-    /// Manifests, Compose files, or directories as for `apply`
+    /// Manifests, Compose files, the files of Fly, Render and Heroku, or directories as for `apply`
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath, default_value = ".")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
@@ -83,6 +83,8 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         args.paths.into_iter().partition(|path| path.is_dir());
     let (mut cluster_files, paths): (Vec<PathBuf>, Vec<PathBuf>) =
         paths.into_iter().partition(|path| is_cluster_file(path));
+    let (deployment_files, paths): (Vec<PathBuf>, Vec<PathBuf>) =
+        paths.into_iter().partition(|path| nodectl_project::platforms::Conversion::accepts(path));
     let (projects, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
         paths.into_iter().partition(|path| nodectl_project::compose::is_compose_file(path));
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
@@ -124,6 +126,11 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
 
     for file in projects {
         errors.extend(crate::commands::projects::report::validate(&file, &out));
+        paths.push(file);
+    }
+
+    for file in deployment_files {
+        errors.extend(super::platforms::validate(&file, &out));
         paths.push(file);
     }
 

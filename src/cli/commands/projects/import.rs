@@ -1,8 +1,10 @@
 //! `nodectl import compose`: writes the manifests of a Compose project and reports on every key. Needs no cluster.
 
 use super::{ComposeOptions, report};
+use crate::commands::deployments::platforms;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments};
+use crate::target::parse_app;
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_project::compose::{KeyReport, Target};
@@ -13,19 +15,24 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum ImportVerb {
-    /// Write SERVICE.nodectl.toml beside a Docker Compose file, for each of its services
-    #[command(after_help = "Example:\n  nodectl project convert compose.yaml")]
+    /// Write manifests for a Docker Compose file, a fly.toml, a render.yaml or Heroku's app.json
+    #[command(
+        after_help = "Examples:\n  nodectl project convert compose.yaml\n  nodectl project convert fly.toml"
+    )]
     Compose(ComposeArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct ComposeArguments {
-    /// The Compose file, and any that override it [default: as for docker compose]
+    /// The file, and any Compose files that override it [default: as for docker compose]
     #[arg(value_hint = ValueHint::FilePath)]
     file: Vec<PathBuf>,
     /// The same as FILE (repeatable)
     #[arg(short = 'f', long = "file", value_name = "FILE", value_hint = ValueHint::FilePath)]
     file_flag: Vec<PathBuf>,
+    /// Name for the app of a fly.toml, render.yaml or app.json; a prefix if the file has several
+    #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
+    name: Option<String>,
     /// Overwrite existing manifests
     #[arg(long)]
     force: bool,
@@ -50,7 +57,24 @@ struct Manifest {
 }
 
 pub fn run(ImportVerb::Compose(args): ImportVerb) -> anyhow::Result<()> {
-    let source = args.compose.options([args.file, args.file_flag].concat(), PathBuf::new()).load()?;
+    let given = [args.file, args.file_flag].concat();
+    // The smallest `fly.toml` is also a valid manifest, which only a deploy could take as one.
+    let is_fly = |file: &&Path| given.len() == 1 && file.ends_with("fly.toml");
+    if let Some(file) = platforms::select(&given)?.or(given.first().map(PathBuf::as_path).filter(is_fly)) {
+        if args.compose.has_flag() {
+            return Err(Failure::usage("--project-name, --profile and --env-file are for a Compose file")
+                .hint("name the app with --name")
+                .into());
+        }
+        return platforms::convert(file, args.name.as_deref(), args.force, &Out::new(args.output));
+    }
+    if args.name.is_some() {
+        return Err(Failure::usage("--name is for a fly.toml, render.yaml or app.json")
+            .hint("name that file, or name a Compose project with --project-name")
+            .into());
+    }
+
+    let source = args.compose.options(given, PathBuf::new()).load()?;
     let project = source.translate(Target::Import)?;
 
     let as_named = source.files[0].parent().unwrap_or(Path::new(""));

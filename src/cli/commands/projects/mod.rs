@@ -30,6 +30,7 @@ use crate::commands::images::build::Checkout;
 use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
+use nodectl_project::platforms::Conversion;
 use nodectl_proto::v1::mount;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -66,6 +67,10 @@ pub(crate) struct Selected {
 }
 
 impl ComposeOptions {
+    pub(crate) fn has_flag(&self) -> bool {
+        self.project_name.is_some() || !self.profile.is_empty() || !self.env_file.is_empty()
+    }
+
     /// Clones `--repo`, and points `what` at the clone.
     pub(crate) async fn select(
         &self,
@@ -87,10 +92,7 @@ impl ComposeOptions {
             });
         }
 
-        let has_flag = has_other_flag
-            || self.project_name.is_some()
-            || !self.profile.is_empty()
-            || !self.env_file.is_empty();
+        let has_flag = has_other_flag || self.has_flag();
         let is_guessed = what.file.is_empty() && !has_flag;
         if what.image.is_some() || !what.build.is_checkout() {
             let source = match self.find(what, has_flag)? {
@@ -115,7 +117,7 @@ impl ComposeOptions {
 
         let is_compose = match what.file.first() {
             _ if what.image.is_some() => false,
-            Some(file) => compose::is_compose_file(file),
+            Some(file) => !Conversion::accepts(file) && compose::is_compose_file(file),
             None if has_flag => true,
             None => {
                 let dir = what.dir.as_deref().unwrap_or(Path::new("."));

@@ -102,7 +102,7 @@ fn is_manifest(path: &Path) -> bool {
     }
 
     // Fly.io's file also has an `app` key.
-    if name == "fly.toml" {
+    if name == "fly.toml" || nodectl_project::platforms::Conversion::accepts(path) {
         return false;
     }
     // Reading a pipe here would leave nothing for the parser.

@@ -1,0 +1,63 @@
+//! `project convert` with the files of Heroku, Fly and Render.
+
+use crate::golden::{Run, nodectl};
+use std::path::Path;
+
+const BLUEPRINT: &str = "services:
+- type: web
+  name: shop
+  runtime: docker
+  envVars:
+  - { key: SALT, generateValue: true }
+  - { key: STRIPE_KEY, sync: false }
+  - { key: DATABASE_URL, fromDatabase: { name: main, property: connectionString } }
+- { type: worker, name: mail, runtime: go, buildCommand: go build -o mail, startCommand: ./mail }
+databases: [{ name: main, plan: basic-1gb }]
+";
+
+fn run(directory: &Path, args: &[&str]) -> Run {
+    let mut command = nodectl(directory, args);
+    command.current_dir(directory);
+    Run::of(command)
+}
+
+#[test]
+fn a_converted_directory_is_valid_and_never_overwritten() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    std::fs::write(root.join("render.yaml"), BLUEPRINT).unwrap();
+    std::fs::write(root.join("fly.staging.toml"), "app = 'shop'\n[http_service]").unwrap();
+    std::fs::write(root.join("nodectl-cluster.toml"), "# mine").unwrap();
+
+    let refused = run(root, &["project", "convert", "render.yaml"]);
+    assert!(refused.stderr.contains("nodectl-cluster.toml exists"), "{}", refused.stderr);
+    assert_eq!(std::fs::read_to_string(root.join("nodectl-cluster.toml")).unwrap(), "# mine");
+    assert!(!root.join("shop.nodectl.toml").exists());
+
+    std::fs::remove_file(root.join("nodectl-cluster.toml")).unwrap();
+    let converted = run(root, &["project", "convert", "render.yaml"]);
+    for part in ["wrote mail.Dockerfile", "secret set shop-salt", "secret set STRIPE_KEY -a shop", "apply ."]
+    {
+        assert!(converted.stdout.contains(part), "{part}: {}{}", converted.stdout, converted.stderr);
+    }
+    let checked = run(root, &["app", "validate"]);
+    assert_eq!(checked.stdout.matches(" is valid").count(), 3, "{}", checked.stderr);
+}
+
+#[test]
+fn a_refused_key_names_its_line_and_nothing_is_written() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("fly.toml"), "app = 'shop'\n[[vm]]\ngpus = 1").unwrap();
+    for command in
+        [["project", "convert", "fly.toml"], ["app", "validate", "fly.toml"], ["deploy", "-f", "fly.toml"]]
+    {
+        let refused = run(directory.path(), &command);
+        assert_eq!(refused.code, Some(1));
+        assert!(
+            refused.stderr.contains("fly.toml:3: vm[0].gpus: containers get no GPU"),
+            "{}",
+            refused.stderr
+        );
+    }
+    assert!(!directory.path().join("nodectl.toml").exists());
+}
