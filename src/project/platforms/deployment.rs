@@ -45,6 +45,8 @@ pub struct App {
     /// The names of the variables that the file declares.
     pub(super) variables: BTreeSet<String>,
     pub(super) build_command: Option<String>,
+    /// Its port is the platform's default, which the file does not declare.
+    pub(super) has_default_port: bool,
     /// Its source is another repository.
     pub(super) is_foreign: bool,
     pub(super) links: Vec<Link>,
@@ -214,7 +216,7 @@ impl App {
                     Some(entrypoint) => command.map(|command| format!("{entrypoint} {command}")),
                     None => command,
                 },
-                port: port(&process["port"]),
+                port: port(&process["port"]).filter(|_| !self.has_default_port),
                 health_path: string(&process["health"]["http"]),
                 volumes: items(&process["volumes"]).iter().filter_map(volume).collect(),
                 ..base.clone()
