@@ -3,8 +3,9 @@
 //! A follower lags if its link to the leader is broken, or if it has no space to catch up. Its proxy would otherwise
 //! forward to instances that are long gone. Only the proxy follows the projection; the agent and the API wait for Raft.
 
+use super::held::WorkerState;
 use super::publish::Told;
-use super::worker::{ANSWER_WITHIN, CONFIRM_WITHIN, MESSAGE_BYTES_MAX, WorkerState};
+use super::worker::{ANSWER_WITHIN, CONFIRM_WITHIN, MESSAGE_BYTES_MAX};
 use crate::member::Cluster;
 use anyhow::Context;
 use nodectl_base::clock;

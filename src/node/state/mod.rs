@@ -4,6 +4,7 @@
 mod cache;
 mod certificates;
 pub(crate) mod fallback;
+mod held;
 pub(crate) mod proxy_progress;
 pub mod publish;
 pub(crate) mod source;
