@@ -149,7 +149,20 @@ fn a_dynamically_linked_server_runs_in_its_layer() {
     let server = Path::new("/bin/bash");
     let mut layer = Vec::new();
     archive::write_server(&mut layer, server, &elf::dependencies(server).unwrap()).unwrap();
-    tar::Archive::new(&layer[..]).unpack(shop.path("root")).unwrap();
+    fs::write(shop.path("layer.tar"), layer).unwrap();
+    fs::create_dir_all(shop.path("root")).unwrap();
+
+    // Not in this process: a child that another test forks would hold the file open, and exec would fail with ETXTBSY.
+    let mut tar = std::process::Command::new("tar");
+    assert!(
+        tar.arg("-xf")
+            .arg(shop.path("layer.tar"))
+            .arg("-C")
+            .arg(shop.path("root"))
+            .status()
+            .unwrap()
+            .success()
+    );
 
     let mut chroot = std::process::Command::new("chroot");
     chroot
