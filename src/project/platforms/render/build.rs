@@ -83,7 +83,9 @@ pub(super) fn read<'a>(app: &mut App, resource: &Resource<'a>, blueprint: &Bluep
 
     let start = match runtime.as_deref() {
         Some("docker") => service.docker(app),
-        None if node.get("dockerfilePath").is_set() => service.docker(app),
+        None if node.get("dockerfilePath").is_set() || node.get("dockerCommand").is_set() => {
+            service.docker(app)
+        }
         Some("image") => node.get("image").refused("is required").unwrap_or_default(),
         _ => service.native(app, runtime.as_deref()),
     };
