@@ -24,7 +24,12 @@ impl Api {
         let state = self.view(false).await?.state;
         let (mut images, mut pins) = (Vec::new(), Vec::new());
         for reference in &request.images {
-            let (name, record) = self.find_own_image(&state, &scope, reference)?;
+            // A later build takes the name of an image that a release still runs.
+            let release = scope.release_of_digest(&state, reference.rsplit('@').next().unwrap_or(reference));
+            let (name, record) = match (self.find_own_image(&state, &scope, reference), release) {
+                (Err(_), Some(release)) => self.image_of_release(release).await?,
+                (named, _) => named?,
+            };
             self.restore_named_image(&scope, &name, &record).await?;
             let name = ImageName::parse(&name).map_err(|error| Fault::Internal(error.to_string()))?;
             pins.push(self.host.fetch_image(&record.digest).await?.pin);
