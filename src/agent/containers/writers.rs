@@ -14,7 +14,7 @@ use std::time::Duration;
 const PAUSE_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the disk floor has done to one container.
+/// The measures that the disk floor has taken against one container.
 #[derive(Default)]
 pub(super) struct Restraint(Mutex<Restrained>);
 

@@ -206,7 +206,7 @@ fn find_writer<P: Clone + Ord>(
         _ => 1.0,
     });
 
-    // What was missing at the baseline already is not the doing of these directories.
+    // A shortfall that existed at the baseline was not caused by these directories.
     let missing_before = level.watched().saturating_sub(baseline.level.free);
     let took_most = overall.total >= overall.loss.saturating_add(missing_before) / 2;
 
@@ -228,7 +228,7 @@ struct Growth<'a, P> {
     by_place: BTreeMap<&'a P, u64>,
     total: u64,
     largest: u64,
-    /// What the disk has lost, to anybody.
+    /// The free space that the disk has lost to all writers.
     loss: u64,
 }
 
