@@ -131,7 +131,7 @@ struct WatchedContainer {
 
 impl WatchedContainer {
     async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) {
-        self.restraint.resume();
+        self.restraint.resume(&self.container);
         self.container.stop(signal, grace).await;
         // The channel closes without a value only when the node shuts down.
         let _ = self.removed.clone().wait_for(|removed| *removed).await;
@@ -323,13 +323,13 @@ impl Containers for Host {
 
     async fn pre_stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) -> Option<String> {
         let watched = self.get(instance, attempt)?;
-        watched.restraint.resume();
+        watched.restraint.resume(&watched.container);
         self.run_pre_stop(&watched, policy.pre_stop.as_ref()).await
     }
 
     async fn kill(&self, instance: InstanceId, attempt: u32) {
         if let Some(watched) = self.get(instance, attempt) {
-            watched.restraint.resume();
+            watched.restraint.resume(&watched.container);
             watched.container.kill().await;
         }
     }

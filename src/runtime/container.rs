@@ -1,5 +1,7 @@
 //! The node's handle to one container: its current state and operations.
 
+pub(crate) mod freeze;
+
 use crate::exec::{ExecSession, ExecSpec, OpenError};
 use crate::exit::Exit;
 use crate::host::boottime::BootTime;
@@ -365,6 +367,7 @@ impl Container {
     /// # Cancel safety
     /// Once requested, the shim completes the stop.
     pub async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) -> Exit {
+        self.release();
         let order = &self.shared.order;
         let grace_ms =
             grace.map_or(order.stop_grace_ms, |grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
@@ -397,6 +400,7 @@ impl Container {
 
     /// Kills all of the container's processes immediately.
     pub async fn kill(&self) -> Exit {
+        self.release();
         let _ = request_shim(&self.shared.requests, Verb::Kill(protocol::Kill {})).await;
         self.wait().await
     }
@@ -449,13 +453,6 @@ impl Container {
     #[doc(hidden)]
     pub fn throttled_us(&self) -> Option<u64> {
         self.shared.order.cgroup.throttled_us()
-    }
-
-    /// Freezes its processes until the result is dropped, but for no longer than `limit`. Pauses of one
-    /// container must not overlap.
-    #[doc(hidden)]
-    pub async fn pause(&self, limit: Duration) -> std::io::Result<crate::pause::Paused> {
-        crate::pause::Paused::begin(&self.shared.runtime.exe, &self.shared.order.cgroup, limit).await
     }
 
     /// Has the kernel kill its processes after those of other containers, but before the node's own (-900).

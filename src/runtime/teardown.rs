@@ -45,6 +45,8 @@ async fn stop(dir: PathBuf) -> Option<()> {
     let config: ContainerConfig = serde_json::from_slice(&fs::read(dir.join(shim::ORDER)).ok()?).ok()?;
     let (mut socket, ..) = spawn::connect(&dir).await?;
 
+    // A held container could not handle its stop signal.
+    config.cgroup.thaw();
     let stop = protocol::Stop { signal: config.stop_signal, grace_ms: config.stop_grace_ms };
     socket.write_all(&protocol::frame(&Request { id: 2, verb: Some(Verb::Stop(stop)) })).await.ok()?;
 

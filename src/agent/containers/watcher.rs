@@ -58,7 +58,7 @@ impl Host {
         let host = self.clone();
         background::spawn(async move {
             let exit = exit_of(container.wait().await);
-            restraint.resume();
+            restraint.resume(&container);
             host.keep_layer_of(&container, &restraint).await;
             let exit = restraint.lock().stop_reason.take().map_or(exit, Exit::Unhealthy);
             let log_tail = host.last_words_of(&container);

@@ -5,15 +5,12 @@ use crate::disk::{SharedStatus, Status};
 use nodectl_base::background;
 use nodectl_model::ids::InstanceId;
 use nodectl_runtime::Container;
-use nodectl_runtime::pause::Paused;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Covers the draining of requests and the usual grace period.
 const STOP_TIME_MAX: Duration = Duration::from_secs(120);
-/// The pause lasts until there is space, or the node process ends.
-const PAUSE_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The measures that the disk floor has taken against one container.
@@ -22,7 +19,6 @@ pub(super) struct Restraint(Mutex<Restrained>);
 
 #[derive(Default)]
 pub(super) struct Restrained {
-    pub pause: Option<Paused>,
     /// Replaces the results of health checks during the pause.
     pub pause_reason: Option<String>,
     /// Replaces the container's exit status.
@@ -36,9 +32,9 @@ impl Restraint {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn resume(&self) {
+    pub fn resume(&self, container: &Container) {
+        container.release();
         let mut restrained = self.lock();
-        restrained.pause = None;
         if restrained.pause_reason.take().is_some() {
             restrained.resumed_at = Some(Instant::now());
         }
@@ -74,16 +70,11 @@ impl Host {
         _ = tokio::task::spawn_blocking(move || images.make_room(0)).await;
     }
 
+    /// The pause outlasts the node process, since the writer would otherwise fill the disk during a restart.
     pub(crate) async fn pause_writer(&self, container: &Container) -> io::Result<()> {
-        let pause = async {
-            let _turn = self.pauses.turn.lock().await;
-            let paused = container.pause(PAUSE_LIMIT).await?;
-            if let Some(watched) = self.get(container.instance(), container.attempt()) {
-                watched.restraint.lock().pause = Some(paused);
-            }
-            Ok(())
-        };
-        tokio::time::timeout(FREEZE_TIMEOUT, pause).await?
+        let _turn = tokio::time::timeout(FREEZE_TIMEOUT, self.pauses.turn.lock()).await?;
+        let container = container.clone();
+        tokio::task::spawn_blocking(move || container.hold(FREEZE_TIMEOUT)).await?
     }
 
     pub(crate) fn explain_pause(&self, instance: InstanceId, reason: String) {
@@ -93,7 +84,7 @@ impl Host {
     }
 
     pub(crate) fn is_writer_paused(&self, instance: InstanceId) -> bool {
-        self.newest(instance).is_some_and(|watched| watched.restraint.lock().pause.is_some())
+        self.running(instance).is_some_and(|container| container.is_held())
     }
 
     pub(super) fn pause_reason(&self, instance: InstanceId) -> Option<String> {
@@ -102,15 +93,7 @@ impl Host {
 
     pub(crate) fn resume_writer(&self, instance: InstanceId) {
         if let Some(watched) = self.newest(instance) {
-            watched.restraint.resume();
-        }
-    }
-
-    /// Waits for the pause's helper to exit, since it would otherwise thaw a pause that follows at once.
-    pub(crate) async fn end_brief_pause(&self, instance: InstanceId) {
-        let pause = self.newest(instance).and_then(|watched| watched.restraint.lock().pause.take());
-        if let Some(pause) = pause {
-            pause.resume().await;
+            watched.restraint.resume(&watched.container);
         }
     }
 

@@ -79,15 +79,14 @@ impl Holds {
         holds
     }
 
-    /// Pauses the writers that an earlier node process had paused. Its exit thawed them.
-    pub async fn restore_pauses(&self) {
-        for (id, (_, text)) in self.held.iter().filter(|(_, (measure, _))| *measure == Measure::Paused) {
-            let Some(container) = self.host.running(*id) else { continue };
-            match self.host.pause_writer(&container).await {
-                Ok(()) => self.host.explain_pause(*id, text.clone()),
-                Err(error) => {
-                    tracing::warn!(%error, container = container.name(), "could not pause a disk's writer");
+    /// Takes over the pauses of an earlier node process. It may have ended before it recorded one.
+    pub fn restore_pauses(&self, view: &Assignments) {
+        for id in view.instances.iter().map(|assignment| assignment.instance.id) {
+            match self.held.get(&id) {
+                Some((Measure::Paused, text)) if self.host.is_writer_paused(id) => {
+                    self.host.explain_pause(id, text.clone());
                 }
+                _ => self.host.resume_writer(id),
             }
         }
     }
@@ -103,7 +102,7 @@ impl Holds {
         let paused = self.host.pause_writer(&container).await;
         _ = tokio::time::timeout(RECLAIM_PATIENCE, self.host.reclaim_disk_space()).await;
         if !is_short() {
-            return self.host.end_brief_pause(instance.id).await;
+            return self.host.resume_writer(instance.id);
         }
 
         let layer = container.writable_layer();

@@ -100,7 +100,7 @@ impl Guard {
         if self.views.wait_for(|view| view.version.incarnation > 0).await.is_err() {
             return;
         }
-        self.holds.restore_pauses().await;
+        self.holds.restore_pauses(&self.views.borrow());
 
         loop {
             let roots = self.roots();

@@ -212,7 +212,9 @@ impl Runtime {
         let keys: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         for key in keys {
             // The previous node and its helper may have been killed during a pause.
-            self.inner.base.child(&key).thaw();
+            if !self.inner.folder(&key).join(crate::container::freeze::HOLD_MARKER).exists() {
+                self.inner.base.child(&key).thaw();
+            }
             match self.inner.adopt(&key).await {
                 Some(container) => containers.push(container),
                 None => {

@@ -46,11 +46,14 @@ fn writer_is_replaced_paused_or_stopped_and_its_neighbour_can_write() {
         host.wait_for("status keeper", "it is paused until there is space");
         assert_eq!(host.shell("cat d1/scratch/*/upper/rows"), "row\n");
         host.ok(save_order);
+        let log_size = host.shell("stat -c %s d1/scratch/*/upper/tmp/log");
         host.stop();
         host.start("node run");
         host.wait_for("status keeper", "it is paused until there is space");
-        host.ok("app stop keeper");
+        assert_eq!(host.shell("stat -c %s d1/scratch/*/upper/tmp/log"), log_size);
+        host.ok("restart keeper");
         host.shell("timeout 60 sh -c 'while ls d1/scratch/*/upper/rows; do sleep .1; done'");
+        host.ok("app stop keeper");
         host.wait_for("node ls | grep -v 'disk full'", "m1");
 
         host.deploy("hoarder", &format!("volumes = ['data:/data']\n{}", writer("/data/log")));
