@@ -12,7 +12,7 @@ mod floor;
 mod holds;
 mod layer;
 mod ledger;
-mod walk;
+pub(crate) mod walk;
 mod writers;
 
 use crate::containers::Host;

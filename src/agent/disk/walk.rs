@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Calls `visit` for at most `entries_max` entries, except those in `skipped`. Returns whether it saw all of them.
-pub(super) fn walk(
+pub(crate) fn walk(
     root: &Path,
     skipped: &[PathBuf],
     entries_max: usize,

@@ -8,6 +8,7 @@ pub(crate) mod rules;
 pub(crate) mod scan;
 
 use crate::containers::Host;
+use crate::disk::walk;
 use nodectl_base::clock;
 use nodectl_model::app::layer_files::{is_trash_name, superseded};
 use nodectl_model::app::trash::RETENTION;
@@ -22,24 +23,42 @@ use tokio::sync::watch;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Disk pressure spares a layer for this long, because a new volume may be about to take its files.
 const PRESSURE_GRACE: Duration = Duration::from_secs(600);
-/// The most data that is kept of a layer whose space is needed at once.
+/// This much data is kept even if it is most of a layer whose space is needed at once.
 const SMALL_BYTES_MAX: u64 = 16 << 20;
 /// The assumed start-up time of a container that an earlier version started.
 const ASSUMED_START: Duration = Duration::from_secs(60);
 
 /// Moves the layer of a container that has ended to the trash, if it has data. If it `needs_space`, only the data is
-/// kept, and only a small amount. Blocks.
+/// kept, unless that is what took the space. Blocks.
 pub(crate) fn keep_layer(trash: &LayerTrash, layer: &Path, needs_space: bool) {
     let Some(origin) = Origin::of(layer) else { return };
     let files = scan::scan(layer, &origin);
-    if files.paths.is_empty() || needs_space && files.bytes > SMALL_BYTES_MAX {
+    if files.paths.is_empty() {
         return;
+    }
+    if needs_space && is_bulk_of(layer, files.bytes) {
+        return tracing::warn!(
+            instance = origin.instance,
+            bytes = files.bytes,
+            "deleting data to free the disk"
+        );
     }
 
     tracing::info!(instance = origin.instance, bytes = files.bytes, "moving a layer with data to the trash");
     if let Err(error) = trash.add(layer, &origin, files, needs_space, clock::now()) {
         tracing::warn!(%error, instance = origin.instance, "could not keep a layer with data");
     }
+}
+
+/// Whether the data is itself the reason for a layer's size, rather than the temporary files beside it.
+fn is_bulk_of(layer: &Path, data_bytes: u64) -> bool {
+    let mut layer_bytes: u64 = 0;
+    walk::walk(layer, &[], usize::MAX, |_, metadata| {
+        if metadata.is_file() {
+            layer_bytes = layer_bytes.saturating_add(metadata.len());
+        }
+    });
+    data_bytes > SMALL_BYTES_MAX && data_bytes > layer_bytes / 2
 }
 
 /// Keeps the data of the containers that have no directory in `run_dir`, as after a reboot. Blocks.
@@ -128,4 +147,33 @@ fn unwanted(layers: &[Kept], view: &Assignments, now: Timestamp) -> Vec<Timestam
 
     let all = layers.iter().map(|kept| kept.layer.kept_at);
     all.filter(|kept_at| !staying.contains(kept_at) || now.since(*kept_at) > RETENTION).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    /// The files that remain of a layer whose space is needed.
+    fn kept_files(data_size: &str, log_size: &str) -> String {
+        let root = tempfile::tempdir().unwrap();
+        let shell = |script: &str| {
+            let output = Command::new("sh").args(["-ec", script]).current_dir(&root).output().unwrap();
+            String::from_utf8(output.stdout).unwrap()
+        };
+        shell(&format!(
+            "mkdir -p upper/tmp; truncate -s {data_size} upper/orders; truncate -s {log_size} upper/tmp/log"
+        ));
+        std::fs::write(root.path().join("origin"), serde_json::json!(Origin::default()).to_string()).unwrap();
+
+        keep_layer(&LayerTrash::open(root.path()), &root.path().join("upper"), true);
+        shell("rm -rf upper; find . -name orders -printf '%f ' -o -name log -printf '%f '")
+    }
+
+    #[test]
+    fn data_is_deleted_for_space_only_if_it_took_the_space() {
+        assert_eq!(kept_files("100M", "400M"), "orders ");
+        assert_eq!(kept_files("10M", "1M"), "orders ");
+        assert_eq!(kept_files("400M", "100M"), "");
+    }
 }
