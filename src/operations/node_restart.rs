@@ -14,6 +14,7 @@ use nodectl_model::cluster::handover::TIMEOUT as HANDOVER_TIMEOUT;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::database::Database;
+use nodectl_model::ids::NodeName;
 use nodectl_model::operation::{NodeMode, NodeRestart, Plan, Step};
 use nodectl_model::task::{self, job};
 use nodectl_scheduler::{explain, handover};
@@ -43,13 +44,20 @@ pub(crate) fn steps(plan: &NodeRestart) -> Vec<Step> {
 }
 
 pub(crate) fn next(attempt: &mut Attempt, mut plan: NodeRestart, step: Step) -> Result<Progress, Error> {
+    if step != Step::Uncordon
+        && let Some((name, reason)) = lost_worker(attempt, &plan)
+    {
+        if step == Step::Restart {
+            attempt.operation.note(format!("{name}: skipped, because {reason}"));
+            plan.skipped.insert(name);
+            attempt.operation.plan = Plan::NodeRestart(plan);
+        }
+        return Ok(Progress::Done);
+    }
+
     let node = match attempt.state.nodes.values().find(|node| node.name.as_str() == plan.node()) {
         Some(node) => node.clone(),
         None if step == Step::Uncordon => return Ok(Progress::Done),
-        // A disposable worker may leave at any time, and needs no new binary then.
-        None if plan.sha256.is_some() && attempt.state.nodes.values().any(|node| node.is_disposable()) => {
-            return skip(attempt, plan.node(), "it has left the cluster");
-        }
         None => {
             return Err(Error::NotFound(format!(
                 "there is no node {:?}: see `nodectl node ls`",
@@ -57,10 +65,6 @@ pub(crate) fn next(attempt: &mut Attempt, mut plan: NodeRestart, step: Step) -> 
             )));
         }
     };
-
-    if plan.sha256.is_some() && step != Step::Uncordon && is_lost_to_upgrade(attempt, &plan, &node) {
-        return skip(attempt, plan.node(), "it is disposable, and is down or stopping");
-    }
 
     match step {
         Step::AwaitJobs => await_jobs(attempt, plan, &node),
@@ -94,17 +98,17 @@ pub(crate) fn next(attempt: &mut Attempt, mut plan: NodeRestart, step: Step) -> 
     }
 }
 
-/// A disposable worker holds up no upgrade. One that is down for its own restart gets the time for that.
-fn is_lost_to_upgrade(attempt: &Attempt, plan: &NodeRestart, node: &Node) -> bool {
-    let may_be_restarting = plan.is_requested && !node.is_gone() && attempt.elapsed() < plan.timeout / 2;
-    node.is_disposable() && (node.is_handing_over() || node.status == NodeStatus::Down && !may_be_restarting)
-}
+/// The current node and the reason to skip it, if it is a disposable worker that would hold up the upgrade.
+fn lost_worker(attempt: &Attempt, plan: &NodeRestart) -> Option<(NodeName, &'static str)> {
+    let (name, id) = plan.disposable.iter().find(|(name, _)| name.as_str() == plan.node())?;
+    let Some(node) = attempt.state.nodes.get(id) else {
+        return Some((name.clone(), "it is disposable, and has left the cluster"));
+    };
 
-fn skip(attempt: &mut Attempt, node: &str, reason: &str) -> Result<Progress, Error> {
-    if attempt.operation.step() == Some(Step::Restart) {
-        attempt.operation.note(format!("{node}: skipped, because {reason}"));
-    }
-    Ok(Progress::Done)
+    // A worker that is down for its own restart gets the time for that.
+    let may_be_restarting = plan.is_requested && !node.is_gone() && attempt.elapsed() < plan.timeout / 2;
+    let is_lost = node.is_handing_over() || node.status == NodeStatus::Down && !may_be_restarting;
+    is_lost.then(|| (name.clone(), "it is disposable, and is down or stopping"))
 }
 
 /// The cordon gives the wait an end. An upgrade of an idle node needs none.

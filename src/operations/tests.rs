@@ -1,6 +1,7 @@
 //! The transitions of an operation, and its driver.
 
 mod moves;
+mod upgrades;
 
 use crate::*;
 use nodectl_model::ClusterState;
@@ -10,6 +11,7 @@ use nodectl_model::operation::*;
 use nodectl_model::tenant::credential::Credential;
 use nodectl_model::tenant::rights::Rights;
 use nodectl_model::time::Timestamp;
+use nodectl_scheduler::testing::World;
 
 const NOW: Timestamp = Timestamp::from_unix_ms(1000);
 
@@ -44,6 +46,33 @@ fn upgrade_at(position: usize) -> Operation {
             NOW,
         )
     }
+}
+
+/// Runs an operation until it ends or pauses.
+fn drive(
+    world: &mut World,
+    id: &str,
+    mut perform: impl FnMut(&mut World, Effect) -> Result<Reply, Error>,
+) -> Operation {
+    let began = world.now;
+    let record = world.state.operation(id).unwrap();
+    let mut driver =
+        Driver::for_operation(world.state.clone(), record, Leader { node: None, term: 1 }, began);
+
+    while let Next::Perform(request) = driver.next_request() {
+        let result = match request.effect {
+            Effect::Sleep(_) => break,
+            Effect::Authorize => Ok(Reply::Flag(true)),
+            effect => perform(world, effect),
+        };
+        driver.handle(Outcome {
+            result,
+            state: world.state.clone(),
+            now: world.now,
+            uptime: world.now.since(began),
+        });
+    }
+    world.state.operation(id).unwrap()
 }
 
 #[test]

@@ -154,6 +154,12 @@ pub struct NodeRestart {
     pub timeout: Duration,
     /// `None` interrupts the jobs.
     pub job_timeout: Option<Duration>,
+    /// The disposable workers of an upgrade, which may leave before their turn. A later one may reuse a name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disposable: BTreeMap<NodeName, NodeId>,
+    /// The disposable workers that were not upgraded.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skipped: BTreeSet<NodeName>,
     /// The number of nodes that are done. The other fields describe the next one.
     pub done: usize,
     /// A cordon that an operator set stays.

@@ -1,7 +1,7 @@
 //! The driver, on moves of a volume whose copy takes long, fails or is cancelled.
 
 use crate::effect::{NodeEffect, Round, VolumeEffect};
-use crate::{Driver, Effect, Error, Leader, Next, Outcome, Reply, node_leave, start, volume_move};
+use crate::{Effect, Error, Reply, node_leave, start, volume_move};
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::cluster::features::LEVEL_5;
@@ -50,36 +50,20 @@ fn drive(
     id: &str,
     mut copy: impl FnMut(&mut World, Round) -> Result<Round, Error>,
 ) -> Operation {
-    let began = world.now;
-    let record = world.state.operation(id).unwrap();
-    let mut driver =
-        Driver::for_operation(world.state.clone(), record, Leader { node: None, term: 1 }, began);
-
-    while let Next::Perform(request) = driver.next_request() {
-        let result = match request.effect {
-            Effect::Sleep(_) => break,
-            Effect::Store(action) | Effect::Propose(action) => {
-                world.act(*action).into_result().unwrap();
-                settle(world);
-                Ok(Reply::Done)
-            }
-            Effect::Authorize => Ok(Reply::Flag(true)),
-            Effect::Node(NodeEffect::DescribeStaying(_)) => Ok(Reply::Lines(Vec::new())),
-            Effect::Volume(effect) => match *effect {
-                VolumeEffect::CheckMove(..) => Ok(Reply::Number(0)),
-                VolumeEffect::Copy { round, .. } => copy(world, round.unwrap_or_default()).map(Reply::Round),
-                _ => Ok(Reply::Done),
-            },
+    super::drive(world, id, |world, effect| match effect {
+        Effect::Store(action) | Effect::Propose(action) => {
+            world.act(*action).into_result().unwrap();
+            settle(world);
+            Ok(Reply::Done)
+        }
+        Effect::Node(NodeEffect::DescribeStaying(_)) => Ok(Reply::Lines(Vec::new())),
+        Effect::Volume(effect) => match *effect {
+            VolumeEffect::CheckMove(..) => Ok(Reply::Number(0)),
+            VolumeEffect::Copy { round, .. } => copy(world, round.unwrap_or_default()).map(Reply::Round),
             _ => Ok(Reply::Done),
-        };
-        driver.handle(Outcome {
-            result,
-            state: world.state.clone(),
-            now: world.now,
-            uptime: world.now.since(began),
-        });
-    }
-    world.state.operation(id).unwrap()
+        },
+        _ => Ok(Reply::Done),
+    })
 }
 
 fn poll_leave(world: &mut World) -> Operation {

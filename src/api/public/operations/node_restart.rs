@@ -13,6 +13,7 @@ use nodectl_operations::{Reply, node_leave};
 use nodectl_proto::v1;
 use nodectl_proto::v1::reboots_server::Reboots;
 use nodectl_proto::v1::upgrades_server::Upgrades;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Request, Response, Status};
@@ -74,24 +75,29 @@ async fn start(
     sha256: Option<String>,
 ) -> Result<v1::Operation, Status> {
     let state = api.state_for_operations().await?;
+    let is_reboot = sha256.is_none();
     let mut names = Vec::new();
+    let mut disposable = BTreeMap::new();
     for given in &request.nodes {
-        let name = &nodes::find(&state, given)?.name;
-        if !names.contains(name) {
-            names.push(name.clone());
+        let node = nodes::find(&state, given)?;
+        if !names.contains(&node.name) {
+            names.push(node.name.clone());
+        }
+        if !is_reboot && node.is_disposable() {
+            disposable.insert(node.name.clone(), node.id);
         }
     }
     if names.is_empty() {
         return Err(Fault::Invalid("name at least one node: see `nodectl node ls`".into()).into());
     }
 
-    let is_reboot = sha256.is_none();
     let job_timeout = request.job_timeout_ms.map_or(DEFAULT_JOB_TIMEOUT, Duration::from_millis);
     let plan = Plan::NodeRestart(NodeRestart {
         nodes: names.clone(),
         sha256,
         timeout: request.timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis),
         job_timeout: (!request.interrupt_jobs).then_some(job_timeout),
+        disposable,
         ..Default::default()
     });
     if let Some(active) = api.join_operation(&state, None, &plan).await? {

@@ -104,6 +104,7 @@ fn targets(plan: &Plan) -> Vec<v1::OperationTarget> {
             let target = |(index, node): (usize, &NodeName)| v1::OperationTarget {
                 name: node.to_string(),
                 state: match index.cmp(&restart.done) {
+                    _ if restart.skipped.contains(node) => "skipped".into(),
                     Ordering::Less => "done".into(),
                     Ordering::Equal if restart.is_requested => "restarting".into(),
                     _ => "pending".into(),

@@ -46,7 +46,7 @@ struct Report {
     sha256: String,
     upgraded: Vec<String>,
     unchanged: Vec<String>,
-    /// The disposable workers that could not be reached.
+    /// The disposable workers that were down, or left before their turn.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<String>,
 }
@@ -81,7 +81,8 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     };
 
     let all = members(&client).await?;
-    let optional = all.iter().filter(|member| member.is_disposable && args.nodes.is_empty());
+    let is_selected = |member: &Member| args.nodes.is_empty() || args.nodes.contains(&member.name);
+    let optional = all.iter().filter(|member| member.is_disposable && is_selected(member));
     let optional: Vec<String> = optional.map(|member| member.name.clone()).collect();
     let nodes = plan("upgrade", all, &args.nodes)?;
     let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
@@ -113,31 +114,49 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     }
     drop(server);
 
-    if !report.upgraded.is_empty() {
-        let message = v1::RestartNodesRequest {
-            sha256: sha256.clone(),
-            ..args.wait.request(&report.upgraded, NODE_TIMEOUT)
-        };
-        match if_supported(
-            NodeMaintenanceClient::new(client.channel().await?).upgrade(request(message)).await,
-        )? {
-            Some(operation) => drop(follow(&out, &client, operation).await?),
-            None => {
-                before_level_5::upgrade::run(&out, &client, &report.upgraded, &sha256, &args.wait).await?
-            }
-        }
-    }
+    let staged = std::mem::take(&mut report.upgraded);
+    report.upgraded = restart_nodes(&out, &client, &args.wait, &sha256, staged, &optional).await?;
 
     report.unchanged.retain(|node| !resumed.contains(node));
     report.upgraded.extend(resumed);
-    if !optional.is_empty() {
-        let remaining = members(&client).await?;
-        let is_up = |node: &String| remaining.iter().any(|member| member.is_up && member.name == *node);
-        report.upgraded.retain(|node| is_up(node) || !optional.contains(node));
-        report.skipped = optional;
-        report.skipped.retain(|node| !report.upgraded.contains(node) && !report.unchanged.contains(node));
-    }
+    report.skipped = optional;
+    report.skipped.retain(|node| !report.upgraded.contains(node) && !report.unchanged.contains(node));
     show(&out, &report)
+}
+
+/// Restarts `nodes` on their staged binary, and returns those that run it. The `optional` ones may have left.
+async fn restart_nodes(
+    out: &Out,
+    client: &Client,
+    wait: &WaitArguments,
+    sha256: &str,
+    mut nodes: Vec<String>,
+    optional: &[String],
+) -> anyhow::Result<Vec<String>> {
+    while !nodes.is_empty() {
+        let message = v1::RestartNodesRequest { sha256: sha256.into(), ..wait.request(&nodes, NODE_TIMEOUT) };
+        let reply = NodeMaintenanceClient::new(client.channel().await?).upgrade(request(message)).await;
+        if reply.as_ref().is_err_and(|status| status.code() == Code::NotFound) {
+            let remaining = members(client).await?;
+            let has_left = |node: &String| {
+                optional.contains(node) && remaining.iter().all(|member| member.name != *node)
+            };
+            if let Some(index) = nodes.iter().position(has_left) {
+                nodes.remove(index);
+                continue;
+            }
+        }
+
+        let Some(operation) = if_supported(reply)? else {
+            before_level_5::upgrade::run(out, client, &nodes, sha256, wait).await?;
+            break;
+        };
+        // The request may have joined an operation that has further nodes.
+        let upgraded = follow(out, client, operation).await?;
+        nodes.retain(|node| upgraded.contains(node));
+        break;
+    }
+    Ok(nodes)
 }
 
 /// `None` if the node is among the `optional` ones, and cannot be reached. Those are tried only once.
