@@ -20,7 +20,8 @@ SERVERS = [1, 2, 3]
 WORKERS = [4, 5, 6, 7]
 # Each app's number of instances.
 APPS = {"single": 1, "shop": 4}
-PAGE = "#!/busybox sh\necho Content-Type: text/plain\necho Content-Length: 6\necho\necho hello\n"
+# busybox closes the connection after a script without saying so, and a POST that meets that close cannot be repeated.
+PAGE = "#!/busybox sh\necho Content-Type: text/plain\necho Connection: close\necho Content-Length: 6\necho\necho hello\n"
 
 
 def run(*command, text=""):
