@@ -28,6 +28,8 @@ pub struct Query {
     pub tail: Option<Tail>,
     /// Search the app's requests instead of its output.
     pub requests: Option<RequestFilter>,
+    /// The reader has a deadline: take short steps, and report lines that are not archived yet as a gap.
+    pub is_hurried: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

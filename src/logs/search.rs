@@ -18,6 +18,8 @@ use std::io;
 
 /// A step ends after this many blocks, which take some tens of milliseconds, or with a full page.
 const STEP_BLOCKS: usize = 64;
+/// The same for a hurried search, whose last step goes on after its reader has left.
+const HURRIED_STEP_BLOCKS: usize = 4;
 const PAGE_BYTES: usize = 256 << 10;
 /// The size of a line on the wire besides its text.
 const LINE_OVERHEAD: usize = 128;
@@ -25,6 +27,7 @@ const LINE_OVERHEAD: usize = 128;
 pub const TAIL_LINES_MAX: usize = 1_000_000;
 /// Enough for a slot's whole spool. It ends the wait for an app that writes faster than the node reads.
 const CATCH_UP_ROUNDS: usize = 512;
+const HURRIED_CATCH_UP_ROUNDS: usize = 3;
 
 /// A time and a sequence number.
 type Position = (u64, u64);
@@ -96,14 +99,19 @@ impl Archive {
     fn output_files(&self, query: &Query, now_ms: u64) -> Result<(Vec<SegmentFile>, Summary), Error> {
         let key = Key::new(query.copy_of.clone().map_or(Kind::Output, Kind::Copy), &query.app);
         let shared = self.stream(&key, now_ms)?;
-        let failure = if key.kind == Kind::Output { self.catch_up(&query.app, now_ms).err() } else { None };
+        let caught_up = if key.kind == Kind::Output { self.catch_up(query, now_ms) } else { Ok(true) };
+        let missing_reason = match caught_up {
+            Ok(false) if query.is_hurried => Some("they are not archived yet".to_owned()),
+            Ok(_) => None,
+            Err(error) => Some(error.to_string()),
+        };
 
         let stream = lock(&shared);
         let files = stream.files(query.from, query.since_nanos)?;
         let mut gaps = stream.gaps().to_vec();
-        if let Some(error) = failure {
+        if let Some(reason) = missing_reason {
             let from_nanos = stream.segments().next_back().map_or(0, |segment| segment.max_nanos);
-            gaps.push(Gap { from_nanos, until_nanos: u64::MAX, reason: error.to_string() });
+            gaps.push(Gap { from_nanos, until_nanos: u64::MAX, reason });
         }
         // An empty stream may be replaced by one with other numbers.
         let end = stream.segments().next_back().map_or(query.from, |segment| segment.end);
@@ -139,13 +147,14 @@ impl Archive {
         Ok((files, summary))
     }
 
-    fn catch_up(&self, app: &str, now_ms: u64) -> Result<(), Error> {
-        for _ in 0..CATCH_UP_ROUNDS {
-            if !self.collect(app, now_ms)? {
-                break;
+    /// Archives the app's latest lines, and returns whether none are left.
+    fn catch_up(&self, query: &Query, now_ms: u64) -> Result<bool, Error> {
+        for _ in 0..if query.is_hurried { HURRIED_CATCH_UP_ROUNDS } else { CATCH_UP_ROUNDS } {
+            if !self.collect(&query.app, now_ms)? {
+                return Ok(true);
             }
         }
-        Ok(())
+        Ok(false)
     }
 }
 
@@ -160,8 +169,9 @@ impl Search {
         }
 
         let (mut lines, mut bytes, mut blocks) = (Vec::new(), 0, 0);
+        let blocks_max = if self.query.is_hurried { HURRIED_STEP_BLOCKS } else { STEP_BLOCKS };
         while bytes < PAGE_BYTES
-            && blocks < STEP_BLOCKS
+            && blocks < blocks_max
             && let Some((_, item)) = self.queue.pop_first()
         {
             match item {

@@ -85,9 +85,9 @@ struct Group<'a> {
     earlier_count: u64,
 }
 
-/// The regular expression, to be matched in any case, for the lines that tell of a problem.
+/// The regular expression for the lines that tell of a problem. It ignores only ASCII case, which compiles faster.
 pub fn problem_expression() -> String {
-    format!("{ERROR_WORDS}|{WARNING_WORDS}")
+    format!("(?i-u){ERROR_WORDS}|{WARNING_WORDS}")
 }
 
 pub fn is_problem(text: &str) -> bool {

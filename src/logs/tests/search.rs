@@ -94,3 +94,19 @@ fn damage_costs_only_its_block_and_is_reported() {
     assert!((10_000..20_000).contains(&lines.len()), "{}", lines.len());
     assert!(summary.gaps[0].reason.starts_with("they cannot be read"));
 }
+
+#[test]
+fn hurried_search_reports_a_backlog_instead_of_archiving_it() {
+    let node = Node::new();
+    node.start("shop", 1, 1).flood(NOW_MS, 0..60_000);
+    let hurried = || Query { is_hurried: true, ..all("shop") };
+
+    let (lines, summary) = node.run(hurried());
+    assert!((1..60_000).contains(&lines.len()), "{}", lines.len());
+    assert_eq!(summary.gaps[0].reason, "they are not archived yet");
+
+    node.collect("shop");
+    let (lines, summary) = node.run(hurried());
+    assert_eq!(lines.len(), 60_000);
+    assert_eq!(summary.gaps, []);
+}

@@ -16,11 +16,16 @@ use nodectl_model::ingress::certificates::CertificateIndex;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Each read holds some megabytes.
 pub(super) const CONCURRENT_READS: usize = 8;
 /// On more nodes than this, a single busy one explains little.
 const BUSY_NODES_MAX: usize = 10;
+/// Later reads leave the other servers alone, because each read may wait for a slow one.
+const REMOTE_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The reads of one call, all for the same range.
 pub(super) struct Reader<'a> {
@@ -34,6 +39,8 @@ pub(super) struct Reader<'a> {
     pub range: v1::TimePeriod,
     certificates: CertificateIndex,
     changes: Changes<'a>,
+    remote_deadline: Instant,
+    has_skipped_servers: AtomicBool,
 }
 
 /// The history of one app.
@@ -67,10 +74,25 @@ impl<'a> Reader<'a> {
     ) -> Result<Self, Fault> {
         let certificates = CertificateIndex::of(state);
         let changes = Changes::during(state, range, may_audit);
-        let mut reader =
-            Self { api, state, resolution, cluster: Vec::new(), is_brief, range, certificates, changes };
+        let mut reader = Self {
+            api,
+            state,
+            resolution,
+            cluster: Vec::new(),
+            is_brief,
+            range,
+            certificates,
+            changes,
+            remote_deadline: Instant::now() + REMOTE_TIME_MAX,
+            has_skipped_servers: AtomicBool::new(false),
+        };
         reader.cluster = reader.read(whole_journal(Subject::Cluster)).await?.entries;
         Ok(reader)
+    }
+
+    /// Whether a read came too late to ask the other servers.
+    pub fn has_skipped_servers(&self) -> bool {
+        self.has_skipped_servers.load(Ordering::Relaxed)
     }
 
     /// The app's own history, with the events of its nodes, certificates and secrets.
@@ -182,7 +204,10 @@ impl<'a> Reader<'a> {
     }
 
     async fn read(&self, query: Query) -> Result<Excerpt, Fault> {
-        if self.is_brief {
+        if !self.is_brief && self.api.dialer.is_some() && Instant::now() >= self.remote_deadline {
+            self.has_skipped_servers.store(true, Ordering::Relaxed);
+        }
+        if self.is_brief || self.has_skipped_servers() {
             return self.api.read_own_history(query).await;
         }
         Box::pin(self.api.read_history(self.state, query)).await

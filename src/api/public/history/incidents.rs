@@ -1,5 +1,6 @@
 //! `why --since`: gathers an app's metrics, events, requests and logs for the search for incidents.
 
+use super::OUT_OF_TIME;
 use super::evidence::{CONCURRENT_READS, Reader, may_audit};
 use super::origin::{Origin, Places};
 use super::paths::{Paths, Request, SLOW_MS};
@@ -18,7 +19,12 @@ use nodectl_proto::v1;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
+/// The time for the requests of all incidents, and then for their logs. It outlasts the wait for a silent node, and
+/// keeps the whole call within a client's 30 seconds.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(6);
 /// Each search has its own connection to every node.
 const CONCURRENT_SEARCHES: usize = 5;
 const REQUESTS_READ_MAX: usize = 50_000;
@@ -95,11 +101,14 @@ impl Api {
             v1::IncidentsReply { range: Some(range), step_ms: resolution.step_ms(), ..Default::default() };
         let mut incidents = combine(reports, &mut reply);
         if !request.brief {
+            // The newest come first, in case time runs out.
+            incidents.reverse();
+            let deadline = Instant::now() + SEARCH_TIME_MAX;
             let mut bad_requests = Vec::new();
             for incidents in incidents.chunks_mut(CONCURRENT_SEARCHES) {
                 let mut searches = Vec::new();
                 for (incident, context) in incidents {
-                    searches.push(self.add_requests(incident, &context.places));
+                    searches.push(self.add_requests(incident, &context.places, deadline));
                 }
                 for starts_ms in join_all(searches).await {
                     bad_requests.push(starts_ms?);
@@ -110,7 +119,8 @@ impl Api {
             for ((incident, context), bad_requests_ms) in incidents.iter_mut().zip(bad_requests) {
                 cases.push(Case { incident, logs: &context.logs, bad_requests_ms });
             }
-            Box::pin(self.add_quotes(&state, cases)).await?;
+            Box::pin(self.add_quotes(&state, cases, Instant::now() + SEARCH_TIME_MAX)).await?;
+            incidents.reverse();
         }
         reply.incidents = incidents.into_iter().map(|(incident, _)| incident).collect();
         Ok(reply)
@@ -133,13 +143,22 @@ impl Api {
     }
 
     /// Adds the worst paths and the origin. Returns the times at which the bad requests began.
-    async fn add_requests(&self, incident: &mut v1::Incident, places: &Places) -> Result<Vec<u64>, Fault> {
+    async fn add_requests(
+        &self,
+        incident: &mut v1::Incident,
+        places: &Places,
+        deadline: Instant,
+    ) -> Result<Vec<u64>, Fault> {
         let Some(period) = incident.period.filter(|_| incident.requests > 0) else { return Ok(Vec::new()) };
         // Requests that were rejected, or only slower than usual, are among the samples.
         let has_symptom = |symptom: &str| incident.symptoms.iter().any(|name| name == symptom);
         let is_only_slower = incident.slow_requests == 0 && has_symptom("slow");
         let is_rejecting = has_symptom("rejecting");
         if !["down", "failing", "rejecting", "slow", "crashed"].into_iter().any(has_symptom) {
+            return Ok(Vec::new());
+        }
+        if Instant::now() >= deadline {
+            incident.warnings.push(format!("the requests were not read: {OUT_OF_TIME}"));
             return Ok(Vec::new());
         }
 
@@ -157,7 +176,12 @@ impl Api {
         let mut origin = Origin::default();
         let mut starts_ms = Vec::new();
         let mut read = 0;
-        while let Some(reply) = replies.next().await.transpose()? {
+        loop {
+            let Ok(reply) = timeout_at(deadline, replies.next()).await else {
+                incident.warnings.push(format!("only {read} archived requests were read: {OUT_OF_TIME}"));
+                break;
+            };
+            let Some(reply) = reply.transpose()? else { break };
             for missing in reply.missing {
                 let node = if missing.node.is_empty() { "every node" } else { &missing.node };
                 incident.warnings.push(format!("the paths may lack requests of {node}: {}", missing.reason));
@@ -191,7 +215,9 @@ impl Api {
             };
             let mut replies = self.search_requests(meanwhile)?;
             let mut instances = Vec::new();
-            while let Some(reply) = replies.next().await.transpose()? {
+            // Without these requests, no instance is named.
+            while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+                let reply = reply?;
                 let requests = reply.lines.iter().filter_map(|line| Request::parse(&line.line));
                 instances.extend(
                     requests.filter(|it| it.status < 400 && !paths.is_bad(it)).filter_map(|it| it.instance),
@@ -224,6 +250,9 @@ async fn report_app(reader: &Reader<'_>, app: &App, range: v1::TimePeriod) -> Re
         incident.app = app.key.app.to_string();
         if evidence.excerpt.truncated_ms >= incident.period.map(|period| period.from_ms) {
             incident.warnings.push("events may be missing: the app's journal reached its size limit".into());
+        }
+        if reader.has_skipped_servers() {
+            incident.warnings.push(format!("the other servers' history was not read: {OUT_OF_TIME}"));
         }
         if incident.errors > 0 {
             for callee in reliance::denied_callees(reader.state, app) {

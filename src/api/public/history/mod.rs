@@ -16,6 +16,9 @@ use crate::stream::Reply;
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
+/// Ends the warning about a search that had no time left.
+const OUT_OF_TIME: &str = "time ran out; ask about one app, or a shorter range";
+
 // Both methods read this server's own state, so that they work without a quorum.
 #[nodectl_macros::async_impl]
 impl v1::history_server::History for Api {

@@ -1,5 +1,6 @@
 //! Adds to incidents the log lines that are new in them, and the last output of a failed job.
 
+use super::OUT_OF_TIME;
 use crate::public::logs::{LogSampler, Schedule};
 use crate::{Api, Fault};
 use futures_util::StreamExt;
@@ -12,8 +13,9 @@ use nodectl_model::ids::AppKey;
 use nodectl_model::task::State;
 use nodectl_model::task::job::{HISTORY_PREFIX, JobKey, RunTask};
 use nodectl_proto::v1::{self, task_event::Event};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A cause may be logged shortly before the first bad step, and a request is logged before it is counted.
 const LEAD_MS: u64 = 15_000;
@@ -26,6 +28,8 @@ const SOURCES_MAX: usize = 8;
 const NODES_MAX: usize = 6;
 /// A large log is read from this long before a bad request began, because the clocks of nodes differ.
 const REQUEST_LEAD_MS: u64 = 50;
+
+const CONCURRENT_APPS: usize = 4;
 
 const JOB_LINES: usize = 5;
 /// A task's log can only be read from its start.
@@ -60,19 +64,37 @@ pub(super) struct Case<'a> {
 }
 
 impl Api {
-    /// `cases` are sorted oldest first.
-    pub(super) async fn add_quotes(&self, state: &ClusterState, cases: Vec<Case<'_>>) -> Result<(), Fault> {
-        let sampler = LogSampler::new(self, state);
-        let mut jobs = Vec::new();
-        for mut case in cases.into_iter().rev() {
+    /// `cases` are sorted newest first.
+    pub(super) async fn add_quotes(
+        &self,
+        state: &ClusterState,
+        cases: Vec<Case<'_>>,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        let mut by_app = BTreeMap::<&AppKey, Vec<Case<'_>>>::new();
+        for case in cases {
             let Some(app) = case.logs.sources.first() else { continue };
-            let symptom = case.incident.symptoms.first().map(String::as_str);
-            // With these, no request reached the app.
-            if !matches!(symptom, Some("job-failed" | "unrouted" | "certificate-expired")) {
-                add_new_lines(&sampler, &mut case).await?;
+            by_app.entry(&app.key).or_default().push(case);
+        }
+        let mut by_app = Vec::from_iter(by_app);
+
+        let sampler = LogSampler::new(self, state, deadline);
+        for apps in by_app.chunks_mut(CONCURRENT_APPS) {
+            let mut reads = Vec::new();
+            for (app, cases) in apps {
+                reads.push(quote_app(&sampler, app, cases));
             }
-            if case.incident.last_lines.is_empty() {
-                jobs.push(self.add_job_output(state, &app.key, case.incident));
+            for result in join_all(reads).await {
+                result?;
+            }
+        }
+
+        let mut jobs = Vec::new();
+        for (app, cases) in by_app {
+            for case in cases {
+                if case.incident.last_lines.is_empty() {
+                    jobs.push(self.add_job_output(state, app, case.incident));
+                }
             }
         }
         join_all(jobs).await;
@@ -122,13 +144,26 @@ impl Api {
     }
 }
 
+/// `cases` are those of one app. They take turns, so that the newest gets the time for a large log.
+async fn quote_app(sampler: &LogSampler<'_>, app: &AppKey, cases: &mut [Case<'_>]) -> Result<(), Fault> {
+    for case in cases {
+        let symptom = case.incident.symptoms.first().map(String::as_str);
+        // With these, no request reached the app.
+        if matches!(symptom, Some("job-failed" | "unrouted" | "certificate-expired")) {
+            continue;
+        }
+
+        if sampler.is_exhausted(app) {
+            case.incident.warnings.push(format!("the logs were not read: {OUT_OF_TIME}"));
+        } else {
+            add_new_lines(sampler, case).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn add_new_lines(sampler: &LogSampler<'_>, case: &mut Case<'_>) -> Result<(), Fault> {
     let Case { incident, logs, bad_requests_ms } = case;
-    if sampler.is_exhausted() {
-        incident.warnings.push("the logs were not read: choose a shorter range".into());
-        return Ok(());
-    }
-
     let onset_ms = bad_requests_ms.iter().min().copied();
     let is_reported =
         incident.symptoms.iter().all(|it| matches!(it.as_str(), "alert" | "degraded" | "deploy-failed"));
@@ -155,7 +190,9 @@ async fn add_new_lines(sampler: &LogSampler<'_>, case: &mut Case<'_>) -> Result<
     for (index, (log, failures)) in results.into_iter().enumerate() {
         let name = logs.sources[index].name.clone();
         if log.during.lacks_problems || log.before.lacks_problems {
-            warnings.insert(format!("the log of {name} is large, so only a part of it was compared"));
+            warnings.insert(format!(
+                "only a part of the log of {name} was compared: it is large, or its node is busy"
+            ));
         }
         for (node, error) in failures {
             warnings.insert(format!("the logs on {node} could not be read: {error}"));

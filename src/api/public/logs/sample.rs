@@ -1,14 +1,14 @@
 //! Reads a bounded part of an app's log during an incident and before it, whatever the size of the log.
 //!
 //! A small log is read whole. A large one is cut at the times at which the incident showed. Of each part, the nodes
-//! send some lines, and search some more for problems.
+//! send a fixed number of lines, and search on for problems until a deadline. No other work grows with the log.
 //!
 //! ```text
 //!      the hour before      │ window                                              │
 //!   ▒▒▒▒▒▒▒▒▒············███│▒▒▒······███┊███▒▒▒······┊███▒▒▒·······┊███▒▒▒·······│    █ sent  ▒ searched  ┊ a cut
 //! ```
 
-use super::nodes::{Nodes, next_page};
+use super::nodes::{Nodes, Opened, next_page};
 use super::request::created_ms;
 use crate::{Api, Fault};
 use futures_util::future::{join_all, try_join_all};
@@ -19,33 +19,27 @@ use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-/// The limits of one search on one node.
+/// A node sends this many lines of the hour before, and of an incident that has no more.
 const LINES_MAX: usize = 2000;
-const PART_PAGES_MAX: usize = 4;
-const BASELINE_PAGES_MAX: usize = 12;
+/// The same for each part of a larger incident, and for each search for problems.
+const PART_LINES_MAX: usize = 400;
 /// The rest of a line does not change its pattern.
 const LINE_BYTES_MAX: usize = 2000;
-/// A slow or busy node searches less than these limits allow: it has this long for the pages after the first.
+/// The time for all searches for problems in one large log, in all incidents of a call.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(700);
-/// For a node that has stopped answering.
-const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Work is counted in searched bytes. A page covers about this much of a log, and a line takes as long as this much.
-const PAGE_WORK: u64 = 8 << 20;
-const LINE_WORK: u64 = 2 << 10;
-/// For all incidents of a call. It takes about a second.
-const WORK_MAX: u64 = 400 << 20;
-
-/// The reads of one call, which share their connections and a limit on their work.
+/// The reads of one call, which share their connections and their deadlines.
 pub(crate) struct LogSampler<'a> {
     state: &'a ClusterState,
     nodes: Nodes,
-    work: AtomicU64,
+    /// The end of all reads. Only an overloaded node or very many incidents reach it.
+    deadline: Instant,
+    /// The end of the searches in each log that has turned out to be large.
+    search_deadlines: Mutex<BTreeMap<AppKey, Instant>>,
     /// The error of each node that has failed. It is not asked again, because each attempt may take seconds.
     failures: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -66,13 +60,14 @@ struct Found {
 }
 
 impl<'a> LogSampler<'a> {
-    pub fn new(api: &Api, state: &'a ClusterState) -> Self {
-        Self { state, nodes: Nodes::new(api.clone()), work: AtomicU64::new(0), failures: Mutex::default() }
+    pub fn new(api: &Api, state: &'a ClusterState, deadline: Instant) -> Self {
+        let nodes = Nodes::new(api.clone());
+        Self { state, nodes, deadline, search_deadlines: Mutex::default(), failures: Mutex::default() }
     }
 
-    /// Whether the reads so far have used up the work of one call.
-    pub fn is_exhausted(&self) -> bool {
-        self.work.load(Ordering::Relaxed) >= WORK_MAX
+    /// Whether the time of the call, or that for the app's large log, is used up.
+    pub fn is_exhausted(&self, app: &AppKey) -> bool {
+        Instant::now() >= self.search_deadlines().get(app).copied().unwrap_or(self.deadline)
     }
 
     /// Returns the log without a name, and the error of each node that could not be read, by the node's name.
@@ -109,27 +104,26 @@ impl<'a> LogSampler<'a> {
             return None;
         }
 
-        let before = from_the_end(self.query(app, schedule.baseline_ms, schedule.window.from_ms));
-        let read = async {
-            tokio::try_join!(
-                self.sample(node, app, before, BASELINE_PAGES_MAX),
-                self.sample_window(node, app, schedule)
-            )
-        };
-        let error = match timeout(NODE_TIMEOUT, read).await {
-            Ok(Ok(samples)) => return Some(samples),
-            Ok(Err(fault)) => fault.to_string(),
-            Err(_) => "the node does not answer".to_owned(),
-        };
-        self.failures().insert(node.id, error);
-        None
+        let before = from_the_end(self.query(app, schedule.baseline_ms, schedule.window.from_ms), LINES_MAX);
+        let samples = tokio::try_join!(
+            self.sample(node, app, before, LINES_MAX),
+            self.sample_window(node, app, schedule)
+        );
+        match samples {
+            Ok(samples) => Some(samples),
+            Err(fault) => {
+                self.failures().insert(node.id, fault.to_string());
+                None
+            }
+        }
     }
 
     async fn sample_window(&self, node: &Node, app: &AppKey, schedule: &Schedule) -> Result<Sample, Fault> {
         let v1::TimePeriod { from_ms, until_ms } = schedule.window;
-        let whole = self.search(node, app, self.query(app, from_ms, until_ms), PART_PAGES_MAX).await?;
-        if !whole.is_partial {
-            return Ok(Sample { lines: whole.lines, ..Sample::default() });
+        let whole =
+            self.search(node, app, self.query(app, from_ms, until_ms), LINES_MAX, self.deadline).await?;
+        if whole.lines.len() < LINES_MAX {
+            return Ok(whole.into_sample());
         }
 
         let bounds_ms = [&[from_ms], &schedule.cuts_ms[..], &[until_ms]].concat();
@@ -137,8 +131,8 @@ impl<'a> LogSampler<'a> {
         for (index, bounds) in bounds_ms.windows(2).enumerate() {
             // A cause that came before the first sign of the incident is at the end of the first part.
             let query = self.query(app, bounds[0], bounds[1]);
-            let query = if index == 0 { from_the_end(query) } else { query };
-            parts.push(self.sample(node, app, query, PART_PAGES_MAX));
+            let query = if index == 0 { from_the_end(query, PART_LINES_MAX) } else { query };
+            parts.push(self.sample(node, app, query, PART_LINES_MAX));
         }
 
         let mut total = Sample::default();
@@ -146,54 +140,66 @@ impl<'a> LogSampler<'a> {
         Ok(total)
     }
 
-    async fn sample(&self, node: &Node, app: &AppKey, query: Query, pages: usize) -> Result<Sample, Fault> {
-        let Found { mut lines, is_partial } = self.search(node, app, query.clone(), pages).await?;
-        if !is_partial {
-            return Ok(Sample { lines, ..Sample::default() });
+    async fn sample(
+        &self,
+        node: &Node,
+        app: &AppKey,
+        query: Query,
+        lines_max: usize,
+    ) -> Result<Sample, Fault> {
+        let found = self.search(node, app, query.clone(), lines_max, self.deadline).await?;
+        if found.lines.len() < lines_max {
+            return Ok(found.into_sample());
         }
 
         // A tail would read the whole period in search of rare matches before it sent anything.
-        let pattern = Pattern { text: problem_expression(), ignores_case: true, is_fixed: false };
-        let problems = self.search(node, app, Query { pattern, tail: None, ..query }, pages).await?;
+        let pattern = Pattern { text: problem_expression(), ..Pattern::default() };
+        let query = Query { pattern, tail: None, ..query };
+        let problems = self.search(node, app, query, PART_LINES_MAX, self.search_deadline(app)).await?;
 
         let searched_until_ms = problems.lines.last().map(|(at_ms, _)| *at_ms);
+        let mut lines = found.lines;
         lines.retain(|(at_ms, text)| Some(*at_ms) > searched_until_ms || !is_problem(text));
         lines.extend(problems.lines);
         Ok(Sample { lines, lacks_ordinary: true, lacks_problems: problems.is_partial })
     }
 
+    /// Returns the lines that have arrived by the `deadline`.
     async fn search(
         &self,
         node: &Node,
         app: &AppKey,
         query: Query,
-        pages_max: usize,
+        lines_max: usize,
+        deadline: Instant,
     ) -> Result<Found, Fault> {
-        let has_pattern = !query.pattern.text.is_empty();
-        let deadline = Instant::now() + if has_pattern { SEARCH_TIME_MAX } else { NODE_TIMEOUT };
-        let mut pages = Box::pin(self.nodes.open(self.state, node, app, query)).await?.pages;
+        let mut found = Found { lines: Vec::new(), is_partial: true };
+        if Instant::now() >= deadline {
+            return Ok(found);
+        }
+        let opening = Box::pin(self.nodes.open(self.state, node, app, query));
+        let Ok(opened) = timeout_at(deadline, opening).await else { return Ok(found) };
+        let Opened { summary, mut pages } = opened?;
 
-        let mut lines = Vec::new();
-        for number in 0..pages_max {
-            // The first page came with the summary, so it is never late.
+        while found.lines.len() < lines_max {
             let Ok(page) = timeout_at(deadline, next_page(&mut pages)).await else { break };
             let Some(page) = page? else {
-                return Ok(Found { lines, is_partial: false });
-            };
-            // A page was full if another follows it.
-            let work =
-                page.lines.len() as u64 * LINE_WORK + if has_pattern && number > 0 { PAGE_WORK } else { 0 };
-            self.work.fetch_add(work, Ordering::Relaxed);
-
-            for found in page.lines {
-                let text = String::from_utf8_lossy(&found.line[..found.line.len().min(LINE_BYTES_MAX)]);
-                lines.push((found.at_unix_nanos / NANOS_PER_MS, text.into_owned()));
-            }
-            if lines.len() >= LINES_MAX {
+                // An open gap means that the latest lines are not archived.
+                found.is_partial = summary.gaps.iter().any(|gap| gap.until_nanos == u64::MAX);
                 break;
+            };
+            for line in page.lines.into_iter().take(lines_max - found.lines.len()) {
+                let text = String::from_utf8_lossy(&line.line[..line.line.len().min(LINE_BYTES_MAX)]);
+                found.lines.push((line.at_unix_nanos / NANOS_PER_MS, text.into_owned()));
             }
         }
-        Ok(Found { lines, is_partial: true })
+        Ok(found)
+    }
+
+    /// The first search in a log starts its time.
+    fn search_deadline(&self, app: &AppKey) -> Instant {
+        let deadline = self.deadline.min(Instant::now() + SEARCH_TIME_MAX);
+        *self.search_deadlines().entry(app.clone()).or_insert(deadline)
     }
 
     /// Leaves out the lines at `until_ms`, so that the parts of a period share none.
@@ -203,8 +209,13 @@ impl<'a> LogSampler<'a> {
             created_ms: created_ms(self.state, app),
             since_nanos: from_ms.saturating_mul(NANOS_PER_MS),
             until_nanos: Some(until_ms.saturating_mul(NANOS_PER_MS).saturating_sub(1)),
+            is_hurried: true,
             ..Query::default()
         }
+    }
+
+    fn search_deadlines(&self) -> MutexGuard<'_, BTreeMap<AppKey, Instant>> {
+        self.search_deadlines.lock().expect("no panic while it is locked")
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
@@ -212,6 +223,12 @@ impl<'a> LogSampler<'a> {
     }
 }
 
-fn from_the_end(query: Query) -> Query {
-    Query { tail: Some(Tail { lines: LINES_MAX as u32, scope: TailScope::All }), ..query }
+impl Found {
+    fn into_sample(self) -> Sample {
+        Sample { lines: self.lines, lacks_ordinary: self.is_partial, lacks_problems: self.is_partial }
+    }
+}
+
+fn from_the_end(query: Query, lines: usize) -> Query {
+    Query { tail: Some(Tail { lines: lines as u32, scope: TailScope::All }), ..query }
 }
