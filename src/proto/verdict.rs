@@ -61,7 +61,8 @@ impl AppStatus {
             Health::Critical => state,
             Health::Changing if is_failing => format!("{state}, failing"),
             _ if is_failing => "failing".to_owned(),
-            _ if health == of_state || alerts == 0 => state,
+            _ if health == of_state || self.findings.is_empty() => state,
+            _ if alerts == 0 => format!("{state}, 1 warning"),
             _ if alerts == 1 => format!("{state}, 1 alert"),
             _ => format!("{state}, {alerts} alerts"),
         };
@@ -106,11 +107,13 @@ mod tests {
         let errors = AppFinding { is_critical: true, fails_requests: true, ..AppFinding::default() };
         let warning = AppFinding { alert: "oom".into(), ..AppFinding::default() };
         let critical = AppFinding { is_critical: true, ..warning.clone() };
+        let rejections = AppFinding::default();
         for (state, findings, health, label) in [
             ("running", vec![], "healthy", "running"),
             ("running", vec![&errors, &critical], "critical", "failing"),
             ("running", vec![&warning], "warning", "running, 1 alert"),
             ("running", vec![&critical, &warning], "critical", "running, 2 alerts"),
+            ("running", vec![&rejections], "warning", "running, 1 warning"),
             ("degraded", vec![&warning], "warning", "degraded"),
             ("down", vec![&errors], "critical", "down"),
             ("deploying", vec![&warning], "changing", "deploying"),

@@ -4,13 +4,13 @@ use super::incidents::Timeline;
 use super::journal::NODE_RESTART;
 use super::marks::{Mark, Weight};
 use super::{Point, baseline};
+use crate::usage::recent::REJECTING_REQUESTS_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A shorter time without an instance is an ordinary start, during which requests wait.
 pub(super) const DOWN_MS_MIN: u32 = 3000;
-/// The requests that consecutive steps need to count as slower than usual, or as rejecting.
+/// The requests that consecutive steps need to count as slower than usual.
 const SLOWER_REQUESTS_MIN: u32 = 10;
-const REJECTED_REQUESTS_MIN: u32 = 5;
 /// The slow requests that an incident needs if it has no other symptom.
 const SLOW_REQUESTS_MIN: u32 = 3;
 /// Rejections that begin later than this after a deploy are not attributed to it.
@@ -201,15 +201,13 @@ impl Timeline<'_> {
         runs.into_iter().flatten()
     }
 
-    /// Scanners and signed-out clients get 404 and 401 from a healthy app, so a status other than 400 and 429 needs more
+    /// Scanners and signed-out clients get 404 and 401 from a healthy app, so a status other than 400, 413 and 429 needs more
     /// evidence.
     fn rejecting_steps(&self) -> impl Iterator<Item = u64> {
         let mut runs =
-            self.runs(REJECTED_REQUESTS_MIN, |(_, point)| point.counts.rejected >= point.requests());
+            self.runs(REJECTING_REQUESTS_MIN, |(_, point)| point.counts.rejected >= point.requests());
         runs.retain(|run| self.is_tied_to_changes(run[0], run[run.len() - 1]));
-        runs.extend(self.runs(REJECTED_REQUESTS_MIN, |(_, point)| {
-            point.counts.bad_requests >= point.requests().div_ceil(2)
-        }));
+        runs.extend(self.runs(REJECTING_REQUESTS_MIN, |(_, point)| point.counts.is_rejecting()));
         runs.into_iter().flatten()
     }
 

@@ -69,6 +69,11 @@ impl Counts {
         }
     }
 
+    /// Whether at least half of the requests got 400, 413 or 429. True without requests.
+    pub fn is_rejecting(&self) -> bool {
+        self.bad_requests >= self.requests.div_ceil(2)
+    }
+
     /// The average number of requests that waited during `length`, or zero if the app answered any.
     pub fn stalled(&self, length: Duration) -> u32 {
         if self.requests > self.errors {

@@ -1,6 +1,6 @@
 //! Decides whether an app's recent requests fail, for its alert and for its status. Pure.
 
-use super::RequestTotals;
+use super::{Counts, RequestTotals};
 use std::time::Duration;
 
 /// The period over which the share of errors is measured.
@@ -11,6 +11,8 @@ pub(super) const QUIET_WINDOW: Duration = Duration::from_secs(15 * 60);
 pub(crate) const REQUESTS_MIN: u64 = 20;
 /// On a quiet app, fewer errors in total or fewer successes in a row may be chance.
 pub(super) const QUIET_EVIDENCE_MIN: u64 = 3;
+/// Consecutive steps need this many requests to count as rejecting.
+pub(crate) const REJECTING_REQUESTS_MIN: u32 = 5;
 /// Errors have stopped once this many were expected and none came.
 const MISSING_ERRORS_MIN: u64 = 5;
 
@@ -22,6 +24,34 @@ pub struct RecentRequests {
     pub latest: RequestTotals,
     pub last_error_age: Duration,
     pub successes_since_error: u64,
+    pub rejections: Rejections,
+}
+
+/// The requests of the latest steps, if at least half of each step's got 400, 413 or 429.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rejections {
+    pub requests: u32,
+    pub rejected: u32,
+}
+
+impl Rejections {
+    /// The run after one more step. An idle step does not end it.
+    pub(super) fn after(self, step: &Counts) -> Self {
+        if !step.is_rejecting() {
+            return Self::default();
+        }
+        Self {
+            requests: self.requests.saturating_add(step.requests),
+            rejected: self.rejected.saturating_add(step.bad_requests),
+        }
+    }
+
+    /// `None` for too few requests.
+    pub fn describe(&self) -> Option<String> {
+        let Self { requests, rejected } = *self;
+        (requests >= REJECTING_REQUESTS_MIN)
+            .then(|| format!("{rejected} of the last {requests} requests were rejected with 400, 413 or 429"))
+    }
 }
 
 impl RecentRequests {

@@ -1,7 +1,7 @@
 //! One app's requests in the last seconds, and an hour of points. The points take 8 kB an app.
 
 use super::instances::ResourceUsage;
-use super::recent::{QUIET_EVIDENCE_MIN, QUIET_WINDOW, REQUESTS_MIN, RecentRequests, WINDOW};
+use super::recent::{QUIET_EVIDENCE_MIN, QUIET_WINDOW, REQUESTS_MIN, RecentRequests, Rejections, WINDOW};
 use super::{Counts, RETENTION, RequestTotals, STEP};
 use nodectl_model::ids::{ProcessName, ReleaseNumber};
 use nodectl_model::time::Timestamp;
@@ -36,6 +36,9 @@ pub(super) struct Series {
     successes_since_error: u64,
     /// The successes in the same report as the last error, which may have come before or after it.
     successes_beside_error: u64,
+    /// Up to the last step that has ended.
+    rejections: Rejections,
+    last_rejection_at: Timestamp,
 }
 
 /// The requests of one tick, through all nodes.
@@ -76,6 +79,12 @@ impl Series {
         if release.is_none() {
             self.open_step.add(counts);
             self.successes_since_error += u64::from(counts.requests);
+            if counts.bad_requests > 0 {
+                if now.since(self.last_rejection_at) > WINDOW {
+                    self.rejections = Rejections::default();
+                }
+                self.last_rejection_at = now;
+            }
             if counts.errors > 0 {
                 self.last_error_at = now;
                 self.successes_since_error = 0;
@@ -106,6 +115,7 @@ impl Series {
         let counts = std::mem::take(&mut self.open_step);
         let compact = |value: Option<f64>| value.map_or(f32::NAN, |value| value as f32);
 
+        self.rejections = self.rejections.after(&counts);
         self.stalled_requests = counts.stalled(length);
         self.stalled_steps = if self.stalled_requests > 0 { self.stalled_steps + 1 } else { 0 };
 
@@ -138,7 +148,11 @@ impl Series {
             latest: RequestTotals::default(),
             last_error_age: now.since(self.last_error_at),
             successes_since_error: self.successes_since_error,
+            rejections: Rejections::default(),
         };
+        if now.since(self.last_rejection_at) <= WINDOW {
+            recent.rejections = self.rejections;
+        }
         if recent.last_error_age >= ERROR_PAUSE {
             recent.successes_since_error += self.successes_beside_error;
         }

@@ -169,6 +169,24 @@ fn waiting_requests_are_errors_only_while_the_app_answers_nothing() {
 }
 
 #[test]
+fn rejections_count_from_five_requests_until_a_good_step_or_two_idle_minutes() {
+    let mut series = Series::default();
+    let now = Timestamp::default();
+    let mut step = 0;
+    let shown = [(3, 3), (0, 0), (4, 2), (9, 1), (6, 6)].map(|(requests, bad_requests)| {
+        step += 1;
+        series.add(0, now, web().process, None, &Counts { requests, bad_requests, ..Counts::default() });
+        series.close_step(step, STEP, None);
+        series.recent_requests(now).rejections.describe().is_some()
+    });
+    assert_eq!(shown, [false, false, true, false, true]);
+
+    let text = |ms| series.recent_requests(Timestamp::from_unix_ms(ms)).rejections.describe();
+    assert_eq!(text(120_000).unwrap(), "6 of the last 6 requests were rejected with 400, 413 or 429");
+    assert_eq!(text(121_000), None);
+}
+
+#[test]
 fn burst_that_ends_within_one_report_stops_failing() {
     for (requests, is_still_failing) in [(30, true), (60, false)] {
         let mut series = Series::default();

@@ -31,9 +31,9 @@ pub struct Account {
     pub arrivals: u64,
     /// The errors that are clients who gave up waiting.
     pub abandoned: u64,
-    /// The app's responses with a 4xx status.
+    /// The responses with a 4xx status, from the app or its route.
     pub rejected: u64,
-    /// The app's responses with the status 400.
+    /// Those with the status 400, 413 or 429.
     pub bad_requests: u64,
     /// `counted.latency` by fine bucket. Empty from a proxy older than 0.6.
     pub fine_latency: BTreeMap<u32, u64>,

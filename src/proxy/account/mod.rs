@@ -133,7 +133,11 @@ impl Ledger {
         count(&self.rejected, 1);
         count(
             &self.bad_requests,
-            matches!(status, StatusCode::BAD_REQUEST | StatusCode::TOO_MANY_REQUESTS).into(),
+            matches!(
+                status,
+                StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::TOO_MANY_REQUESTS
+            )
+            .into(),
         );
     }
 
@@ -168,7 +172,7 @@ impl Entry {
     /// Records a response of the proxy's own.
     pub fn refused(mut self, status: StatusCode) {
         if let Some(open) = self.0.take() {
-            if status == StatusCode::TOO_MANY_REQUESTS {
+            if status.is_client_error() {
                 open.ledger.count_rejection(status);
             }
             open.ledger.count_outcome(status.is_server_error(), open.stopwatch.wait(tick::now()));

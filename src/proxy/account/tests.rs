@@ -52,6 +52,16 @@ fn outcome_is_counted_once() {
 }
 
 #[test]
+fn refusals_of_a_route_are_rejections() {
+    let service = Service::new();
+    for status in [StatusCode::FORBIDDEN, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::PERMANENT_REDIRECT] {
+        service.ledger.count_refusal(status, service.start);
+    }
+    let account = service.ledger.snapshot(service.start);
+    assert_eq!([account.rejected, account.bad_requests], [2, 1]);
+}
+
+#[test]
 fn client_that_leaves_is_an_error_only_if_the_app_kept_it_waiting() {
     let service = Service::new();
     let earlier = service.start - GIVES_UP_AFTER;

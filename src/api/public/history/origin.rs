@@ -46,8 +46,7 @@ impl Origin {
             *self.bad_by_instance.entry(instance).or_default() += 1;
         }
         let cause = request.cause.as_deref().and_then(|cause| cause.split(':').next());
-        let cause = if request.is_rate_limited() { Some("429: over the route's rate limit") } else { cause };
-        if let Some(cause) = cause.filter(|cause| *cause != CAUSE_OF_THE_APP) {
+        if let Some(cause) = request.refusal().or(cause).filter(|cause| *cause != CAUSE_OF_THE_APP) {
             *self.by_cause.entry(cause.to_owned()).or_default() += 1;
         }
     }

@@ -12,7 +12,7 @@ const PATHS_COUNTED_MAX: usize = 5000;
 
 pub(super) struct Paths {
     slow_ms: f64,
-    /// Whether a 4xx status from the app is a failure.
+    /// Whether a 4xx status is a failure.
     counts_rejections: bool,
     /// By method and path.
     counts: BTreeMap<(String, String), v1::IncidentPath>,
@@ -37,9 +37,16 @@ impl Request {
         serde_json::from_slice(json).ok()
     }
 
-    /// Whether the proxy refused it for its route's rate limit.
-    pub fn is_rate_limited(&self) -> bool {
-        self.status == 429 && self.response_ms.is_none()
+    /// The reason for a 4xx status that a route's policy gave, and not the app.
+    pub fn refusal(&self) -> Option<&'static str> {
+        match self.status {
+            _ if self.response_ms.is_some() => None,
+            401 => Some("401: not signed in to the route"),
+            403 => Some("403: not admitted by the route"),
+            413 => Some("413: over the route's max_body"),
+            429 => Some("429: over the route's rate limit"),
+            _ => None,
+        }
     }
 
     pub fn waited_ms(&self) -> f64 {
@@ -62,7 +69,7 @@ impl Paths {
 
     fn has_failed(&self, request: &Request) -> bool {
         let is_rejected =
-            (request.status >= 400 && request.response_ms.is_some()) || request.is_rate_limited();
+            (request.status >= 400 && request.response_ms.is_some()) || request.refusal().is_some();
         request.status >= 500 || (is_rejected && self.counts_rejections)
     }
 

@@ -49,6 +49,7 @@ impl<'a> Findings<'a> {
             is_critical: true,
             fails_requests: true,
         });
+        let rejections = self.rejections(app).map(|message| v1::AppFinding { message, ..Default::default() });
 
         // An alert resolves a little after its cause ends. For these two, the state tells at once.
         let last = self.state.deployments_of(&app.key).last();
@@ -58,7 +59,13 @@ impl<'a> Findings<'a> {
             DEPLOY_FAILED => !is_deployed,
             _ => !app.removing,
         };
-        failures.chain(self.alerts.get(&app.key).into_iter().flatten().filter(is_current).cloned()).collect()
+        let alerts = self.alerts.get(&app.key).into_iter().flatten().filter(is_current).cloned();
+        failures.chain(alerts).chain(rejections).collect()
+    }
+
+    /// The sentence that says that most requests are rejected. It is only a warning, since one client can cause it.
+    pub fn rejections(&self, app: &App) -> Option<String> {
+        self.usage.recent_requests(&app.key).rejections.describe().filter(|_| !app.stopped && !app.removing)
     }
 
     /// The sentences that say that clients get errors, and why.

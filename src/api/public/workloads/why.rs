@@ -59,8 +59,13 @@ impl Api {
             Subject::Process(process) => &process.app,
             Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
         };
-        let failures = state.app(key).map(|app| Findings::new(self, state).failures(app)).unwrap_or_default();
-        failures.iter().map(|failure| format!("{key} is failing: {failure}")).collect()
+        let Some(app) = state.app(key) else { return Vec::new() };
+        let findings = Findings::new(self, state);
+        let failures =
+            findings.failures(app).into_iter().map(|failure| format!("{key} is failing: {failure}"));
+        let rejections =
+            findings.rejections(app).map(|text| format!("{text}; see `nodectl why {key} --since 1h`"));
+        failures.chain(rejections).collect()
     }
 
     /// The app's missing certificates and closed ports.
