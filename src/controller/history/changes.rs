@@ -141,6 +141,7 @@ impl<'a> Changes<'a> {
         };
         let named = |name: &str, mark: Mark| Mark {
             message: format!("{name}, which uses the same database: {}", mark.message),
+            is_of_neighbour: true,
             ..mark
         };
         for task in self.runs.iter().filter(|task| task.tenant == key.tenant.as_str()) {
@@ -221,10 +222,20 @@ fn interpret(call: &AuditEntry, app: &AppKey, marks: &mut [Mark]) -> Option<Mark
         }
         Treatment::Listed => {
             let mut mark = mark_of(call, app);
-            if call.method.starts_with("Edits/") {
+            if call.method.starts_with("Edits/") || call.method == "Databases/Update" {
                 // An edit takes effect through a deploy.
                 let deployed_ms = attribute(call, marks, |mark| mark.kind == "deploy");
                 mark.until_ms = deployed_ms.unwrap_or(mark.until_ms);
+            }
+
+            // A database that goes down during the rollout of a change goes down for that change.
+            let is_caused = |other: &Mark| {
+                other.kind == "database"
+                    && other.weight == Weight::Outage
+                    && (mark.at_ms..mark.until_ms).contains(&other.at_ms)
+            };
+            if marks.iter().any(is_caused) {
+                mark.weight = Weight::Outage;
             }
             Some(mark)
         }

@@ -95,11 +95,16 @@ impl Entry {
         self == other || (self.index > 0 && position(self) == position(other) && self.kind == other.kind)
     }
 
-    /// The observation that outlives an app, if `event` begins its removal.
+    /// The observation that outlives an app's name, if `event` begins the app's removal or renames it. A rename has
+    /// an event for the new name too, which does not count because that name is in use.
     pub(super) fn of_removal(event: &Event) -> Option<Self> {
-        let is_start = event.kind == EventKind::Removed && *Self::of(event).fact() == Fact::RemovalBegan;
-        let key = event.app.as_ref().filter(|_| is_start)?;
-        let entry = Self::observation(event.at.unix_ms, APP_REMOVED, key.to_string(), "app removed".into());
+        let message = match event.kind {
+            EventKind::Removed if *Self::of(event).fact() == Fact::RemovalBegan => "app removed",
+            EventKind::ConfigChanged if *Self::of(event).fact() == Fact::Renamed => event.message.as_str(),
+            _ => return None,
+        };
+        let key = event.app.as_ref()?;
+        let entry = Self::observation(event.at.unix_ms, APP_REMOVED, key.to_string(), message.into());
         Some(Self { tenant: Some(key.tenant.clone()), ..entry })
     }
 

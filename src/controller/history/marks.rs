@@ -39,6 +39,8 @@ pub struct Mark {
     pub(super) fact: Fact,
     /// The user who caused it, or empty.
     pub(super) by: String,
+    /// Whether it happened to another client of one of the app's databases.
+    pub(super) is_of_neighbour: bool,
 }
 
 /// The likeliest explanation first.
@@ -118,6 +120,7 @@ impl Mark {
             last_lines: Vec::new(),
             fact: Fact::Other,
             by: String::new(),
+            is_of_neighbour: false,
         }
     }
 

@@ -52,7 +52,8 @@ impl Timeline<'_> {
         let mut steps = self.points.range(period.from_ms..period.until_ms);
         let failing = steps.find(|(_, point)| period.reported.is_none() && point.failing_steps > 0);
         let onset_ms = failing.map_or(period.from_ms, |(at_ms, _)| *at_ms);
-        marks.sort_by_cached_key(|mark| self.rank(mark, period, onset_ms));
+        // A deploy only applies the change that has the same time.
+        marks.sort_by_cached_key(|mark| (self.rank(mark, period, onset_ms), mark.kind == "deploy"));
 
         let mut marks = fold_repeats(marks);
         let omitted = marks.len().saturating_sub(MARKS_MAX);
@@ -61,7 +62,7 @@ impl Timeline<'_> {
     }
 
     /// Lower is likelier. A cause is in effect when the incident begins, and precedes its consequences.
-    fn rank(&self, mark: &Mark, period: &Period, onset_ms: u64) -> (Weight, bool, u64, u64) {
+    fn rank(&self, mark: &Mark, period: &Period, onset_ms: u64) -> (Weight, bool, bool, u64, u64) {
         let is_late = mark.from_ms >= onset_ms + self.step_ms + EVENT_MARGIN_MS;
         let ended_before_ms = period.from_ms.saturating_sub(mark.until_ms);
         let was_harmless = self.has_served(mark.from_ms.saturating_add(CHANGE_LEAD_MS), period.from_ms);
@@ -70,7 +71,13 @@ impl Timeline<'_> {
         // Users do many harmless things, and an old one is listed only because no request came after it.
         let is_old_call = !mark.by.is_empty() && mark.fact == Fact::Other && ended_before_ms > CHANGE_LEAD_MS;
         if is_old_call && !period.symptoms.contains(&Symptom::Unrouted) {
-            return (mark.weight.max(Weight::Circumstance), true, ended_before_ms, mark.at_ms);
+            return (
+                mark.weight.max(Weight::Circumstance),
+                true,
+                mark.is_of_neighbour,
+                ended_before_ms,
+                mark.at_ms,
+            );
         }
 
         let weight = match mark.weight {
@@ -87,7 +94,7 @@ impl Timeline<'_> {
             weight => weight,
         };
         let distance_ms = if was_harmless { period.from_ms - mark.from_ms } else { ended_before_ms };
-        (weight, is_late, distance_ms, mark.at_ms)
+        (weight, is_late, mark.is_of_neighbour, distance_ms, mark.at_ms)
     }
 
     /// Whether a step that began in this time had requests, and was neither failing nor slow.

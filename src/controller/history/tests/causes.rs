@@ -146,6 +146,39 @@ fn removal_of_a_called_app_is_listed_for_those_who_may_see_it() {
 }
 
 #[test]
+fn rename_is_listed_for_callers_of_the_old_name() {
+    let mut server = Server::new();
+    let env = [("OLD".into(), "http://api.internal".into()), ("NEW".into(), "http://shop.internal".into())];
+    let process = ProcessSpec { env: env.into(), ..ProcessSpec::default() };
+    let processes = [(ProcessName::new("web").unwrap(), process)].into();
+    server.world.deploy("front", AppSpec { processes, ..AppSpec::default() }, false);
+
+    let cluster = ["api", "shop"].map(|name| {
+        let event = entry(60, "config-changed", name, "app api renamed to shop").into_event(Some(key(name)));
+        Entry::of_removal(&event.unwrap()).unwrap()
+    });
+    let app = server.world.state.app(&key("front")).unwrap();
+    let marks = shared::marks_for(app, &reliance(&server, "front", "none"), &[], &cluster, Audience::Tenant);
+    assert_eq!(Vec::from_iter(marks.into_iter().map(|it| it.message)), ["api: app api renamed to shop"]);
+}
+
+#[test]
+fn own_setting_comes_before_its_deploy_and_an_earlier_run_of_a_neighbour() {
+    let mut marks = marks::of_app(&[
+        entry(598, "config-changed", "shop", "config of app shop changed: MODE"),
+        entry(598, "deployed", "shop", "v2"),
+        entry(601, "deployment-ended", "shop", "done"),
+    ]);
+    let run = Mark::new(START_MS + 595_000, "task", marks::Weight::Change, "run".into());
+    marks.push(Mark { until_ms: u64::MAX, is_of_neighbour: true, ..run });
+    marks.sort();
+
+    let incident = incidents_with(&failing_after(1), &marks).pop().unwrap();
+    let kinds: Vec<&str> = incident.coincided.iter().map(|mark| mark.kind.as_str()).collect();
+    assert_eq!(kinds[..3], ["setting", "deploy", "task"]);
+}
+
+#[test]
 fn member_sees_its_own_node_and_secrets_and_nothing_of_other_tenants() {
     let server = Server::new();
     let full = "disk-pressure: node one is full; its largest volumes: rival/data; fix: enlarge it";

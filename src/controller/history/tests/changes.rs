@@ -70,6 +70,26 @@ fn calls_are_described_in_words_and_a_new_allowance_is_no_suspect() {
 }
 
 #[test]
+fn resize_ranks_with_the_outage_in_its_rollout() {
+    let mut server = Server::new();
+    record(&mut server, 30, "ann", "default", ["Databases/Update", "shop", "memory 300 MB"]);
+    let state = &server.world.state;
+    let changes = Changes::during(state, v1::TimePeriod { from_ms: START_MS, until_ms: u64::MAX }, |_| true);
+
+    let weight_with_outage_at = |second: u64| {
+        let deploy = marks::Mark::new(START_MS + 30_000, "deploy", marks::Weight::Change, "v2".into());
+        let mut marks = vec![
+            marks::Mark { until_ms: START_MS + 60_000, ..deploy },
+            marks::Mark::new(START_MS + second * 1000, "database", marks::Weight::Outage, "is down".into()),
+        ];
+        changes.add_own(state.app(&key("shop")).unwrap(), &mut marks);
+        marks[2].weight
+    };
+    assert_eq!(weight_with_outage_at(45), marks::Weight::Outage);
+    assert_eq!(weight_with_outage_at(90), marks::Weight::Change);
+}
+
+#[test]
 fn run_is_listed_once_and_without_its_arguments() {
     let mut server = Server::new();
     record(&mut server, 30, "ann", "default", ["Tasks/Start", "shop", "psql (1 argument)"]);
