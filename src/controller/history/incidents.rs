@@ -32,6 +32,14 @@ pub struct Timeline<'a> {
     pub marks: &'a [Mark],
 }
 
+/// An app's bad periods.
+#[derive(Default)]
+pub struct MeasuredPeriods {
+    pub all: Vec<v1::TimePeriod>,
+    /// Those that were not only slow, each without the slow steps that it began with.
+    pub failed: Vec<v1::TimePeriod>,
+}
+
 impl Timeline<'_> {
     /// The incidents have no paths yet.
     pub fn report(&self) -> v1::IncidentsReply {
@@ -69,10 +77,19 @@ impl Timeline<'_> {
     }
 
     /// The periods in which the metrics were bad.
-    pub fn measured_periods(&self) -> Vec<v1::TimePeriod> {
+    pub fn measured_periods(&self) -> MeasuredPeriods {
         let usual_p95_ms = baseline::usual_p95_ms(self.earlier_points.iter().chain(self.points));
-        let periods = self.bad_periods(&usual_p95_ms).into_iter();
-        periods.map(|Period { from_ms, until_ms, .. }| v1::TimePeriod { from_ms, until_ms }).collect()
+        let mut measured = MeasuredPeriods::default();
+        for Period { from_ms, until_ms, symptoms, .. } in self.bad_periods(&usual_p95_ms) {
+            measured.all.push(v1::TimePeriod { from_ms, until_ms });
+            if symptoms.iter().any(|symptom| *symptom != Symptom::Slow) {
+                let mut steps = self.points.range(from_ms..until_ms);
+                let first = steps.find(|(_, point)| point.has_failures());
+                let from_ms = first.map_or(from_ms, |(at_ms, _)| *at_ms);
+                measured.failed.push(v1::TimePeriod { from_ms, until_ms });
+            }
+        }
+        measured
     }
 
     pub(super) fn steps(&self) -> impl Iterator<Item = (u64, &Point)> {

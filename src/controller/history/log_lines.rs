@@ -23,6 +23,8 @@ const DATE_WORDS: &str = "mon tue wed thu fri sat sun jan feb mar apr may jun ju
 
 /// A database's supervisor logs its role with this prefix. The database's events say the same, and more clearly.
 const ROLE_PREFIX: &str = "nodectl: epoch ";
+/// Postgres continues a message in lines with these labels.
+const DETAIL_LABELS: [&str; 4] = ["DETAIL:  ", "HINT:  ", "CONTEXT:  ", "STATEMENT:  "];
 
 const TEXT_BYTES_MAX: usize = 400;
 const INDENTATION_MAX: usize = 16;
@@ -113,6 +115,9 @@ pub fn new_lines(
     for log in logs {
         let mut groups = new_groups(log, window, incidents);
         groups.retain(|group| group.level < Level::Ordinary || shows_ordinary);
+        for group in groups.iter_mut().filter(|group| group.is_unworded_problem(log)) {
+            group.level = Level::Warning;
+        }
         // A line that was frequent while requests still succeeded gives way to any other.
         let is_routine = |group: &Group<'_>| group.level > Level::Error && group.lead_count >= REPEATS_MIN;
         if !groups.iter().all(is_routine) {
@@ -206,7 +211,8 @@ impl Pattern {
     fn of(line: &str) -> Option<Self> {
         let text = plain_text(line, PATTERN_BYTES_MAX).to_ascii_lowercase();
         let is_indented = line.starts_with('\t') || line.starts_with("  ") || text.starts_with("  ");
-        let level = if is_indented { Level::Continuation } else { level_of(&text) };
+        let is_detail = DETAIL_LABELS.iter().any(|label| line.contains(label));
+        let level = if is_indented || is_detail { Level::Continuation } else { level_of(&text) };
 
         let is_constant = |word: &&str| {
             word.contains(char::is_alphabetic)
@@ -233,6 +239,17 @@ impl Pattern {
 }
 
 impl Group<'_> {
+    /// Whether the app itself began to repeat this line with its bad requests. No list has every word for a problem.
+    fn is_unworded_problem(&self, log: &Log) -> bool {
+        self.level == Level::Ordinary
+            && !log.is_dependency
+            && !log.before.lines.is_empty()
+            && !log.before.lacks_ordinary
+            && self.count >= REPEATS_MIN
+            && self.lead_count == 0
+            && !is_request(&self.first.1)
+    }
+
     fn describe(&self, log: &Log) -> v1::IncidentLine {
         let (first_at_ms, text) = self.first;
         let is_count_partial =
@@ -338,6 +355,26 @@ mod tests {
         let lines = [("cache file is truncated", 3), ("GET /orders 200", 9)];
         let earlier = v1::TimePeriod { from_ms: 0, until_ms: 15_000 };
         assert_eq!(shown(&[log("shop", &lines, &lines)], &[earlier]), ["shop 3 cache file is truncated"]);
+    }
+
+    #[test]
+    fn own_repeated_line_is_shown_beside_the_errors_of_a_shared_database() {
+        let shop = log("shop", &[("listening", 1)], &[("wget: bad address 'rs.internal'", 41)]);
+        let errors = [
+            ("ERROR:  null value in column", 30),
+            ("DETAIL:  Failing row contains", 30),
+            ("FATAL:  no such role", 2),
+            ("WARNING:  slow checkpoint", 1),
+        ];
+        assert_eq!(
+            shown(&[shop, log("main", &[], &errors)], &[]),
+            [
+                "main 30 ERROR:  null value in column",
+                "main 2 FATAL:  no such role",
+                "shop 41 wget: bad address 'rs.internal'",
+                "main 1 WARNING:  slow checkpoint"
+            ]
+        );
     }
 
     #[test]

@@ -112,6 +112,11 @@ impl Point {
         self.counts.latency_ms(0.95)
     }
 
+    /// Whether anything worse than slowness happened.
+    pub(super) fn has_failures(&self) -> bool {
+        [self.failing_steps, self.down_ms, self.restarts, self.oom_kills, self.counts.rejected] != [0; 5]
+    }
+
     /// Decides whether this fine step was failing or slow.
     pub(super) fn classified(self) -> Self {
         let reaches = |count: u32, one_in: u32| count > 0 && count.saturating_mul(one_in) >= self.requests();

@@ -5,7 +5,7 @@ use crate::public::logs::{LogSampler, Schedule};
 use crate::{Api, Fault};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use nodectl_controller::history::incidents::BASELINE_MS;
+use nodectl_controller::history::incidents::{BASELINE_MS, MeasuredPeriods};
 use nodectl_controller::history::log_lines::{self, Log};
 use nodectl_controller::history::reliance::Reliance;
 use nodectl_model::ClusterState;
@@ -43,7 +43,7 @@ pub(super) struct Logs {
     /// The app itself comes first. Empty for a node or the cluster.
     pub sources: Vec<Source>,
     /// The app's bad periods, including those before the range.
-    pub bad_periods: Vec<v1::TimePeriod>,
+    pub bad_periods: MeasuredPeriods,
 }
 
 /// An app or a database that the caller may view.
@@ -201,7 +201,10 @@ async fn add_new_lines(sampler: &LogSampler<'_>, case: &mut Case<'_>) -> Result<
     }
     incident.warnings.extend(warnings);
 
-    let earlier: Vec<_> = logs.bad_periods.iter().map(|period| widen(*period, LEAD_MS)).collect();
+    // The lines of a time that was only slow are no explanation of a failure.
+    let is_only_slow = incident.symptoms == ["slow"];
+    let alike = if is_only_slow { &logs.bad_periods.all } else { &logs.bad_periods.failed };
+    let earlier: Vec<_> = alike.iter().map(|period| widen(*period, LEAD_MS)).collect();
     let compare = move || log_lines::new_lines(&read, window, &earlier, !is_reported);
     incident.new_lines = tokio::task::spawn_blocking(compare)
         .await

@@ -88,6 +88,20 @@ fn failed_runs_and_probes_are_incidents_without_requests() {
 }
 
 #[test]
+fn failed_period_begins_after_the_steps_that_were_only_slow() {
+    let mut server = Server::new();
+    server.run(60, traffic(1, 0, 12));
+    server.run(30, traffic(1, 1, 12));
+    let range = v1::TimePeriod { from_ms: START_MS, until_ms: server.world.now.unix_ms };
+    let points = &server.read(Resolution::Fine).points;
+    let timeline = Timeline { range, step_ms: 15_000, points, earlier_points: &BTreeMap::new(), marks: &[] };
+
+    let measured = timeline.measured_periods();
+    assert_eq!(measured.all[0].from_ms, START_MS);
+    assert_eq!(measured.failed[0].from_ms, START_MS + 60_000);
+}
+
+#[test]
 fn crash_keeps_its_last_lines() {
     let mut server = Server::new();
     server.world.crash(server.instance(), Exit::Code(1), &["panic: no such table".into()]);
