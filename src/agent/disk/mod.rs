@@ -12,6 +12,8 @@ mod floor;
 mod holds;
 mod layer;
 mod ledger;
+#[doc(hidden)]
+pub mod reserve;
 pub(crate) mod walk;
 mod writers;
 

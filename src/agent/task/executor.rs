@@ -110,6 +110,7 @@ impl Executor {
             return Ok(running.clone());
         }
 
+        self.runner.make_room_for_command(task.volumes.len());
         let log = match fs::create_dir_all(self.directory()).and_then(|()| File::create_new(&path)) {
             Ok(log) => log,
             Err(_) if path.exists() => return Err(self.stored_outcome(&task.id)),

@@ -83,6 +83,15 @@ impl Runner {
         Ok(session)
     }
 
+    /// Gives the node's reserve to a command with volumes, because an owner frees a full disk with one. Call before
+    /// its log is created.
+    #[doc(hidden)]
+    pub fn make_room_for_command(&self, volume_count: usize) {
+        if volume_count > 0 {
+            crate::disk::reserve::release_if_full(self.containers.volumes().data_dir());
+        }
+    }
+
     #[doc(hidden)]
     pub fn session(&self, id: &str) -> Option<Arc<Session>> {
         self.sessions().get(id)?.upgrade()

@@ -80,8 +80,10 @@ impl Monitor {
             self.check_address();
             let disk = self.containers.disk_status();
             let is_low = self.check_disk(&disk);
+            // A command may have used the reserve.
+            has_reserve &= !is_low;
             if !is_low && !has_reserve {
-                match crate::setup::reserve::replenish(&self.data_dir) {
+                match nodectl_agent::disk::reserve::replenish(&self.data_dir) {
                     Ok(is_whole) => has_reserve = is_whole,
                     Err(error) => tracing::debug!(%error, "could not reserve disk space"),
                 }

@@ -199,7 +199,7 @@ fn bind_socket(directory: &Path, name: &str) -> std::io::Result<tokio::net::Unix
             // The socket is the only file that a start must create.
             Err(error)
                 if error.kind() == std::io::ErrorKind::StorageFull
-                    && crate::setup::reserve::release_inode(directory) => {}
+                    && nodectl_agent::disk::reserve::release_inode(directory) => {}
             bound => break bound?,
         }
     };

@@ -103,7 +103,7 @@ impl DataDir {
             return Err(Error::NotOurs { path });
         }
 
-        super::reserve::release_if_full(&path);
+        nodectl_agent::disk::reserve::release_if_full(&path);
         let lock_path = path.join("lock");
         let made_lock = !lock_path.exists();
         let mut lock = open_lock(&lock_path).map_err(io("open", &lock_path))?;

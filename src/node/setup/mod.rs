@@ -8,6 +8,5 @@ pub(crate) mod joining;
 pub(crate) mod machine;
 pub(crate) mod recovery;
 pub(crate) mod relocate;
-pub(crate) mod reserve;
 pub(crate) mod restore;
 pub(crate) mod settings;

@@ -88,3 +88,16 @@ fn full_node_keeps_its_app_starts_again_and_counts_a_sized_volume_once() {
         host.wait_for("exec wiki/web -- env", "COLOUR=blue");
     });
 }
+
+#[test]
+fn command_deletes_the_files_of_a_volume_that_has_taken_every_inode() {
+    with_small_server(|host| {
+        host.ok("app stop wiki");
+        host.shell("timeout 60 sh -c 'while ls -d d1/scratch/*/upper; do sleep .1; done'");
+        host.shell("seq 4000 | (cd d1/volumes/default/wiki/data.1/data; xargs touch 2>/dev/null) || true");
+        host.wait_for("node ls", "disk full");
+
+        host.ok("run -a wiki --volumes -- sh -c 'busybox rm /data/*'");
+        host.wait_for("events", "disk-full is resolved");
+    });
+}

@@ -133,6 +133,7 @@ impl Api {
         let task = &prepared.task;
         let (client, events) = mpsc::channel(BUFFERED_EVENTS);
         let cancel = self.stopping.child_token();
+        runner.make_room_for_command(task.volumes.len());
         let session = runner.register(&task.id, Session::new(task.limits, cancel.clone(), client.clone()));
         let session =
             session.map_err(|error| Fault::Internal(error.at("could not create the task's log").0))?;

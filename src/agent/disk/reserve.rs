@@ -1,5 +1,5 @@
-//! Disk space and inodes that a node holds back in its data directory, and releases when it starts on a full disk.
-//! The node itself starts without them, but the containers of its instances need both.
+//! Disk space and inodes that a node holds back in its data directory, for containers that must start on a full
+//! disk: its instances after a restart, and a command that deletes the files of a volume.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,10 +15,10 @@ const RESERVE_INODES: u64 = 256;
 const HEADROOM: u64 = 4;
 
 /// Deletes the reserved space if less than its size is free, and likewise half of the reserved inodes.
-pub(crate) fn release_if_full(data_dir: &Path) {
+pub fn release_if_full(data_dir: &Path) {
     let Ok(space) = Space::of(data_dir) else { return };
     if space.free_bytes < space.reserve_bytes() && fs::remove_file(data_dir.join(FILE_NAME)).is_ok() {
-        tracing::warn!("the disk is full: released the reserve so that instances can start; free some space");
+        tracing::warn!("the disk is full: released the reserve so that containers can start; free some space");
     }
 
     if space.free_inodes.is_some_and(|free| free < RESERVE_INODES / 2) {
@@ -30,13 +30,13 @@ pub(crate) fn release_if_full(data_dir: &Path) {
 }
 
 /// Frees one inode. Returns whether any was left.
-pub(crate) fn release_inode(data_dir: &Path) -> bool {
+pub fn release_inode(data_dir: &Path) -> bool {
     let mut files = fs::read_dir(data_dir.join(INODES_DIRECTORY)).into_iter().flatten().flatten();
     files.next().is_some_and(|file| fs::remove_file(file.path()).is_ok())
 }
 
 /// Creates what is missing of the reserve, if that leaves ample space. Returns whether it is complete.
-pub(crate) fn replenish(data_dir: &Path) -> io::Result<bool> {
+pub fn replenish(data_dir: &Path) -> io::Result<bool> {
     let space = Space::of(data_dir)?;
     let size = space.reserve_bytes();
     if space.free_bytes < HEADROOM * size {
