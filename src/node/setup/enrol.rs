@@ -1,14 +1,14 @@
 //! Enrolls a node in a new or existing cluster by creating its data directory. `run` starts it.
 
 use super::data_dir::{self, DataDir};
+use super::host_address;
 use super::joining::{self, DiskClaim};
 use super::machine;
 use super::settings::{Settings, listen_address};
 use crate::keys::{self, NewWrapping};
 use anyhow::{Context, bail};
 use nodectl_base::clock;
-use nodectl_base::outbound::routes::{default_sources, source_address};
-use nodectl_model::cluster::addresses::{is_private, is_shared};
+use nodectl_base::outbound::routes::source_address;
 use nodectl_model::cluster::members::RequestedRole;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::ids::NodeId;
@@ -472,35 +472,16 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
     };
     let found = match towards {
         Some(peer) => source_address(peer).or_else(|| alone().filter(|_| peer.is_ipv4())),
-        None => preferred_source(default_sources()).or_else(alone),
+        None => host_address::of_default_route().or_else(alone),
     };
     let ip = found.context("could not detect this machine's address: specify it with --advertise IP:PORT")?;
-    Ok(SocketAddr::new(ip, choice.listen.port()))
-}
-
-/// IPv4, unless the machine only shares such an address and has a global IPv6 one.
-fn preferred_source([ipv4, ipv6]: [Option<IpAddr>; 2]) -> Option<IpAddr> {
-    let is_reachable = |ip: &IpAddr| !is_shared(*ip) && !matches!(ip, IpAddr::V4(ip) if ip.is_link_local());
-    ipv4.filter(is_reachable).or(ipv6.filter(|ip| !is_private(*ip))).or(ipv4).or(ipv6)
+    Ok(SocketAddr::new(host_address::stable(ip)?, choice.listen.port()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
-
-    #[test]
-    fn a_shared_ipv4_address_yields_to_a_global_ipv6_one() {
-        for (sources, expected) in [
-            (["10.0.0.1", "2001:db8::1"], "10.0.0.1"),
-            (["100.65.9.1", "2001:db8::1"], "2001:db8::1"),
-            (["192.0.0.2", "2001:db8::1"], "2001:db8::1"),
-            (["100.65.9.1", "fd00::1"], "100.65.9.1"),
-            (["", "fd00::1"], "fd00::1"),
-        ] {
-            assert_eq!(preferred_source(sources.map(|ip| ip.parse().ok())).unwrap().to_string(), expected);
-        }
-    }
 
     #[test]
     fn enrollment_requires_an_empty_data_directory() {

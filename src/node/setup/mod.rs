@@ -4,6 +4,7 @@
 pub(crate) mod addresses;
 pub(crate) mod data_dir;
 pub(crate) mod enrol;
+pub(crate) mod host_address;
 pub(crate) mod joining;
 pub(crate) mod machine;
 pub(crate) mod recovery;

@@ -133,9 +133,11 @@ fn an_ipv6_only_machine_advertises_and_resolves_ipv6() {
         let mut host = lab.boot(1);
         shell("ip addr add 2001:db8::fe/64 dev lab nodad");
         host.shell(
-            "ip -4 addr flush dev eth0; ip addr add 100.65.9.1/32 dev eth0; ip addr add 2001:db8::1/64 dev eth0 nodad
+            "ip -4 addr flush dev eth0; ip addr add 100.65.9.1/32 dev eth0
+             echo 2 >/proc/sys/net/ipv6/conf/eth0/use_tempaddr; ip addr add 2001:db8::1/64 dev eth0 nodad mngtmpaddr
              ip route add default via 2001:db8::fe; echo nameserver 2001:db8::fe >resolv.conf",
         );
+        wait_for_text("temporary", || host.shell("ip -6 addr show dev eth0 -tentative"));
         serve_dual_stack_names();
         let _server = TcpListener::bind("[2001:db8::fe]:7400").unwrap();
 
