@@ -99,7 +99,8 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     }
     checks.extend(super::neighbours::web_ports(ports.last().copied().into_iter().chain(https_address)));
     let cluster_ports = &ports[..ports.len().saturating_sub(1)];
-    checks.extend(super::neighbours::cluster_ports(cluster_ports.iter().copied()));
+    let advertised = settings.as_ref().map(|own| own.advertise.ip());
+    checks.extend(super::neighbours::cluster_ports(cluster_ports.iter().copied(), advertised));
     if let Some(own) = &settings
         && let Some(text) = super::address::finding(&options.data_dir, own.advertise.ip())
     {

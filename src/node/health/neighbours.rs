@@ -3,10 +3,12 @@
 
 use super::doctor::{Check, read};
 use super::link_managers;
-use nodectl_runtime::network::{self, Origin, Warning};
+use crate::setup::host_address;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nodectl_runtime::network::{self, IpVersion, Origin, Warning};
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -33,24 +35,50 @@ pub(super) fn network_checks() -> Vec<Check> {
 
 /// A warning if the host's firewall closes one of the listeners. [`network_checks`] reports unreadable rules.
 pub(super) fn web_ports(listeners: impl Iterator<Item = SocketAddr>) -> Option<Check> {
-    let (ports, fixes) = closed_ports(listeners, Origin::Internet)?;
+    let (ports, fixes) = closed_ports(listeners, Origin::Internet, default_version())?;
     let check = Check::new("inbound", format!("the host's firewall closes {ports} to clients: {fixes}"));
     Some(check.warn_if(true, "follow that advice, unless this node should serve no visitors"))
 }
 
-/// As [`web_ports`], for the listeners that other nodes and the CLI use.
-pub(super) fn cluster_ports(listeners: impl Iterator<Item = SocketAddr>) -> Option<Check> {
-    let (ports, fixes) = closed_ports(listeners, Origin::Node)?;
+/// As [`web_ports`], for the listeners that other nodes and the CLI use. `advertised` is `None` before the node exists.
+pub(super) fn cluster_ports(
+    listeners: impl Iterator<Item = SocketAddr>,
+    advertised: Option<IpAddr>,
+) -> Option<Check> {
+    let origin = advertised.map_or(Origin::Node, origin_of_nodes);
+    let version = advertised.map_or_else(default_version, IpVersion::of);
+    let (ports, fixes) = closed_ports(listeners, origin, version)?;
     let check = Check::new("cluster", format!("the host's firewall keeps other nodes from {ports}: {fixes}"));
     Some(check.warn_if(true, "follow that advice, unless this is the only node and you run the CLI on it"))
 }
 
+/// The IP version over which the host is reached from the internet.
+fn default_version() -> IpVersion {
+    host_address::of_default_route().map_or(IpVersion::V4, IpVersion::of)
+}
+
+/// If no interface is known to have the address, other nodes may arrive on any.
+fn origin_of_nodes(advertised: IpAddr) -> Origin {
+    let has_address = |interface: &InterfaceAddress| {
+        interface.address.is_some_and(|address| match advertised {
+            IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|it| it.ip() == ip),
+            IpAddr::V6(ip) => address.as_sockaddr_in6().is_some_and(|it| it.ip() == ip),
+        })
+    };
+    let interface = getifaddrs().into_iter().flatten().find(has_address);
+    interface.map_or(Origin::Node, |it| Origin::of_nodes_calling(&it.interface_name))
+}
+
 /// The closed ports and the advice for them, both as text.
-fn closed_ports(listeners: impl Iterator<Item = SocketAddr>, origin: Origin) -> Option<(String, String)> {
+fn closed_ports(
+    listeners: impl Iterator<Item = SocketAddr>,
+    origin: Origin,
+    version: IpVersion,
+) -> Option<(String, String)> {
     let mut closed = Vec::new();
     let mut fixes = Vec::new();
     for port in listeners.filter(|it| !it.ip().is_loopback()).map(|it| it.port()) {
-        if let Ok(Some(advice)) = network::closed_port_advice(port, origin) {
+        if let Ok(Some(advice)) = network::closed_port_advice(port, origin, version) {
             closed.push(format!("port {port}"));
             fixes.push(advice);
         }

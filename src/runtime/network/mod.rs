@@ -57,7 +57,7 @@ use std::sync::{Arc, Mutex};
 pub use cluster::SubnetConflict;
 pub use coexistence::foreign::Warning;
 #[doc(hidden)]
-pub use coexistence::inbound::{Origin, closed_port_advice};
+pub use coexistence::inbound::{IpVersion, Origin, closed_port_advice};
 #[doc(hidden)]
 pub use coexistence::inspect::{HostProblems, inspect_host};
 #[doc(hidden)]

@@ -148,6 +148,52 @@ fn an_ipv6_only_machine_advertises_and_resolves_ipv6() {
 }
 
 #[test]
+fn doctor_reads_the_ipv6_firewall_of_an_ipv6_only_machine() {
+    with_lab(|lab| {
+        if !std::path::Path::new("/proc/sys/net/ipv6").exists() {
+            return crate::skipped::skipped("needs IPv6");
+        }
+        let host = lab.boot(1);
+        host.shell(
+            "ip -4 addr flush dev eth0; ip link set eth0 mtu 1460; ip addr add 2001:db8::1/64 dev eth0 nodad
+             ip route add default via 2001:db8::fe
+             iptables -P INPUT DROP; ip6tables -P INPUT DROP; ip6tables -A INPUT -p tcp --dport 80 -j ACCEPT
+             nft 'add table inet host; add chain inet host input { type filter hook input priority 0; policy drop; }
+                  add rule inet host input meta nfproto ipv6 ip6 nexthdr tcp tcp dport { 80, 443, 7400 } accept
+                  add rule inet host input meta nfproto ipv4 tcp dport 7401 accept'",
+        );
+        let report = host.ok("node doctor --data-dir d1");
+        assert_contains(&report, "closes port 443 to clients: run `ip6tables -I INPUT -p tcp --dport 443 ");
+        assert_contains(&report, "keeps other nodes from port 7400 and port 7401");
+
+        host.shell("ip6tables -P INPUT ACCEPT");
+        let report = host.ok("node doctor --data-dir d1");
+        assert_contains(&report, "keeps other nodes from port 7401: run `nft insert rule inet host input ");
+        assert!(!report.contains("to clients"), "{report}");
+    });
+}
+
+#[test]
+fn a_rule_for_a_vpn_opens_the_cluster_ports_only_at_its_own_address() {
+    with_lab(|lab| {
+        let mut host = lab.boot(1);
+        host.start("init");
+        host.stop();
+        host.shell("iptables -A INPUT -i tailscale0 -j ACCEPT; iptables -P INPUT DROP");
+        let doctor = || host.ok("node doctor --data-dir d1");
+        assert_contains(&doctor(), "keeps other nodes from port 7400 and port 7401");
+
+        host.shell(
+            "ip link add tailscale0 up type veth peer name tunnel; ip addr add 100.70.0.1/32 dev tailscale0",
+        );
+        host.ok("node address --advertise 100.70.0.1 --data-dir d1");
+        let report = doctor();
+        assert_contains(&report, "to clients");
+        assert!(!report.contains("keeps other nodes"), "{report}");
+    });
+}
+
+#[test]
 fn container_addresses_follow_the_policy_without_the_direct_path() {
     with_lab(|lab| {
         let host = lab.boot(1);

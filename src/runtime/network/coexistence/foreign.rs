@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::process::{Command, Stdio};
 
-use super::inbound::Origin;
+use super::inbound::{IpVersion, Origin};
 use super::ruleset::{self, Connection};
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, HookedChain, hooked_chains};
@@ -76,25 +76,35 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
         }
     }
 
-    let is_read = readable_rules().is_ok_and(|all| !all.is_empty());
+    let is_read = readable_rules(IpVersion::V4).is_ok_and(|all| !all.is_empty());
     Ok(warnings(&closed, bridge, is_read))
 }
 
 /// Whether a rule does what a policy of `drop` would. The node itself opens the chains of firewalld and iptables.
 fn rejects_forwarding(chain: &HookedChain) -> io::Result<bool> {
-    match native_family(chain).filter(|_| chain.table != "firewalld" && chain.name != "FORWARD") {
-        Some(family) => ruleset::blocks(chain, family, Connection { port: 443, origin: Origin::Container }),
+    let connection = Connection { port: 443, origin: Origin::Container, version: IpVersion::V4 };
+    match native_family(chain, connection.version)
+        .filter(|_| chain.table != "firewalld" && chain.name != "FORWARD")
+    {
+        Some(family) => ruleset::blocks(chain, family, connection),
         None => Ok(false),
     }
 }
 
-/// The name of the chain's family, if the chain is another program's and sees IPv4 packets.
-pub(in crate::network) fn native_family(chain: &HookedChain) -> Option<&'static str> {
+/// The name of the chain's family, if the chain is another program's and sees packets of this IP version.
+pub(in crate::network) fn native_family(chain: &HookedChain, version: IpVersion) -> Option<&'static str> {
     match chain.family {
         _ if chain.table.starts_with(OWN_TABLES) => None,
         FAMILY_INET => Some("inet"),
-        FAMILY_IPV4 => Some("ip"),
+        family if family == family_number(version) => Some(version.keyword()),
         _ => None,
+    }
+}
+
+fn family_number(version: IpVersion) -> u8 {
+    match version {
+        IpVersion::V4 => FAMILY_IPV4,
+        IpVersion::V6 => FAMILY_IPV6,
     }
 }
 
@@ -141,8 +151,9 @@ fn legacy_is_loaded(prefix: &str) -> bool {
 
 /// The iptables programs whose backend has a filter table in this namespace. The others are never run: merely
 /// listing an unused legacy table would create it.
-fn programs_in_use(family: u8) -> io::Result<Vec<String>> {
-    let prefix = if family == FAMILY_IPV6 { "ip6" } else { "ip" };
+fn programs_in_use(version: IpVersion) -> io::Result<Vec<String>> {
+    let family = family_number(version);
+    let prefix = version.keyword();
     let names = |backend: &str| [format!("{prefix}tables-{backend}"), format!("{prefix}tables")];
     let chains = hooked_chains(&mut Socket::netfilter()?)?;
     let nft = chains.iter().any(|chain| chain.family == family && chain.table == "filter");
@@ -169,19 +180,15 @@ fn first_of(names: &[String], is_right: impl Fn(&str) -> bool) -> Option<String>
     })
 }
 
+fn rules_of_both_families() -> io::Result<Vec<(String, String)>> {
+    Ok([readable_rules(IpVersion::V4)?, readable_rules(IpVersion::V6)?].concat())
+}
+
 /// Each iptables program in use, with its rules. A table that iptables cannot parse is a native nftables
 /// ruleset with iptables' names, and is skipped.
-pub(in crate::network) fn readable_rules() -> io::Result<Vec<(String, String)>> {
-    rules_of(FAMILY_IPV4)
-}
-
-fn rules_of_both_families() -> io::Result<Vec<(String, String)>> {
-    Ok([rules_of(FAMILY_IPV4)?, rules_of(FAMILY_IPV6)?].concat())
-}
-
-fn rules_of(family: u8) -> io::Result<Vec<(String, String)>> {
+pub(in crate::network) fn readable_rules(version: IpVersion) -> io::Result<Vec<(String, String)>> {
     let mut found = Vec::new();
-    for program in programs_in_use(family)? {
+    for program in programs_in_use(version)? {
         match run(&program, &["-S".to_owned()]) {
             // "# Table `filter' contains incompatible base-chains, use 'nft' tool to list them."
             Ok(rules) if rules.contains("incompatible") => {}

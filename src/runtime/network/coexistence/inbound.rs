@@ -1,4 +1,4 @@
-//! Finds the TCP ports that the host's firewall closes to IPv4 clients or nodes. This file evaluates the rules of iptables
+//! Finds the TCP ports that the host's firewall closes to clients or nodes. This file evaluates the rules of iptables
 //! and ufw, and `ruleset` those of nftables and firewalld.
 //!
 //! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
@@ -9,6 +9,7 @@ use super::ruleset::{self, Connection};
 use crate::network::netlink::Socket;
 use crate::network::nft::hooked_chains;
 use std::io;
+use std::net::IpAddr;
 
 /// The kernel's own limit for nested chains.
 pub(in crate::network) const JUMPS_MAX: u32 = 16;
@@ -22,14 +23,42 @@ pub enum Origin {
     Internet,
     /// Another node, which a rule for a private network or a VPN may admit.
     Node,
+    /// Another node, which calls an address of this host that belongs to no VPN.
+    NodeOutsideVpn,
     Container,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpVersion {
+    V4,
+    V6,
+}
+
+impl IpVersion {
+    pub fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// The name of its family and of its header in nftables, and the prefix of its iptables programs.
+    pub(super) fn keyword(self) -> &'static str {
+        match self {
+            Self::V4 => "ip",
+            Self::V6 => "ip6",
+        }
+    }
+}
+
 impl Origin {
+    /// The origin of the nodes that call an address of this interface.
+    pub fn of_nodes_calling(interface: &str) -> Self {
+        let is_vpn = VPN_INTERFACES.iter().any(|prefix| interface.starts_with(prefix));
+        if is_vpn { Self::Node } else { Self::NodeOutsideVpn }
+    }
+
     pub(super) fn never_arrives_on(self, interface: &str) -> bool {
         let is_among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
         match self {
-            Self::Internet => is_among(&LOCAL_INTERFACES) || is_among(&VPN_INTERFACES),
+            Self::Internet | Self::NodeOutsideVpn => is_among(&LOCAL_INTERFACES) || is_among(&VPN_INTERFACES),
             Self::Node => is_among(&LOCAL_INTERFACES),
             // A chain that names the containers' bridge is not evaluated.
             Self::Container => true,
@@ -41,18 +70,24 @@ impl Origin {
 ///
 /// # Errors
 /// The rules cannot be read, which needs root.
-pub fn closed_port_advice(port: u16, origin: Origin) -> io::Result<Option<String>> {
-    let connection = Connection { port, origin };
-    if let Some((_, rules)) = foreign::readable_rules()?.iter().find(|(_, rules)| blocks(rules, connection)) {
-        return Ok(Some(match rules.contains("-N ufw-user-input") {
+pub fn closed_port_advice(port: u16, origin: Origin, version: IpVersion) -> io::Result<Option<String>> {
+    let connection = Connection { port, origin, version };
+    if let Some((_, rules)) =
+        foreign::readable_rules(version)?.iter().find(|(_, rules)| blocks(rules, connection))
+    {
+        let has_ufw = rules.contains("-N ufw-user-input") || rules.contains("-N ufw6-user-input");
+        return Ok(Some(match has_ufw {
             true => format!("run `ufw allow {port}/tcp`"),
-            false => format!("run `iptables -I INPUT -p tcp --dport {port} -j ACCEPT` and save the rules"),
+            false => format!(
+                "run `{}tables -I INPUT -p tcp --dport {port} -j ACCEPT` and save the rules",
+                version.keyword()
+            ),
         }));
     }
 
     for chain in hooked_chains(&mut Socket::netfilter()?)? {
         if chain.hook == foreign::HOOK_INPUT
-            && let Some(family) = foreign::native_family(&chain)
+            && let Some(family) = foreign::native_family(&chain, version)
             && ruleset::blocks(&chain, family, connection)?
         {
             return Ok(Some(match chain.table.as_str() {
@@ -122,7 +157,7 @@ fn evaluate(rules: &str, chain: &str, connection: Connection, depth: u32) -> Opt
     None
 }
 
-fn applies(conditions: &[&str], Connection { port, origin }: Connection) -> Applies {
+fn applies(conditions: &[&str], Connection { port, origin, .. }: Connection) -> Applies {
     let names_ports = conditions.iter().any(|word| word.starts_with("--dport"));
     let mut result = Applies::Yes;
     for (index, option) in conditions.iter().enumerate().filter(|(_, word)| word.starts_with('-')) {
@@ -168,7 +203,11 @@ mod tests {
             ("-A INPUT -j ts\n-A ts -s 100.115.92.0/23 -j RETURN\n-A ts -i tailscale0 -j ACCEPT", false),
         ] {
             let all = format!("-P INPUT DROP\n-A INPUT -i lo -j ACCEPT\n{rules}");
-            assert_eq!(blocks(&all, Connection { port: 7400, origin: Origin::Node }), is_closed, "{rules}");
+            assert_eq!(
+                blocks(&all, Connection { port: 7400, origin: Origin::Node, version: IpVersion::V4 }),
+                is_closed,
+                "{rules}"
+            );
         }
     }
 
@@ -189,7 +228,10 @@ mod tests {
         ] {
             let all = format!("-P INPUT {policy}\n{usual}\n{rules}");
             assert_eq!(
-                [80, 443].map(|port| blocks(&all, Connection { port, origin: Origin::Internet })),
+                [80, 443].map(|port| blocks(
+                    &all,
+                    Connection { port, origin: Origin::Internet, version: IpVersion::V4 }
+                )),
                 expected,
                 "{policy} {rules}"
             );

@@ -1,9 +1,9 @@
-//! Evaluates another program's nftables chain, such as firewalld's, for a new TCP connection over IPv4.
+//! Evaluates another program's nftables chain, such as firewalld's, for a new TCP connection.
 //!
 //! The rules are read in the format of libnftables-json(5). As in `inbound`, a condition that is not understood
 //! counts in favour of the connection.
 
-use super::inbound::{Applies, JUMPS_MAX, Origin, Verdict};
+use super::inbound::{Applies, IpVersion, JUMPS_MAX, Origin, Verdict};
 use crate::network::nft::HookedChain;
 use serde_json::Value;
 use std::io;
@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 pub(in crate::network) struct Connection {
     pub port: u16,
     pub origin: Origin,
+    pub version: IpVersion,
 }
 
 /// Whether the chain certainly drops or rejects the connection. False if `nft` is not installed.
@@ -106,7 +107,8 @@ impl Table<'_> {
         }
         let condition = &statement["match"];
         let left = &condition["left"];
-        if !matches!(left["payload"]["protocol"].as_str(), None | Some("ip" | "tcp" | "th" | "ether")) {
+        let headers = ["ether", self.connection.version.keyword(), "tcp", "th"];
+        if left["payload"]["protocol"].as_str().is_some_and(|header| !headers.contains(&header)) {
             return Applies::No;
         }
 
@@ -125,7 +127,7 @@ impl Table<'_> {
         let value = value.pointer("/elem/val").unwrap_or(value);
         let text = value.as_str().unwrap_or_default();
         let selector = &left[kind_of(left)];
-        let Connection { port, origin } = self.connection;
+        let Connection { port, origin, version } = self.connection;
 
         let holds = match selector["field"].as_str().or(selector["key"].as_str()).unwrap_or_default() {
             "dport" => {
@@ -137,9 +139,11 @@ impl Table<'_> {
             }
             "state" => text == "new",
             "status" if text == "dnat" => false,
-            "l4proto" | "protocol" | "nfproto" => {
-                matches!(text, "tcp" | "ip" | "ipv4") || *value == libc::IPPROTO_TCP
-            }
+            "l4proto" | "protocol" | "nexthdr" | "nfproto" => match text {
+                "ip" | "ipv4" => version == IpVersion::V4,
+                "ip6" | "ipv6" => version == IpVersion::V6,
+                _ => text == "tcp" || *value == libc::IPPROTO_TCP,
+            },
             "iif" | "iifname" if origin.never_arrives_on(text) => false,
             // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
             "saddr" if !names_ports && origin == Origin::Internet => false,
