@@ -249,8 +249,9 @@ async fn server(addresses: Vec<String>) -> Check {
 fn mtu() -> Check {
     match network::container_mtu() {
         Ok(Some(mtu)) => Check::new("mtu", format!("containers get MTU {mtu}, following the uplink")),
-        Ok(None) => Check::new("mtu", "no IPv4 uplink")
-            .warn_if(true, "add an IPv4 route if containers must reach other hosts"),
+        Ok(None) => {
+            Check::new("mtu", "no uplink").warn_if(true, "add a route if containers must reach other hosts")
+        }
         Err(error) => {
             Check::new("mtu", format!("cannot read the routes: {error}")).warn_if(true, "check `ip route`")
         }

@@ -117,7 +117,7 @@ fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Kernel { what, source }
 }
 
-/// The MTU that a new container gets; `None` if the host has no IPv4 uplink.
+/// The MTU that a new container gets; `None` if the host has no uplink.
 #[doc(hidden)]
 pub fn container_mtu() -> io::Result<Option<u32>> {
     links::container_mtu(&mut netlink::Socket::route()?)

@@ -163,6 +163,7 @@ fn doctor_reads_the_ipv6_firewall_of_an_ipv6_only_machine() {
                   add rule inet host input meta nfproto ipv4 tcp dport 7401 accept'",
         );
         let report = host.ok("node doctor --data-dir d1");
+        assert_contains(&report, "containers get MTU 1460");
         assert_contains(&report, "closes port 443 to clients: run `ip6tables -I INPUT -p tcp --dport 443 ");
         assert_contains(&report, "keeps other nodes from port 7400 and port 7401");
 

@@ -2,6 +2,7 @@
 //!
 //! `mod.rs` decides which links should exist; `inside` configures the container's side.
 
+use nodectl_base::outbound::routes::is_ipv6_only;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -365,16 +366,21 @@ pub fn has_default_route(socket: &mut Socket) -> io::Result<bool> {
 }
 
 /// The MTU for containers: the smallest among the links with a default route, or else with any
-/// route, and at most Ethernet's. `None` without an IPv4 route.
+/// route, and at most Ethernet's. Only an IPv6-only host follows its IPv6 routes. `None` without a route.
 pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {
-    Ok(uplinks(socket)?.iter().map(|link| link.mtu.min(ETHERNET_MTU)).min())
+    let family = if is_ipv6_only() && !has_default_route(socket)? { FAMILY_INET6 } else { FAMILY_INET };
+    Ok(uplinks_of(socket, family)?.iter().map(|link| link.mtu.min(ETHERNET_MTU)).min())
 }
 
-/// The links with a default route, or else those with any route, except container bridges.
+/// The links with an IPv4 default route, or else those with any IPv4 route, except container bridges.
 pub fn uplinks(socket: &mut Socket) -> io::Result<Vec<Link>> {
+    uplinks_of(socket, FAMILY_INET)
+}
+
+fn uplinks_of(socket: &mut Socket, family: u8) -> io::Result<Vec<Link>> {
     const UNICAST: u8 = 1;
 
-    let routes = socket.dump(Message::new(GET_ROUTE, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
+    let routes = socket.dump(Message::new(GET_ROUTE, 0, &[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
     let unicast = routes.iter().filter(|payload| payload.get(7) == Some(&UNICAST));
     // VPNs split the default route into two of prefix length 1.
     let routed: BTreeSet<(bool, u32)> = unicast
