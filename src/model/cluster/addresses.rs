@@ -71,9 +71,9 @@ impl Node {
         with_public(&self.hops, &self.public_ips())
     }
 
-    /// As [`Node::mesh_addresses`], in the order in which clients try them.
+    /// The addresses of its cluster port, in the order in which clients try them. That port takes both IP families.
     pub fn login_addresses(&self) -> Vec<String> {
-        let mut addresses = self.mesh_addresses();
+        let mut addresses = with_every_public(&self.addresses, &self.public_ips());
         addresses.sort_by_key(|address| self.is_login_fallback(address));
         addresses
     }
@@ -95,7 +95,7 @@ impl ClusterState {
         let mut ranked = Vec::new();
         for server in self.servers() {
             let is_down = server.status != NodeStatus::Up;
-            for address in server.mesh_addresses() {
+            for address in server.login_addresses() {
                 ranked.push(((is_down, server.is_login_fallback(&address)), address));
             }
         }
@@ -119,15 +119,21 @@ fn labelled(labels: &BTreeMap<String, String>, key: &str) -> Vec<IpAddr> {
     labels.get(key).and_then(|label| parse_addresses(label).ok()).unwrap_or_default()
 }
 
-/// Follows an address on a private network with the same port at each public address, for callers outside that network.
+/// As [`with_every_public`], for other nodes. With an IPv4 cluster address, a node's proxy takes them only over IPv4.
 fn with_public(advertised: &[String], public: &[IpAddr]) -> Vec<String> {
+    let takes_ipv6 = matches!(advertised.first().map(|address| address.parse()), Some(Ok(SocketAddr::V6(_))));
+    let usable: Vec<IpAddr> = public.iter().copied().filter(|ip| takes_ipv6 || ip.is_ipv4()).collect();
+    with_every_public(advertised, &usable)
+}
+
+/// Follows an address on a private network with the same port at each public address, for callers outside that network.
+fn with_every_public(advertised: &[String], public: &[IpAddr]) -> Vec<String> {
     let mut addresses = advertised.to_vec();
     if let Some(Ok(own)) = advertised.first().map(|address| address.parse::<SocketAddr>())
         && is_private(own.ip())
         && !own.ip().is_loopback()
     {
-        // A node with an IPv4 cluster address does not listen on IPv6.
-        let global = public.iter().filter(|ip| !is_private(**ip) && (own.is_ipv6() || ip.is_ipv4()));
+        let global = public.iter().filter(|ip| !is_private(**ip));
         addresses.extend(global.map(|ip| SocketAddr::new(*ip, own.port()).to_string()));
     }
     addresses

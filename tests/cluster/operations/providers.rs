@@ -175,6 +175,15 @@ fn doctor_reads_the_ipv6_firewall_of_an_ipv6_only_machine() {
 }
 
 #[test]
+fn logins_name_the_public_ipv6_address_of_a_node_with_a_private_ipv4_one() {
+    with_lab(|lab| {
+        let mut host = lab.boot(1);
+        host.start("init --label detected-address=2001:db8::1");
+        assert_contains(&host.ok("token create --kind operator"), "[2001:db8::1]:7400");
+    });
+}
+
+#[test]
 fn a_rule_for_a_vpn_opens_the_cluster_ports_only_at_its_own_address() {
     with_lab(|lab| {
         let mut host = lab.boot(1);

@@ -359,7 +359,12 @@ impl From<DownloadError> for Fault {
 /// `shop:1` for `10.0.0.1:7400/shop:1`, if that is the address of a node of this cluster.
 pub(crate) fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
     let (host, name) = reference.split_once('/')?;
-    state.nodes.values().flat_map(|node| node.mesh_addresses()).any(|address| address == host).then_some(name)
+    state
+        .nodes
+        .values()
+        .flat_map(|node| node.login_addresses())
+        .any(|address| address == host)
+        .then_some(name)
 }
 
 /// Adds the mirrors' failures and, because the name may be a typo of a local image, the text of
