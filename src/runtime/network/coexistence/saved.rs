@@ -1,7 +1,11 @@
 //! Finds a node's tables in the firewall files that the host loads at boot.
 //!
-//! `nft list ruleset` prints them, but `nft` cannot load them: they name links that do not exist at boot, and use
-//! lookups that its syntax lacks. A file is one transaction, so the host's own rules would be lost too.
+//! `nft list ruleset` prints them, but `nft` cannot load them. A file is one transaction, so the host's own rules
+//! would be lost too.
+//!
+//! The lookups that its syntax lacks could be rewritten, but two obstacles would remain. The direct path's chains
+//! hook into veths, which do not exist at boot, and Debian 12's kernel refuses such a chain. And while a node or a
+//! container runs, the kernel lets no other program write the isolation table, so a reload would fail as well.
 
 use super::foreign::Warning;
 use std::collections::BTreeSet;
