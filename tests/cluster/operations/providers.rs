@@ -84,6 +84,8 @@ fn machines_behind_nat_on_two_networks_form_one_cluster() {
             assert!(!added.contains("cannot be reached"), "{added}");
         }
         assert_contains(&workstation("token create --kind operator"), "nodectl login 203.0.113.");
+        let metrics = workstation("token create --kind metrics");
+        assert!(metrics.contains(":7400/metrics") && !metrics.contains(":7400,"), "{metrics}");
 
         first.ok("image load image.tar");
         for (app, node, entrance) in [("shop", "m3", "203.0.113.1:80"), ("blog", "m1", "203.0.113.3:80")] {

@@ -159,7 +159,7 @@ fn login_lifetime(token: &v1::Token) -> String {
 pub(super) fn server_argument(reply: &v1::CreateTokenReply) -> String {
     let Some(first) = reply.addresses.first() else { return "ADDR".into() };
     let kind = reply.record.as_ref().map(v1::Token::kind);
-    let takes_list = kind != Some(v1::TokenKind::Push);
+    let takes_list = !matches!(kind, Some(v1::TokenKind::Push | v1::TokenKind::Metrics));
     match reply.addresses.iter().find(|address| !is_private_endpoint(address)) {
         Some(public) if takes_list && public != first => format!("{first},{public}"),
         _ => first.clone(),
