@@ -96,6 +96,7 @@ fn run() -> Result<(), Error> {
         callers,
         workers: handles,
         table: None,
+        monitored: Default::default(),
         node_uid,
         limits,
         tls: tokio::sync::watch::Sender::new(None),

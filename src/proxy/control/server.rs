@@ -6,7 +6,7 @@ use super::sockets::{self, Sockets};
 use super::{convert, descriptors, wire};
 use crate::edge::Edge;
 use crate::edge::listeners::{Listener, ListenerSet};
-use crate::hop::{Pinger, Tls};
+use crate::hop::{MonitoredPeers, Pinger, Tls};
 use crate::routing::backlog::Backlogs;
 use crate::stats::Stats;
 use crate::worker::{self, GateStage, ToWorker};
@@ -38,6 +38,7 @@ pub struct Control {
     pub callers: watch::Sender<Callers>,
     pub workers: Vec<worker::Handle>,
     pub table: Option<Arc<RoutingTable>>,
+    pub monitored: MonitoredPeers,
     pub node_uid: u32,
     pub limits: Limits,
     /// This proxy's TLS identity for hops, shared with the pinger.
@@ -108,7 +109,7 @@ pub async fn run(
         });
     }
     if let Some(table) = first.table {
-        pinger.update(&table);
+        pinger.update(&table, &MonitoredPeers::of(&table).nodes());
         control.serve(table).await;
     }
     // Accept only with a table, so that clients queued while there was no proxy can be routed.
@@ -148,7 +149,7 @@ pub async fn run(
                         let before = control.table.as_ref().map(|table| table.version);
                         control.handle(body, &current.out).await;
                         if let Some(table) = control.table.as_ref().filter(|table| Some(table.version) != before) {
-                            pinger.update(table);
+                            pinger.update(table, &control.monitored.nodes());
                         }
                     }
                     None => link = None,
@@ -374,7 +375,10 @@ impl Control {
         &mut self,
         delta: TableDelta,
     ) -> Result<(Arc<RoutingTable>, Option<BTreeSet<AppKey>>), DeltaRefused> {
-        self.table.as_deref().unwrap_or(&RoutingTable::default()).check_delta(&delta)?;
+        let none = RoutingTable::default();
+        let base = self.table.as_deref().unwrap_or(&none);
+        base.check_delta(&delta)?;
+        self.monitored.follow(base, &delta);
         let changed = self.table.as_ref().is_some_and(|table| table.keeps_layout(&delta)).then(|| {
             delta.changed.keys().map(|key| &key.app).chain(delta.internal_changed.keys()).cloned().collect()
         });
@@ -389,6 +393,7 @@ impl Control {
     }
 
     async fn serve(&mut self, table: RoutingTable) -> ViewVersion {
+        self.monitored = MonitoredPeers::of(&table);
         let table = Arc::new(table);
         self.names.send_replace(Some(Arc::clone(&table)));
         self.hand_out(table, None).await
@@ -404,7 +409,12 @@ impl Control {
         self.broadcast(|| {
             let (done, wait) = oneshot::channel();
             served.push(wait);
-            ToWorker::Table { table: Arc::clone(&table), changed: changed.clone(), done }
+            ToWorker::Table {
+                table: Arc::clone(&table),
+                changed: changed.clone(),
+                monitored: self.monitored.nodes(),
+                done,
+            }
         });
 
         for worker in served {

@@ -3,7 +3,6 @@
 use super::identity::{Met, Tls};
 use super::interest::FEW_PEERS;
 use super::peer::Peer;
-use super::ping::monitored_peers;
 use crate::Limits;
 use crate::http::signals::Signals;
 use crate::worker::Worker;
@@ -56,7 +55,7 @@ struct Connection {
 
 impl Hops {
     /// Updates the peers from `table`. Nodes that it no longer lists are disconnected at once.
-    pub fn take_peers(&self, table: &RoutingTable) {
+    pub fn take_peers(&self, table: &RoutingTable, monitored: &BTreeSet<NodeId>) {
         let mut peers = self.peers.borrow_mut();
         peers.retain(|node, peer| {
             let stays = table.peers.contains_key(node);
@@ -66,7 +65,6 @@ impl Hops {
             stays
         });
 
-        let monitored = monitored_peers(table);
         self.has_many_peers.set(monitored.len() > FEW_PEERS);
         for (node, listed) in &table.peers {
             let peer = peers.entry(*node).or_insert_with(|| {

@@ -14,7 +14,7 @@ use crate::upstream::load::RoundTrip;
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ids::NodeId;
-use nodectl_model::routes::{BackendLocation, RoutingTable};
+use nodectl_model::routes::RoutingTable;
 use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -84,9 +84,8 @@ impl Pinger {
         )
     }
 
-    /// Starts and stops monitors to match the peers that have backends in `table`.
-    pub fn update(&mut self, table: &RoutingTable) {
-        let wanted = monitored_peers(table);
+    /// Starts and stops monitors to match the `wanted` peers of `table`.
+    pub fn update(&mut self, table: &RoutingTable, wanted: &BTreeSet<NodeId>) {
         let hops = |node: &NodeId| table.peers.get(node).map(|peer| &peer.hops);
         self.watched.retain(|node, watched| {
             let keep = wanted.contains(node) && hops(node) == Some(&watched.hops);
@@ -97,7 +96,7 @@ impl Pinger {
             keep
         });
 
-        for (node, role) in interest::roles(table.node, &wanted) {
+        for (node, role) in interest::roles(table.node, wanted) {
             let Some(hops) = hops(&node) else { continue };
             if !self.watched.contains_key(&node) {
                 let task = tokio::spawn(self.watch(node, hops)).abort_handle();
@@ -121,20 +120,6 @@ impl Pinger {
         };
         one.run(self.tls.clone())
     }
-}
-
-/// The peers that have backends, named instances or an outside service in `table`.
-pub(super) fn monitored_peers(table: &RoutingTable) -> BTreeSet<NodeId> {
-    let backends = table.services.values().flat_map(|service| &service.backends);
-    let named = table.internal.values().flat_map(|app| app.slots.values()).filter_map(|slot| slot.instance);
-    let hosts = table.services.values().filter_map(|service| service.outside.as_ref()?.node);
-    backends
-        .filter_map(|backend| match backend.place {
-            BackendLocation::On(node) => Some(node),
-            BackendLocation::Here(_) => None,
-        })
-        .chain(named.map(|(_, node)| node).chain(hosts).filter(|node| table.node != Some(*node)))
-        .collect()
 }
 
 /// The ping state of one peer.

@@ -41,6 +41,7 @@ pub enum ToWorker {
         table: Arc<RoutingTable>,
         /// The apps that differ from the previous table, unless its layout has changed too.
         changed: Option<Arc<BTreeSet<AppKey>>>,
+        monitored: BTreeSet<NodeId>,
         done: oneshot::Sender<()>,
     },
     /// See [`Worker::close_gate`].
@@ -207,7 +208,8 @@ async fn obey(
     while let Some(request) = inbox.recv().await {
         // The requester may be gone, so failed replies are ignored.
         match request {
-            ToWorker::Table { table, changed, done } => {
+            ToWorker::Table { table, changed, monitored, done } => {
+                worker.hops.take_peers(&table, &monitored);
                 worker.take_table(&table, changed.as_deref());
                 // The control thread changes the table in place only if nobody else holds it.
                 drop(table);

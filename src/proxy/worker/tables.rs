@@ -12,7 +12,6 @@ use std::rc::Rc;
 impl Worker {
     /// `changed` has the apps that differ from the previous table, unless its layout has changed too.
     pub(super) fn take_table(&self, table: &RoutingTable, changed: Option<&BTreeSet<AppKey>>) {
-        self.hops.take_peers(table);
         let old = self.table.take();
         let is_restored = old.as_ref().is_some_and(|old| old.version.incarnation < table.version.incarnation);
         if is_restored {
