@@ -50,6 +50,8 @@ pub use account::report::Accounts;
 pub use by_release::ReleaseStats;
 #[doc(hidden)]
 pub use confine::confine;
+#[doc(hidden)]
+pub use control::changed_entries::ChangedEntries;
 pub use control::sockets::{INSIDE_PORT, Inside, NAMES_PORT};
 #[doc(hidden)]
 pub use control::spawn::stop_left_running;

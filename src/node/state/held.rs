@@ -9,6 +9,7 @@ use nodectl_model::project::Assignments;
 use nodectl_model::routes::{RoutingTable, TableDelta};
 use nodectl_proto::convert::routes as wire;
 use nodectl_proto::v1;
+use nodectl_proxy::ChangedEntries;
 use prost::Message;
 use std::io;
 
@@ -115,6 +116,15 @@ impl Update {
             || self.secrets != held.secrets
             || self.edge != held.edge
             || self.certificates != held.certificates
+    }
+
+    /// Records the entries of `table` that this update is about to change.
+    pub fn record_in(&self, changed: &ChangedEntries, table: &RoutingTable) {
+        match &self.table {
+            None => {}
+            Some(TableChange::Whole(_)) => changed.record_all(),
+            Some(TableChange::Delta(delta)) => changed.record(table, delta),
+        }
     }
 
     /// Stores the state that results from `table` and this update.

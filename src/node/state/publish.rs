@@ -8,6 +8,7 @@ use nodectl_model::ids::{NodeId, ViewVersion};
 use nodectl_model::project::common::{Changed, CommonTable};
 use nodectl_model::project::{self, Assignments};
 use nodectl_model::routes::RoutingTable;
+use nodectl_proxy::ChangedEntries;
 use tokio::sync::watch;
 
 pub use super::whole_tables::{numbered, routes, with_sightings};
@@ -24,7 +25,16 @@ pub async fn tables(
     to: watch::Sender<Option<Told>>,
 ) -> anyhow::Result<()> {
     let (_, no_fallback) = watch::channel(None);
-    tables_with_progress(views, no_fallback, node, served, to, watch::Sender::default()).await
+    tables_with_progress(
+        views,
+        no_fallback,
+        node,
+        served,
+        to,
+        ChangedEntries::default(),
+        watch::Sender::default(),
+    )
+    .await
 }
 
 /// As [`tables`], but prefers a newer table from `fallback`, and reports each view that it has processed to `progress`.
@@ -34,6 +44,7 @@ pub(crate) async fn tables_with_progress(
     node: NodeId,
     served: watch::Receiver<Option<ViewVersion>>,
     to: watch::Sender<Option<Told>>,
+    changed_entries: ChangedEntries,
     progress: watch::Sender<TableProgress>,
 ) -> anyhow::Result<()> {
     let mut tables = Tables::default();
@@ -44,7 +55,10 @@ pub(crate) async fn tables_with_progress(
         let changed = tokio::select! {
             changed = views.changed() => changed,
             newer = fallback::wait_for_newer(&mut fallback, version) => {
-                to.send_replace(Some(newer.routes.clone()));
+                to.send_modify(|published| {
+                    changed_entries.record_all();
+                    *published = Some(newer.routes.clone());
+                });
                 fallback_version = newer.version;
                 is_behind = true;
                 continue;
@@ -54,7 +68,9 @@ pub(crate) async fn tables_with_progress(
 
         let state = &view.state;
         version = project::view_version(state);
-        let mut table = tables.next(state, &touched, node);
+        // The base of the published table, unless that may be of another origin.
+        let base = tables.common().filter(|_| !is_behind).cloned();
+        let mut has_changed = tables.advance(state, &touched);
         if version < fallback_version {
             continue;
         }
@@ -63,11 +79,22 @@ pub(crate) async fn tables_with_progress(
         if is_behind && version >= held {
             // The proxy's table is from a previous run or another server and may differ, so always publish.
             is_behind = false;
-            table = table.or_else(|| tables.current(node, version));
+            has_changed = true;
         }
 
-        match table {
-            Some(table) => drop(to.send_replace(Some((table, project::assignments(state, node))))),
+        match tables.common().filter(|_| has_changed) {
+            Some(common) => to.send_modify(|published| {
+                let followed = published.take().zip(base).and_then(|((mut table, _), base)| {
+                    let delta = base.difference(common, node, table.version, version)?;
+                    changed_entries.record(&table, &delta);
+                    table.apply(delta).is_ok().then_some(table)
+                });
+                let table = followed.unwrap_or_else(|| {
+                    changed_entries.record_all();
+                    common.table(node, version)
+                });
+                *published = Some((table, project::assignments(state, node)));
+            }),
             None if touched.nodes.contains(&node) => to.send_modify(|published| {
                 if let Some((_, assigned)) = published {
                     *assigned = project::assignments(state, node);
@@ -96,38 +123,42 @@ impl Tables {
         Tables { held, last: None }
     }
 
-    /// The node's table as of the last state processed.
-    fn current(&self, node: NodeId, version: ViewVersion) -> Option<RoutingTable> {
-        self.last.as_ref().map(|(_, table)| table.table(node, version))
-    }
-
     /// The node's table as of `state`, if it changed.
     pub fn next(&mut self, state: &ClusterState, touched: &Touched, node: NodeId) -> Option<RoutingTable> {
-        // Skip views that are not newer than the proxy's table, and do not remember them: their table may
-        // differ from the proxy's.
-        let version = project::view_version(state);
-        if version <= self.held {
+        if !self.advance(state, touched) {
             return None;
         }
+        self.common().map(|common| common.table(node, project::view_version(state)))
+    }
 
-        let table = match &mut self.last {
+    /// The common table of the last state processed.
+    fn common(&self) -> Option<&CommonTable> {
+        self.last.as_ref().map(|(_, table)| table)
+    }
+
+    /// Processes `state`, and returns whether the common table has changed.
+    fn advance(&mut self, state: &ClusterState, touched: &Touched) -> bool {
+        // Skip views that are not newer than the proxy's table, and do not remember them: their table may
+        // differ from the proxy's.
+        if project::view_version(state) <= self.held {
+            return false;
+        }
+
+        match &mut self.last {
             Some((before, table)) if before.incarnation == state.incarnation => {
                 if touched.apps.is_empty() && touched.nodes.is_empty() {
-                    return None;
+                    return false;
                 }
-                let mut newer = table.clone();
-                newer.follow(state, &Changed::between(before, state));
+                let old = table.clone();
+                table.follow(state, &Changed::between(before, state));
                 *before = state.clone();
-                if newer == *table {
-                    return None;
-                }
-                *table = newer;
-                table
+                *table != old
             }
-            last => &mut last.insert((state.clone(), CommonTable::of(state))).1,
-        };
-
-        Some(table.table(node, version))
+            last => {
+                *last = Some((state.clone(), CommonTable::of(state)));
+                true
+            }
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Publishes this node's routing table to its proxy, with the agent's observations laid over the cluster's view.
-//! Tables are compared, and only their differences are copied.
+//! Only the entries that have changed are compared and copied.
 
 use nodectl_agent::Agent;
 use nodectl_agent::reporter::Sightings;
@@ -7,7 +7,7 @@ use nodectl_model::ids::{ProcessKey, ViewVersion};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::routes::{Backend, BackendLocation, RoutingTable, Service, TableDelta};
-use nodectl_proxy::Supervisor;
+use nodectl_proxy::{ChangedEntries, Supervisor};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,13 @@ use tokio::sync::watch;
 
 /// Publishes the table whenever the cluster's view or the agent's observations change it.
 ///
-/// `part` finds the table and assignments in `receiver`, if any have arrived. `timeout` is how long to wait for the
-/// agent's instance reports to reach the cluster, which needs a quorum. `on_layout` gets each table with a new layout.
+/// `part` finds the table and assignments in `receiver`, if any have arrived, and the sender records its changes in
+/// `changed_entries`. `timeout` is how long to wait for the agent's instance reports to reach the cluster, which needs a
+/// quorum. `on_layout` gets each table with a new layout.
 pub(super) async fn publish<T>(
     mut receiver: watch::Receiver<T>,
     part: fn(&T) -> Option<(&RoutingTable, &Assignments)>,
+    changed_entries: ChangedEntries,
     mut agent: Agent,
     timeout: Duration,
     proxy: Arc<Supervisor>,
@@ -38,12 +40,8 @@ pub(super) async fn publish<T>(
             let view = receiver.borrow_and_update();
             let seen = seen.borrow_and_update();
             part(&view).and_then(|(table, assigned)| {
-                next_delta(
-                    published.borrow().as_deref(),
-                    table,
-                    sighted_services(table, assigned, &seen),
-                    held,
-                )
+                let sighted = sighted_services(table, assigned, &seen);
+                next_delta(published.borrow().as_deref(), table, &changed_entries, sighted, held)
             })
         };
         if let Some(delta) = delta {
@@ -107,16 +105,19 @@ pub(super) fn sighted_services(
 
 /// The change from `last` to `table` with its `sighted` services, in a version that the proxy accepts; `None` if there is
 /// nothing new to publish. `last` was published in this run of the node, `served` possibly in an earlier one.
+/// The caller must apply the result to `last`.
 pub(super) fn next_delta(
     last: Option<&RoutingTable>,
     table: &RoutingTable,
+    changed_entries: &ChangedEntries,
     sighted: BTreeMap<ProcessKey, Service>,
     served: ViewVersion,
 ) -> Option<TableDelta> {
     table.node?;
     let none = RoutingTable::default();
     let base = last.unwrap_or(&none);
-    let mut delta = base.difference(table);
+    let mut delta = changed_entries.difference(base, table);
+    let overlaid = sighted.keys().cloned().collect();
     for (key, service) in sighted {
         if base.services.get(&key) == Some(&service) {
             delta.changed.remove(&key);
@@ -126,13 +127,19 @@ pub(super) fn next_delta(
     }
 
     let before = base.version.max(served);
-    if table.version > before {
-        return Some(delta);
+    if table.version <= before {
+        let is_known =
+            base.keeps_layout(&delta) && delta.changed.is_empty() && delta.internal_changed.is_empty();
+        let is_of_that_view = ViewVersion { own: 0, ..before } == table.version;
+        if is_known || !is_of_that_view {
+            return None;
+        }
+        delta.version = ViewVersion { own: before.own + 1, ..table.version };
     }
-    let is_known = base.keeps_layout(&delta) && delta.changed.is_empty() && delta.internal_changed.is_empty();
-    let is_of_that_view = ViewVersion { own: 0, ..before } == table.version;
-    let version = ViewVersion { own: before.own + 1, ..table.version };
-    (!is_known && is_of_that_view).then_some(TableDelta { version, ..delta })
+
+    // An observation may end without a change of `table`.
+    changed_entries.reset_to(overlaid);
+    Some(delta)
 }
 
 #[cfg(test)]
@@ -152,7 +159,7 @@ mod tests {
         served: ViewVersion,
     ) -> Option<RoutingTable> {
         let mut next = last.cloned().unwrap_or_default();
-        next.apply(next_delta(last, &table, BTreeMap::new(), served)?).unwrap();
+        next.apply(next_delta(last, &table, &ChangedEntries::default(), BTreeMap::new(), served)?).unwrap();
         Some(next)
     }
 
@@ -191,11 +198,22 @@ mod tests {
         let seen = |attempt, step, ready| {
             let sighting = nodectl_agent::reporter::Sighting { attempt, step, ready, address: address(99) };
             let sighted = sighted_services(&table, &assigned, &Sightings::from([(own, sighting)]));
+            let changed = ChangedEntries::default();
             let mut next = table.clone();
-            if let Some(delta) = next_delta(Some(&table), &table, sighted.clone(), table.version) {
+            if let Some(delta) = next_delta(Some(&table), &table, &changed, sighted.clone(), table.version) {
                 next.apply(delta).unwrap();
             }
-            assert_eq!(next_delta(Some(&next), &table, sighted, next.version), None, "published twice");
+            assert_eq!(
+                next_delta(Some(&next), &table, &changed, sighted, next.version),
+                None,
+                "published twice"
+            );
+
+            let mut unobserved = next.clone();
+            if let Some(delta) = next_delta(Some(&next), &table, &changed, BTreeMap::new(), next.version) {
+                unobserved.apply(delta).unwrap();
+            }
+            assert_eq!(unobserved.services, table.services, "the observation has ended");
             next
         };
         assert_eq!(seen(1, 0, true), table, "older than what was told");

@@ -12,6 +12,7 @@ use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use nodectl_model::instance::Instance;
 use nodectl_model::project::{self, Assignment, Assignments};
 use nodectl_model::routes::RoutingTable;
+use nodectl_proxy::ChangedEntries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -130,6 +131,7 @@ impl StateSource {
         match state_source {
             StateSource::Server(raft) => {
                 let (sender, receiver) = watch::channel(None);
+                let changed_entries = ChangedEntries::default();
                 tasks.spawn(
                     "tables",
                     Policy::Essential,
@@ -139,12 +141,14 @@ impl StateSource {
                         context.node,
                         known,
                         sender,
+                        changed_entries.clone(),
                         table_progress,
                     ),
                 );
                 let work = routes::publish(
                     receiver,
                     |told| told.as_ref().map(|(table, assigned)| (table, assigned)),
+                    changed_entries,
                     agent,
                     timeout,
                     supervisor,
@@ -157,6 +161,7 @@ impl StateSource {
                 let routes = routes::publish(
                     link.held(),
                     |held| Some((&held.table, &held.assignments)),
+                    link.changed_entries.clone(),
                     agent,
                     timeout,
                     supervisor,

@@ -7,6 +7,7 @@ use nodectl_agent::reporter::Sightings;
 use nodectl_model::ids::ViewVersion;
 use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
+use nodectl_proxy::ChangedEntries;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -67,6 +68,6 @@ pub fn numbered(
     last: Option<&RoutingTable>,
     served: ViewVersion,
 ) -> Option<RoutingTable> {
-    let version = next_delta(last, &table, BTreeMap::new(), served)?.version;
+    let version = next_delta(last, &table, &ChangedEntries::default(), BTreeMap::new(), served)?.version;
     Some(RoutingTable { version, ..table })
 }

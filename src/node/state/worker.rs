@@ -22,6 +22,7 @@ use nodectl_proto::convert::maintenance::{endpoints_to_wire, findings_to_wire};
 use nodectl_proto::difference::projection::Baseline;
 use nodectl_proto::v1;
 use nodectl_proto::v1::agents_client::AgentsClient;
+use nodectl_proxy::ChangedEntries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
@@ -37,6 +38,8 @@ use tonic::{Code, Response, Status, Streaming};
 pub struct Link {
     cluster: Cluster,
     held: watch::Sender<WorkerState>,
+    /// Of the table in `held`. Its reader is `routes.rs`.
+    pub(super) changed_entries: ChangedEntries,
     cache: Mutex<CacheFile>,
     certificate_file: CertificateFile,
     key: NodeKey,
@@ -96,6 +99,7 @@ impl Link {
         Ok(Arc::new(Link {
             cluster,
             held,
+            changed_entries: ChangedEntries::default(),
             cache: Mutex::new(cache),
             certificate_file,
             key,
@@ -375,7 +379,10 @@ impl Link {
                 // The cache is needed only to start without a server.
                 tracing::warn!("could not cache the cluster state: {error:#}");
             }
-            self.held.send_modify(|held| held.apply(update));
+            self.held.send_modify(|held| {
+                update.record_in(&self.changed_entries, &held.table);
+                held.apply(update);
+            });
         }
         self.cluster.servers.learn_zones(&self.held.borrow().table);
 

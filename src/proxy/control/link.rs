@@ -1,11 +1,13 @@
 //! The node's control connection to its proxy. Remembers the last table so that it can send deltas.
 
+use super::changed_entries::ChangedEntries;
 use super::{convert, descriptors, wire};
 use crate::ANSWER_TIMEOUT;
 use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
 use nodectl_model::ingress::certificate_set::CertificateSet;
 use nodectl_model::routes::RoutingTable;
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -89,20 +91,24 @@ impl Link {
         }
     }
 
-    /// Sends a delta against the last table, or the whole table the first time.
-    pub async fn send_table(&mut self, table: Option<Arc<RoutingTable>>) -> io::Result<()> {
-        let Some(table) = table else { return Ok(()) };
-        match &mut self.sent {
-            Some(sent) if sent.version >= table.version => Ok(()),
+    /// Returns the frame that brings the proxy to `table`: a delta against the last table, or the whole table the first
+    /// time. The caller must send it.
+    pub fn table_frame(&mut self, table: &RoutingTable, changed: &ChangedEntries) -> Option<wire::Body> {
+        let body = match &mut self.sent {
+            Some(sent) if sent.version >= table.version => return None,
             Some(sent) => {
-                let delta = sent.difference(&table);
-                drop(table);
+                let delta = changed.difference(sent, table);
                 let body = wire::Body::Delta(convert::delta_to_wire(&delta));
-                sent.apply(delta).map_err(io::Error::other)?;
-                self.send(body).await
+                sent.apply(delta).expect("the delta is newer than this table, and was made against it");
+                body
             }
-            None => self.send_table_whole(Some(table)).await,
-        }
+            None => {
+                self.sent = Some(table.clone());
+                wire::Body::Table(convert::table_to_wire(table))
+            }
+        };
+        changed.reset_to(BTreeSet::new());
+        Some(body)
     }
 
     pub async fn send_table_whole(&mut self, table: Option<Arc<RoutingTable>>) -> io::Result<()> {

@@ -1,6 +1,7 @@
 //! The control socket between a node and its proxy, and the proxy process's life cycle.
 
 pub(super) mod callers;
+pub(super) mod changed_entries;
 pub(super) mod convert;
 pub(super) mod descriptors;
 mod gate;

@@ -8,6 +8,7 @@
 mod task;
 
 use super::callers::CallerHandle;
+use super::changed_entries::ChangedEntries;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, ProxyProcess};
 use super::{convert, handover, wire};
@@ -85,6 +86,7 @@ enum SupervisorRequest {
 pub struct Supervisor {
     requests: mpsc::Sender<SupervisorRequest>,
     table: watch::Sender<Option<Arc<RoutingTable>>>,
+    changed_entries: ChangedEntries,
     credentials: watch::Sender<Option<Credentials>>,
     edge: EdgeHandle,
     callers: CallerHandle,
@@ -116,6 +118,7 @@ impl Supervisor {
         let callers = CallerHandle::new(&process.hello);
         let (requests, inbox) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
+        let changed_entries = ChangedEntries::default();
         let credentials = watch::Sender::new(None);
 
         let events = broadcast::Sender::new(1024);
@@ -131,6 +134,7 @@ impl Supervisor {
             sockets: Some(Arc::new(sockets)),
             inbox,
             table: table.subscribe(),
+            changed_entries: changed_entries.clone(),
             credentials: credentials.subscribe(),
             edge: edge.config.subscribe(),
             wanted_certificates: edge.wanted.clone(),
@@ -155,6 +159,7 @@ impl Supervisor {
         Ok(Supervisor {
             requests,
             table,
+            changed_entries,
             credentials,
             edge,
             callers,
@@ -171,14 +176,21 @@ impl Supervisor {
     /// Makes the proxy serve `table`; returns at once. Versions must rise: one that is not
     /// newer than what the proxy serves is ignored by it.
     pub fn publish(&self, table: RoutingTable) {
-        self.table.send_replace(Some(Arc::new(table)));
+        self.table.send_modify(|published| {
+            self.changed_entries.record_all();
+            *published = Some(Arc::new(table));
+        });
     }
 
     /// As [`Self::publish`], for a change of the published table, which at first is the default one.
     #[doc(hidden)]
     pub fn publish_delta(&self, delta: TableDelta) -> Result<(), DeltaRefused> {
         let mut result = Ok(());
-        self.table.send_modify(|table| result = Arc::make_mut(table.get_or_insert_default()).apply(delta));
+        self.table.send_modify(|published| {
+            let table = Arc::make_mut(published.get_or_insert_default());
+            self.changed_entries.record(table, &delta);
+            result = table.apply(delta);
+        });
         result
     }
 

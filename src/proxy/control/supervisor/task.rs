@@ -1,6 +1,7 @@
 //! The task behind the handle: it talks to the proxy process and restarts it when it ends.
 
 use super::super::callers::{CallerList, NOT_NEEDED};
+use super::super::changed_entries::ChangedEntries;
 use super::super::link::Link;
 use super::super::sockets::Sockets;
 use super::super::spawn::{self, First, ProxyProcess};
@@ -38,6 +39,7 @@ pub(super) struct Task {
     pub(super) sockets: Option<Arc<Sockets>>,
     pub(super) inbox: mpsc::Receiver<SupervisorRequest>,
     pub(super) table: watch::Receiver<Option<Arc<RoutingTable>>>,
+    pub(super) changed_entries: ChangedEntries,
     pub(super) credentials: watch::Receiver<Option<Credentials>>,
     pub(super) edge: watch::Receiver<Option<Arc<Published>>>,
     pub(super) wanted_certificates: broadcast::Sender<String>,
@@ -227,11 +229,12 @@ impl Task {
                     if changed.is_err() {
                         return End::HandleGone;
                     }
-                    let table = self.table.borrow_and_update().clone();
-                    if ignores_policy(hello, table.as_deref()) {
-                        continue;
-                    }
-                    link.send_table(table).await
+                    let frame = match self.table.borrow_and_update().as_deref() {
+                        Some(table) if !ignores_policy(hello, Some(table)) => link.table_frame(table, &self.changed_entries),
+                        _ => None,
+                    };
+                    let Some(frame) = frame else { continue };
+                    link.send(frame).await
                 }
                 _ = ping.tick() => {
                     unanswered += 1;
