@@ -169,7 +169,7 @@ pub fn ends_well(stream: &TcpStream) {
 /// As [`Backend::connect_port`].
 pub async fn connect(worker: &Worker, backend: &Backend, source: Source) -> std::io::Result<TcpStream> {
     if let Some(server) = &backend.outside {
-        return configure(Box::pin(server.connect_stream()).await?);
+        return configure(Box::pin(server.connect_stream(worker)).await?);
     }
     let Way::Here(address) = backend.way else { return Err(std::io::ErrorKind::AddrNotAvailable.into()) };
     configure(client_address::connect(worker, address, source).await?)

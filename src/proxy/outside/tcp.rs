@@ -2,8 +2,10 @@
 
 use super::{CONNECT_TIMEOUT, Server, backend_id};
 use crate::table::Service;
+use crate::worker::Worker;
 use nodectl_base::outbound::server;
 use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::outside::guard::{self, Forbidden};
 use std::io;
 use tokio::net::TcpStream;
 
@@ -41,8 +43,14 @@ impl Server {
     }
 
     /// Opens a connection that is ready to be joined with a client's.
-    pub async fn connect_stream(&self) -> io::Result<TcpStream> {
+    pub async fn connect_stream(&self, worker: &Worker) -> io::Result<TcpStream> {
         let address = self.listed.address;
+        // A public port can open here before the cluster learns of it, and withdraws the server.
+        let is_listener = worker.added_listeners.borrow().iter().any(|own| guard::reaches(address, *own));
+        if self.is_on_host() && is_listener {
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, Forbidden::OwnPort));
+        }
+
         let connecting = async {
             // `server::connect` refuses the host's own addresses.
             if self.is_on_host() { TcpStream::connect(address).await } else { server::connect(address).await }

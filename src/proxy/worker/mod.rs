@@ -28,7 +28,7 @@ use nodectl_model::routes::policy::Callers;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,6 +139,8 @@ pub struct Worker {
     /// Wakes open TCP connections, which most tables do not concern.
     pub policy_changed: Notify,
     pub hops: Hops,
+    /// The addresses of the listeners that were added after the start.
+    pub added_listeners: RefCell<Vec<SocketAddr>>,
     /// Counters for incoming hops. The proxy that received a request counts it for its service.
     pub hop_counters: Rc<ServiceCounters>,
     /// Bytes of request bodies buffered for retries.
@@ -227,7 +229,10 @@ async fn obey(
             ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
             ToWorker::TakeBacklogs { reply } => drop(reply.send(backlog::take())),
             ToWorker::Edge(edge) => drop(worker.edge.replace(edge)),
-            ToWorker::Listeners { worker_index, listeners } => added.update(&worker, worker_index, listeners),
+            ToWorker::Listeners { worker_index, listeners } => {
+                worker.added_listeners.replace(listeners.keys().copied().collect());
+                added.update(&worker, worker_index, listeners);
+            }
             ToWorker::Accept => {
                 added.open();
                 for listener in std::mem::take(&mut http) {
@@ -330,6 +335,7 @@ impl Worker {
             callers,
             policy_changed: Notify::new(),
             hops: Hops::default(),
+            added_listeners: RefCell::default(),
             hop_counters: Rc::default(),
             kept_bytes: Rc::default(),
             inside: inside::ContainerConnections::default(),

@@ -62,6 +62,20 @@ impl Service {
         self.mesh.serve_changed(at, &[("db", &listed)], with_port).await;
     }
 
+    /// Replaces the instance with an outside server on the second node's host.
+    async fn declare_on_host(&mut self, address: SocketAddr) {
+        let servers = vec![OutsideServer { address, tls_name: None }];
+        let outside = Arc::new(Outside { servers, node: Some(node(1)), ..Outside::default() });
+        for at in [1, 0] {
+            let declare = |table: &mut RoutingTable| {
+                let listed = table.services.get_mut(&key("db")).unwrap();
+                listed.backends.clear();
+                listed.outside = Some(Arc::clone(&outside));
+            };
+            self.serve(at, declare).await;
+        }
+    }
+
     /// Returns the client's end and the app's, once a byte has passed.
     async fn connect(&self) -> (TcpStream, TcpStream) {
         let mut client = TcpStream::connect(self.public).await.unwrap();
@@ -283,18 +297,26 @@ async fn stream_outlasts_a_stalled_reader_but_not_a_frozen_peer() {
 async fn outside_server_on_the_host_of_another_node_is_reached_through_its_proxy() {
     let mut service = Service::start(limits()).await;
     service.app = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let servers = vec![OutsideServer { address: service.app.local_addr().unwrap(), tls_name: None }];
-    let outside = Arc::new(Outside { servers, node: Some(node(1)), ..Outside::default() });
-    for at in [1, 0] {
-        let declare = |table: &mut RoutingTable| {
-            let listed = table.services.get_mut(&key("db")).unwrap();
-            listed.backends.clear();
-            listed.outside = Some(Arc::clone(&outside));
-        };
-        service.serve(at, declare).await;
-    }
+    service.declare_on_host(service.app.local_addr().unwrap()).await;
 
     let (mut client, mut server) = service.connect().await;
     assert_passes(&mut client, &mut server, b"query").await;
     assert_passes(&mut server, &mut client, b"rows").await;
+}
+
+#[tokio::test]
+async fn outside_server_on_a_host_never_leads_to_a_listener_of_its_proxy() {
+    let gets_response = async |address: SocketAddr| {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n").await.unwrap();
+        matches!(timeout(Duration::from_secs(1), client.read_u8()).await, Ok(Ok(b'H')))
+    };
+    let mut service = Service::start(limits()).await;
+    let edge = service.mesh.proxies[1].supervisor().edge();
+    let own = edge.listen("127.0.0.1:0".parse().unwrap(), ListenerProtocol::Http).unwrap();
+    edge.publish(EdgeConfig::default(), Default::default());
+    until("the listener is served", async || gets_response(own).await).await;
+
+    service.declare_on_host(own).await;
+    assert!(!gets_response(service.public).await);
 }
