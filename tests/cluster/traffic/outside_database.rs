@@ -117,9 +117,15 @@ fn app_uses_the_postgres_of_its_host_until_the_data_is_imported() {
         assert_eq!(status.code(), Some(2), "psql reports a lost connection");
 
         node.ok(&words(&format!("db add postgres main --image {TAG}")));
+        node.ok(&words("app stop shop"));
         with_input(&node, "db import main", &old.client("pg_dump", &[]).unwrap());
         node.ok(&words("config unset DATABASE_URL -a shop --no-deploy"));
         node.ok(&words("db attach main -a shop"));
+        let started = text(&node.run(&words("app start shop")).stderr);
+        assert!(started.contains("warning: v2 starts with its old variables"), "{started}");
+
+        node.ok(&words("app stop shop"));
+        node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
         assert_eq!(result_of(&node, "SELECT current_user, item FROM orders"), "app|tea");
     });
 }

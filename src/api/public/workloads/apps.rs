@@ -1,7 +1,7 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
 use super::watch::{Progress, Query, StatusWatch};
-use super::{capacity, privileges, show, target};
+use super::{capacity, privileges, redeploy, show, target};
 use crate::stream::Reply;
 use crate::{Api, Fault, View, auth, tenant};
 use nodectl_model::command::{self, Action};
@@ -273,6 +273,9 @@ impl v1::apps_server::Apps for Api {
 
         let state = self.store.view().state;
         reply.get_mut().notes.extend(super::storage::volume_warnings::opened_by_tasks(&state, &key));
+        if reply.get_ref().changed {
+            reply.get_mut().notes.extend(redeploy::pending_config_warning(&state, &key));
+        }
         Ok(reply)
     }
 

@@ -76,6 +76,15 @@ struct Planned {
     is_reused: bool,
 }
 
+/// A warning for an app that starts with a release from before a change of its config.
+pub(super) fn pending_config_warning(state: &ClusterState, key: &AppKey) -> Option<String> {
+    let Ok(Next { current, .. }) = next(state, key, false) else { return None };
+    Some(format!(
+        "warning: v{} starts with its old variables, because their changes wait for a deploy: see `nodectl config show -a {}`",
+        current.number, key.app
+    ))
+}
+
 /// Returns the app's next release, or the reason for not creating one.
 fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
     let skipped = |reason: &str| What::Skipped(reason.to_owned());

@@ -27,6 +27,7 @@ pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
     let message = whole_app(&target, "start", "`nodectl scale PROCESS=N` starts one process")?;
     let reply = client.apps().await?.start(request(message)).await.map_err(from_status)?.into_inner();
+    reply.notes.iter().for_each(|note| out.note(note));
     end(&out, &target, &reply, "starting", "was not stopped")
 }
 
