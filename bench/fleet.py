@@ -39,6 +39,7 @@ from fleet_lab import (
 )
 
 CLIENTS = 4
+PAUSE_S = 2  # About as long as the measurement of one deploy.
 
 
 @dataclass
@@ -170,31 +171,42 @@ SCENARIOS: dict[str, Callable[[Size], Json]] = {
 def idle_rates(fleet: Fleet, size: Size) -> dict[Machine, Metrics]:
     """The growth of each machine's counters in one second, after the fleet has settled."""
     time.sleep(size.seconds / 2)
-    before = [(each, each.counters(), time.monotonic()) for each in fleet.machines]
-    time.sleep(size.seconds)
-
-    rates = {}
-    for each, old, read_at in before:
-        new = each.counters()
-        seconds = time.monotonic() - read_at
-        rates[each] = {key: (new[key] - old[key]) / seconds for key in new}
-    return rates
+    growth, seconds = growth_during(fleet, lambda: time.sleep(size.seconds))
+    return {each: {key: value / seconds for key, value in grown.items()} for each, grown in growth.items()}
 
 
 def deploy_costs(fleet: Fleet, size: Size, instances: int) -> dict[Machine, Metrics]:
-    """The mean growth of each machine's counters during a deploy, beyond their growth when it is idle."""
-    idle = idle_rates(fleet, size)
-    before = [(each, each.counters(), time.monotonic()) for each in fleet.machines]
-    for _ in range(size.rounds):
+    """The growth of each machine's counters during a deploy, beyond their growth when it is idle.
+
+    Both are medians, because a few intervals include the writes of the history, which grow with the apps."""
+
+    def deploy() -> None:
         fleet.deploy("shop", instances)
         time.sleep(1)  # The last old container is still being removed.
 
-    costs = {}
-    for each, old, read_at in before:
+    time.sleep(size.seconds / 2)
+    pauses = [growth_during(fleet, lambda: time.sleep(PAUSE_S)) for _ in range(1 + size.seconds // PAUSE_S)]
+    deploys = [growth_during(fleet, deploy) for _ in range(size.rounds)]
+
+    def cost(each: Machine, key: str) -> float:
+        idle_rate = statistics.median(growth[each][key] / seconds for growth, seconds in pauses)
+        return statistics.median(growth[each][key] - idle_rate * seconds for growth, seconds in deploys)
+
+    return {each: {key: cost(each, key) for key in keys} for each, keys in deploys[0][0].items()}
+
+
+def growth_during(fleet: Fleet, work: Callable[[], None]) -> tuple[dict[Machine, Metrics], float]:
+    """The growth of each machine's counters, and the seconds that `work` took."""
+    started = time.monotonic()
+    before = {each: each.counters() for each in fleet.machines}
+    work()
+    seconds = time.monotonic() - started
+
+    growth = {}
+    for each, old in before.items():
         new = each.counters()
-        seconds = time.monotonic() - read_at
-        costs[each] = {key: (new[key] - old[key] - idle[each][key] * seconds) / size.rounds for key in new}
-    return costs
+        growth[each] = {key: new[key] - old[key] for key in new}
+    return growth, seconds
 
 
 @contextmanager

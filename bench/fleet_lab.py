@@ -31,6 +31,7 @@ NODES_MAX = 250
 FREE_MEMORY_MIN_MB = 1024
 JOINS_AT_ONCE = 8
 DEPLOYS_AT_ONCE = 4
+SLEEPERS_AT_ONCE = 25  # A new app makes each proxy rebuild its table. Simultaneous ones share that cost.
 WAIT_MAX_S = 300
 SERVER_NICENESS = -15
 
@@ -320,7 +321,7 @@ class Fleet:
             instances = (each for app in self.call("Apps/List")["apps"] for each in app["instances"])
             return sum(1 for _ in instances) <= sum(self.counts.values())
 
-        with ThreadPoolExecutor(DEPLOYS_AT_ONCE) as pool:
+        with ThreadPoolExecutor(SLEEPERS_AT_ONCE) as pool:
             list(pool.map(deploy, names - self.counts.keys()))
         wait_until("the apps to sleep", are_asleep, 2)
 
