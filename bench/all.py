@@ -51,6 +51,7 @@ MEASUREMENTS = {
     "standby": "bench/standby.py",
     "restore": "bench/restore.py",
     "logs": "bench/logs.py --megabytes 500",
+    "why": "bench/why.py",
     "database-failover": "bench/database_failover.py --rounds 3",
     "database-speed": "bench/database_speed.py --rounds 3 --seconds 1 --scale 2 --requests 30000",
     "database-copies": "bench/database_copies.py --megabytes 500",
