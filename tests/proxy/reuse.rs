@@ -105,3 +105,31 @@ async fn body_after_a_response_to_head_fails_no_other_request() {
     }
     mesh.end().await;
 }
+
+/// Closes after one response without announcing that, as busybox's httpd does after a CGI script. Only its first
+/// connection closes before the next request arrives.
+async fn serve_once(stream: TcpStream, is_first: bool) -> std::io::Result<()> {
+    let mut stream = BufReader::new(stream);
+    while stream.read_line(&mut String::new()).await? > 2 {}
+    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;
+    if !is_first {
+        stream.read_u8().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn post_gets_a_new_connection_to_an_app_that_closes_without_notice() {
+    let connections = AtomicU64::new(0);
+    let mesh = start("{host='a'}", move |stream| {
+        let is_first = connections.fetch_add(1, Ordering::SeqCst) == 0;
+        async move { drop(serve_once(stream, is_first).await) }
+    })
+    .await;
+
+    let mut client = client(mesh.address(0)).await;
+    for number in 0..4 {
+        assert_eq!(send(&mut client, "POST a/", "").await.0, 200, "request {number}");
+    }
+    mesh.end().await;
+}

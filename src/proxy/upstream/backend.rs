@@ -34,6 +34,10 @@ const IDLE_MS: u64 = 4_000;
 /// A request that cannot be sent twice must not meet that close (gunicorn: 2 s), so it reuses a connection
 /// only this soon. Under load all are that fresh; otherwise a new local connection costs little.
 const FRESH_MS: u64 = 250;
+/// Below any usual keep-alive timeout. An app that closes a connection this soon has not kept it alive at all.
+const EARLY_CLOSE_MS: u64 = 750;
+/// After an early close, such requests get new connections for this long.
+const DISTRUST_MS: u64 = 60_000;
 /// Maximum idle connections per backend and worker.
 const MAX_IDLE: usize = 256;
 /// Backoff after a refused connection, doubled for each consecutive refusal.
@@ -93,6 +97,8 @@ pub struct Backend {
     gone: Cell<bool>,
     refusals: Cell<u32>,
     set_aside_until_ms: Cell<u64>,
+    /// Until then, the app may close a connection after its response without announcing that.
+    closes_early_until_ms: Cell<u64>,
     /// The owner reported the instance gone; it is skipped until a newer table arrives.
     stale: Cell<bool>,
     pub health: Health,
@@ -134,6 +140,7 @@ impl Backend {
             gone: Cell::new(false),
             refusals: Cell::new(0),
             set_aside_until_ms: Cell::new(0),
+            closes_early_until_ms: Cell::new(0),
             stale: Cell::new(false),
             health: Health::new(tick::now_ms(), is_new),
             idles: Notify::new(),
@@ -288,15 +295,31 @@ impl Backend {
 
     /// Takes the most recently used idle connection, so that the others can expire.
     pub fn take_idle(&self, is_repeatable: bool) -> Option<Box<http1::Connection>> {
-        let max_idle_ms = if is_repeatable { IDLE_MS } else { FRESH_MS };
+        let now = tick::now_ms();
         let mut idle = self.idle.borrow_mut();
         loop {
             let (connection, since) = idle.pop()?;
-            let is_fresh = tick::now_ms().saturating_sub(since) < max_idle_ms;
-            if is_fresh && (is_repeatable || !connection.may_receive_late_body()) && connection.is_open() {
+            if !self.check_idle(&connection, since, now) {
+                continue;
+            }
+
+            let is_dependable = now.saturating_sub(since) < FRESH_MS
+                && now >= self.closes_early_until_ms.get()
+                && !connection.may_receive_late_body();
+            if is_repeatable || is_dependable {
                 return Some(connection);
             }
         }
+    }
+
+    /// Returns whether a connection that has been idle `since` then may stay in the pool, and records an early close.
+    fn check_idle(&self, connection: &http1::Connection, since: u64, now: u64) -> bool {
+        let idle_ms = now.saturating_sub(since);
+        let is_open = idle_ms < IDLE_MS && connection.is_open();
+        if !is_open && idle_ms < EARLY_CLOSE_MS {
+            self.closes_early_until_ms.set(now + DISTRUST_MS);
+        }
+        is_open
     }
 
     /// Returns a connection to the pool after its exchange has ended.
@@ -314,7 +337,7 @@ impl Backend {
         if let Some(server) = &self.outside {
             server.sweep();
         }
-        self.idle.borrow_mut().retain(|(connection, since)| now - since < IDLE_MS && connection.is_open());
+        self.idle.borrow_mut().retain(|(connection, since)| self.check_idle(connection, *since, now));
     }
 
     pub fn is_set_aside(&self) -> bool {
