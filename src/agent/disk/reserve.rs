@@ -18,7 +18,9 @@ const HEADROOM: u64 = 4;
 pub fn release_if_full(data_dir: &Path) {
     let Ok(space) = Space::of(data_dir) else { return };
     if space.free_bytes < space.reserve_bytes() && fs::remove_file(data_dir.join(FILE_NAME)).is_ok() {
-        tracing::warn!("the disk is full: released the reserve so that containers can start; free some space");
+        tracing::warn!(
+            "the disk is full: released the reserve so that containers can start; free some space"
+        );
     }
 
     if space.free_inodes.is_some_and(|free| free < RESERVE_INODES / 2) {
