@@ -153,14 +153,11 @@ fill_data_disk() {
 
 node_boots_on_a_full_disk() {
     expect '^active$' systemctl is-active nodectl
-    for _ in $(seq 120); do
-        nodectl node ls | grep 'disk full' >/dev/null && break
-        sleep 1
-    done
-    expect '^guest .*disk full' nodectl node ls
+    # The node's reserve has the space for its container.
+    wait_ready quick
+    expect '^disk-pressure: node guest' nodectl cluster show
 
     rm /srv/data/filler*
-    wait_ready quick
     nodectl exec quick -- rm -f /log/signals
 }
 
