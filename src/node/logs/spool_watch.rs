@@ -78,8 +78,10 @@ impl SpoolWatch {
     /// first event, so a flood of lines causes no flood of events.
     fn watch(&mut self, app: &str, dir: &Path, depth: usize) -> io::Result<()> {
         let inotify = self.inotify.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        let changes = WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::MOVE_SELF;
-        let descriptor = inotify::add_watch(inotify, dir, changes | WatchFlags::ONESHOT)?;
+        let writes = WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::MOVED_TO;
+        // The kernel reports a directory's own removal only once nothing in it is open, but an entry's at once.
+        let removals = WatchFlags::DELETE | WatchFlags::MOVE_SELF;
+        let descriptor = inotify::add_watch(inotify, dir, writes | removals | WatchFlags::ONESHOT)?;
         self.owners.insert(descriptor, app.to_owned());
 
         if depth > 0 {
@@ -122,6 +124,8 @@ mod tests {
             assert_eq!(changed_after(3), ["new"], "{slot}");
         }
 
+        // An open file keeps its removed directories, and so their watches, in existence.
+        let _still_open = fs::File::open(dir.path().join("blog/web/1/1.log")).unwrap();
         fs::remove_dir_all(dir.path().join("blog")).unwrap();
         write("blog/web/1");
         assert_eq!(changed_after(0), ["blog", "new"]);
