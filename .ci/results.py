@@ -19,7 +19,7 @@ RESULTS = Path(".ci/results.txt")
 
 # Every file is an input unless a pattern excludes it, so a forgotten file can only cause an extra run.
 NEVER_INPUTS = [str(RESULTS), ".github/*", ".ci/run", ".ci/lint", "docs/images/*", "justfile"]
-RUST_TESTS = ["tests/*.rs", "tests/cli/*", "tests/sim/*", "tests/fixtures/release-*", "fuzz/*"]
+RUST_TESTS = ["tests/*.rs", "tests/cli/*", "tests/sim/*", "tests/fixtures/release-*", "fuzz/*", ".ci/second-tier.txt"]
 SCRIPT_TESTS = [
     f"tests/{suite}/*"
     for suite in [
