@@ -31,6 +31,7 @@ MEASUREMENTS = {
     "registry": "bench/registry.py",
     "pull": "bench/pull.py --megabytes 300",
     "build": "bench/build.py --rounds 3",
+    "dev": "bench/dev.py",
     "git-push": "bench/git_push.py",
     "forge": "bench/forge.py",
     "deploy": "bench/deploy.py",
