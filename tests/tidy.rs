@@ -10,6 +10,7 @@ use source::{Names, names, tokens};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 /// Decisions are pure here: no clock, no randomness, no IO, no order but that of the keys.
 const PURE: [&str; 3] = ["model", "scheduler", "operations"];
@@ -131,7 +132,7 @@ fn module_of(path: &Path) -> Vec<String> {
 }
 
 /// Each source with its module path and names; files that only tests compile are left out.
-fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
+static SOURCES_WITH_NAMES: LazyLock<Vec<(PathBuf, Vec<String>, Names)>> = LazyLock::new(|| {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
 
@@ -152,7 +153,7 @@ fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
 
     all.retain(|(_, module_path, _)| !(1..=module_path.len()).any(|n| tests.contains(&module_path[..n])));
     all
-}
+});
 
 fn report(wrong: Vec<(PathBuf, usize, String)>) {
     let lines: Vec<String> = wrong
@@ -209,9 +210,9 @@ fn only_the_root_package_has_a_binary() {
 #[test]
 fn pure_modules_use_no_clock_randomness_or_io() {
     let mut wrong = Vec::new();
-    for (path, module_path, names) in sources_with_names() {
+    for (path, module_path, names) in &*SOURCES_WITH_NAMES {
         if module_path.first().is_some_and(|module| PURE.contains(&module.as_str())) {
-            wrong.extend(banned_names(&names).into_iter().map(|(line, what)| (path.clone(), line, what)));
+            wrong.extend(banned_names(names).into_iter().map(|(line, what)| (path.clone(), line, what)));
         }
     }
     report(wrong);
@@ -220,7 +221,7 @@ fn pure_modules_use_no_clock_randomness_or_io() {
 #[test]
 fn connections_to_the_outside_are_behind_the_gate_of_rehearsals() {
     let mut wrong = Vec::new();
-    for (path, module_path, names) in sources_with_names() {
+    for (path, module_path, names) in &*SOURCES_WITH_NAMES {
         let module = format!("{}/", module_path.join("/"));
         let is_in = |parent: &str| module.starts_with(&format!("{parent}/"));
         if !ACTING.into_iter().any(is_in) || BEHIND_THE_GATE.iter().any(|(listed, _)| is_in(listed)) {
@@ -246,6 +247,9 @@ fn unsafe_code_is_confined_to_runtime() {
     for path in files.into_iter().filter(|path| module_of(path).first().is_none_or(|module| module != UNSAFE))
     {
         let source = fs::read_to_string(&path).expect("a readable source");
+        if !source.contains("unsafe") {
+            continue;
+        }
         let found = tokens(&source).into_iter().filter(|token| token.text == "unsafe");
         wrong.extend(found.map(|token| (path.clone(), token.line, "unsafe outside runtime".to_owned())));
     }

@@ -35,6 +35,8 @@ mod run;
 mod scenarios;
 mod server;
 mod setup;
+#[path = "../support/skipped.rs"]
+mod skipped;
 mod standbys;
 mod sweep;
 mod trace;
@@ -48,8 +50,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const COVERING_SEEDS: u64 = 200;
 /// CI runs one in this many of a test's covering seeds. The second tier runs them all.
 const CI_DIVISOR: u64 = 6;
+const CI_MIN_SEEDS: u64 = 2;
 /// The seed count of each test in a plain `cargo test`.
-const QUICK_SEEDS: u64 = 2;
+const QUICK_SEEDS: u64 = 1;
 
 fn seed_count(covering: u64) -> u64 {
     let default = if runs_all_tests() { ci_seed_count(covering) } else { QUICK_SEEDS };
@@ -57,11 +60,11 @@ fn seed_count(covering: u64) -> u64 {
 }
 
 fn ci_seed_count(covering: u64) -> u64 {
-    covering.div_ceil(CI_DIVISOR).max(QUICK_SEEDS)
+    covering.div_ceil(CI_DIVISOR).max(CI_MIN_SEEDS)
 }
 
 fn runs_all_tests() -> bool {
-    std::env::var_os("NODECTL_TESTS").is_some()
+    skipped::mode() != skipped::Mode::Default
 }
 
 fn kept_seeds() -> Vec<u64> {

@@ -325,6 +325,10 @@ fn changes_finish_while_a_minority_stays_down() {
 
 #[test]
 fn rollout_that_waits_for_a_down_node_is_noticed() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     // Every fourth seed has one instance on each node.
     let failure =
         LEVEL_4_SEEDS.step_by(4).find_map(|seed| crate::run::run(seed, false).err()).expect("a failure");

@@ -46,6 +46,10 @@ impl Drop for Planted {
 
 #[test]
 fn lease_counted_from_its_arrival_is_noticed() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     let _planted = Planted;
     plant(Some(Bug::RenewsFromTheAnswer));
     let failures = late_leases::SEEDS.filter_map(|seed| run(seed, false).err());
@@ -55,6 +59,10 @@ fn lease_counted_from_its_arrival_is_noticed() {
 
 #[test]
 fn planted_volume_bugs_are_noticed() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     for (bug, invariant) in
         [(VolumeBug::IgnoresOtherProcesses, "one_writer"), (VolumeBug::StopsWithoutPlace, "successor")]
     {

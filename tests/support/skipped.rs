@@ -17,7 +17,7 @@ pub const NOT_BY_DEFAULT: &str = "is not part of the default run";
 /// The value of `NODECTL_TESTS`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// A few cluster tests and simulator seeds.
+    /// A few cluster tests, and few rounds of the simulations.
     Default,
     /// Every test that this machine can run.
     All,
@@ -32,6 +32,20 @@ pub fn mode() -> Mode {
         Ok("strict") => Mode::Strict,
         Ok(other) => panic!("NODECTL_TESTS is {other:?}: use `all` or `strict`, or leave it unset"),
     }
+}
+
+/// The number of rounds for a test that repeats with other inputs: an eighth of `all` in the default run.
+pub fn rounds(all: u32) -> u32 {
+    if mode() == Mode::Default { all.div_ceil(8) } else { all }
+}
+
+/// Whether a slow test that has no shorter form should run. Reports a skip if not.
+pub fn runs_slow_tests() -> bool {
+    let is_default = mode() == Mode::Default;
+    if is_default {
+        skipped(NOT_BY_DEFAULT);
+    }
+    !is_default
 }
 
 /// Records that the calling test is skipped. Each reason is printed once, bypassing output capture.

@@ -93,6 +93,10 @@ fn read_only_store_is_verified_without_a_change_and_its_damage_is_reported() {
 
 #[test]
 fn backup_or_prune_that_stops_at_any_change_leaves_the_others_whole() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     for changes in 0.. {
         let fixture = Fixture::new();
         fixture.write("kept", noise(1, 100_000));

@@ -97,8 +97,8 @@ impl Spread {
     }
 }
 
-fn rounds() -> u64 {
-    std::env::var("NODECTL_DAMAGE_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(12)
+fn rounds() -> u32 {
+    std::env::var("NODECTL_DAMAGE_ROUNDS").map_or(crate::skipped::rounds(12), |text| text.parse().unwrap())
 }
 
 /// Damages a series of copies and counts the outcomes.

@@ -7,6 +7,7 @@ mod workflow;
 
 use super::tests::Cluster;
 use super::*;
+use crate::tests::skipped::rounds;
 use nodectl_model::app::job::schedule::Schedule;
 use nodectl_model::task::State;
 use std::time::Duration;
@@ -16,8 +17,8 @@ const HISTORY_LENGTH: usize = 5;
 
 #[test]
 fn every_due_time_runs_once_through_leader_changes() {
-    for seed in 1..=3 {
-        simulate(seed, 1000, 20);
+    for seed in 1..=rounds(3) {
+        simulate(seed.into(), 1000, 20);
     }
 }
 

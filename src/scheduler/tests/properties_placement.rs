@@ -346,7 +346,7 @@ fn check_always(world: &World, truth: &Truth) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(super::proptest_config())]
 
     #[test]
     fn placement_invariants_hold_for_any_operation_sequence(history in prop::collection::vec(ops(), 1..100)) {

@@ -192,7 +192,7 @@ fn run(mut world: World, history: Vec<(Op, u8)>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(super::proptest_config())]
 
     #[test]
     fn incremental_shared_projection_matches_per_node_projection(

@@ -78,6 +78,10 @@ static MOMENTS: LazyLock<Vec<Run>> = LazyLock::new(|| KINDS.into_iter().flat_map
 
 #[test]
 fn every_command_at_every_step_keeps_the_invariants() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     let mut rows = moments_of_distinct_steps();
     rows.dedup_by_key(|run| (run.kind, run.step()));
     check_rows(rows, Run::try_commands);
@@ -85,6 +89,10 @@ fn every_command_at_every_step_keeps_the_invariants() {
 
 #[test]
 fn every_step_survives_a_crash_after_each_of_its_effects() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     check_rows(moments_of_distinct_steps(), |run| run.try_fault(Fault::Crash));
 }
 

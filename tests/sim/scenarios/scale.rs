@@ -134,7 +134,9 @@ fn start_apps_and_lose_a_node(apps: usize) {
 
 #[test]
 fn a_hundred_apps_start_and_survive_a_lost_node() {
-    start_apps_and_lose_a_node(100);
+    if crate::skipped::runs_slow_tests() {
+        start_apps_and_lose_a_node(100);
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ const WARM_UP_MS: u64 = 30_000;
 
 #[test]
 fn every_due_time_succeeds_once_and_after_its_upstream_jobs() {
-    (1..=3).for_each(|seed| simulate_workflow(seed, 240_000));
+    (1..=rounds(3)).for_each(|seed| simulate_workflow(seed.into(), 240_000));
 }
 
 #[test]

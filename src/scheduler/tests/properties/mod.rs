@@ -352,7 +352,7 @@ pub(crate) fn step(world: &mut World) -> Plan {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(super::proptest_config())]
 
     #[test]
     fn invariants_hold_for_any_operation_sequence(history in prop::collection::vec(ops(), 1..80)) {

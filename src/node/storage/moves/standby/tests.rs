@@ -137,6 +137,10 @@ impl Fixture {
 
 #[test]
 fn round_that_is_cut_at_any_write_yields_the_old_moment_until_its_seal_and_then_the_new() {
+    if !crate::skipped::runs_slow_tests() {
+        return;
+    }
+
     for lists_everything in [false, true] {
         let mut is_finished = false;
         let mut writes = 0;
