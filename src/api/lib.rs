@@ -66,7 +66,7 @@ pub use public::ingress::IngressStatus;
 pub use public::logs::settings::log_config;
 #[doc(hidden)]
 pub use public::operations::Restarter;
-pub use public::workloads::deploy::content_hash;
+pub use public::workloads::rollout::deploy::content_hash;
 
 use auth::tenant;
 use middleware::access::AccessLayer;

@@ -3,7 +3,7 @@
 //! Both are exec sessions of a built-in command of the runtime (`runtime::exec::builtin`), so they reach any node
 //! and are confined like the container's own processes.
 
-use super::workloads::instances::{START_WITHIN, choose};
+use super::workloads::access::instances::{START_WITHIN, choose};
 use super::workloads::target;
 use crate::host::ExecRequest;
 use crate::stream::Reply;

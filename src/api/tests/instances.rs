@@ -2,7 +2,7 @@
 
 use super::{World, soon};
 use crate::LogSource;
-use crate::public::workloads::restarting::restart_wait;
+use crate::public::workloads::access::restarting::restart_wait;
 use futures_util::StreamExt;
 use nodectl_model::ids::{InstanceId, ProcessName};
 use nodectl_model::instance::Phase;

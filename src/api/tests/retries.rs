@@ -126,7 +126,7 @@ async fn deploy_and_its_build_secrets_are_one_log_entry() {
         .unwrap();
 
     let state = world.store.state();
-    let granted = crate::public::workloads::build_secrets::granted(&state, &key("shop"));
+    let granted = crate::public::workloads::configuration::build_secrets::granted(&state, &key("shop"));
     assert_eq!(Vec::from_iter(granted), ["npm-token"]);
     assert_eq!(state.index, index + 1);
 }

@@ -5,7 +5,7 @@
 
 use super::subject::{Subject, first_word, in_app, named, without_credentials};
 use crate::public::edits::domains::read_host;
-use crate::public::workloads::deploy::app_of_image;
+use crate::public::workloads::rollout::deploy::app_of_image;
 use bytes::Bytes;
 use nodectl_controller::alert::destination::Destination;
 use nodectl_model::app::job::schedule::format_time;

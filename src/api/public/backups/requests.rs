@@ -3,7 +3,7 @@
 use super::select::Selector;
 use super::show;
 use crate::public::cluster::nodes;
-use crate::public::workloads::volumes::shared_by;
+use crate::public::workloads::storage::volumes::shared_by;
 use crate::{Api, Fault, StoreError, auth};
 use nodectl_base::clock;
 use nodectl_controller::backups::operation::{Operation, Task, enqueue};

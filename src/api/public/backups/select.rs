@@ -1,8 +1,8 @@
 //! Reads and authorizes the volumes that a request names.
 
 use crate::public::scope::Scope;
+use crate::public::workloads::storage::volumes::{VolumeSelector, shared_by};
 use crate::public::workloads::target;
-use crate::public::workloads::volumes::{VolumeSelector, shared_by};
 use crate::{Fault, auth};
 use nodectl_controller::backups::series::subjects;
 use nodectl_model::ClusterState;

@@ -1,8 +1,9 @@
 //! Attaches and detaches a database, and rolls the change out to the app.
 
 use super::find;
-use crate::public::workloads::redeploy::Roll;
-use crate::public::workloads::{config, target};
+use crate::public::workloads::configuration::config;
+use crate::public::workloads::rollout::redeploy::Roll;
+use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use futures_util::future::BoxFuture;

@@ -1,7 +1,7 @@
 //! Reads and replaces the login that a database's apps get. The caller changes it in Postgres first.
 
 use super::find;
-use crate::public::workloads::redeploy::Roll;
+use crate::public::workloads::rollout::redeploy::Roll;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;

@@ -1,6 +1,6 @@
 //! The parts that creating and updating a database share: its image, its deploy and the nodes that it needs.
 
-use crate::public::workloads::deploy::{check_platform, content_hash};
+use crate::public::workloads::rollout::deploy::{check_platform, content_hash};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;

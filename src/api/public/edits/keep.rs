@@ -1,7 +1,7 @@
 //! Keeps an app's edits in the release that a deploy or a rollback makes, and records that release's inputs.
 
 use crate::public::projects::record::{is_from_template, of_app};
-use crate::public::workloads::deploy::content_hash;
+use crate::public::workloads::rollout::deploy::content_hash;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Edit, Metadata, Source};

@@ -17,7 +17,8 @@ mod rollout;
 pub(crate) mod secret;
 pub(crate) mod variables;
 
-use super::workloads::{deploy, target};
+use super::workloads::rollout::deploy;
+use super::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;

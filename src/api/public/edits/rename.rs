@@ -1,6 +1,7 @@
 //! Renames an app. `model::apply::rename` makes the change; this checks the things that only a server knows.
 
-use crate::public::workloads::{capacity, target};
+use crate::public::workloads::rollout::capacity;
+use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_controller::backups::operation::Operation;
 use nodectl_forge::records::{self, Status};

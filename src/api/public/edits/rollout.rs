@@ -2,9 +2,10 @@
 
 use super::domains::{self, NewDomains};
 use super::{base_release, keep};
-use crate::public::workloads::deploy::{Prepared, content_hash};
-use crate::public::workloads::plan::{foresee, image_difference, to_plan_differences};
-use crate::public::workloads::{capacity, show};
+use crate::public::workloads::rollout::capacity;
+use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
+use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
+use crate::public::workloads::status::show;
 use crate::{Api, Fault, StoreError};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;

@@ -1,8 +1,9 @@
 //! Stores secrets under names of the app's own, and adds them to the app's config.
 
 use super::app_key;
-use crate::public::workloads::redeploy::Roll;
-use crate::public::workloads::{config, config_write, database_variables, release_changes};
+use crate::public::workloads::configuration::{config, config_write, database_variables};
+use crate::public::workloads::rollout::redeploy::Roll;
+use crate::public::workloads::rollout::release_changes;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;

@@ -1,7 +1,7 @@
 //! `config unset` for the variables that a release has from its manifest or from `deploy --env`.
 
 use super::rollout::Change;
-use crate::public::workloads::config_write;
+use crate::public::workloads::configuration::config_write;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;

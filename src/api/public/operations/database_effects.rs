@@ -3,7 +3,7 @@
 use super::database_password::read_login;
 use crate::public::databases::NewDatabase;
 use crate::public::databases::sql::Session;
-use crate::public::workloads::redeploy::Roll;
+use crate::public::workloads::rollout::redeploy::Roll;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::database::admin::{self, COUNT_ROWS, LogicalDatabase, MAINTENANCE};

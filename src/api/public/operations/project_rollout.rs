@@ -2,7 +2,8 @@
 
 use super::project_deploy;
 use super::start::check_size;
-use crate::public::workloads::{deploy, target};
+use crate::public::workloads::rollout::deploy;
+use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_6;

@@ -1,6 +1,6 @@
 //! Operations in replies: their own messages, and their lines in `status`, `why` and `cluster show`.
 
-use crate::public::workloads::show::tcp_names;
+use crate::public::workloads::status::show::tcp_names;
 use crate::{Api, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{NodeName, ReleaseNumber};

@@ -1,7 +1,7 @@
 //! Starts a move of volumes. `operations::volume_move` has its steps.
 
 use crate::public::workloads::storage::volume_data::{check_destination, existing, location};
-use crate::public::workloads::volume_move::{companion_notes, plan_move};
+use crate::public::workloads::storage::volume_move::{companion_notes, plan_move};
 use crate::{Api, Fault};
 use nodectl_model::operation::{Plan, VolumeMove};
 use nodectl_operations::volume_move::check_may_stop;

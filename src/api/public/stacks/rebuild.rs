@@ -1,7 +1,9 @@
 //! Builds an app's kept source on the current stacks, and deploys the image with the app's current settings.
 
-use crate::public::workloads::deploy::{check_platform, content_hash};
-use crate::public::workloads::{capacity, privileges, show, target};
+use crate::public::workloads::rollout::deploy::{check_platform, content_hash};
+use crate::public::workloads::rollout::{capacity, privileges};
+use crate::public::workloads::status::show;
+use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;

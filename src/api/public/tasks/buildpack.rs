@@ -2,7 +2,8 @@
 
 use super::app_secrets;
 use crate::host::Host;
-use crate::public::workloads::{privileges, target};
+use crate::public::workloads::rollout::privileges;
+use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::{CurrentSite, NODE_VERSION_LABEL, Request, SITE_DIRECTORY_LABEL};
 use nodectl_model::ClusterState;

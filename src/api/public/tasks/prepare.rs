@@ -3,7 +3,8 @@
 use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
 use crate::public::stacks::tracker::Tracker;
-use crate::public::workloads::{build_secrets, target};
+use crate::public::workloads::configuration::build_secrets;
+use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
 use nodectl_build::{buildpack, dockerfile};

@@ -1,7 +1,9 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
-use super::watch::{Progress, Query, StatusWatch};
-use super::{capacity, privileges, redeploy, show, target};
+use super::rollout::{capacity, privileges, redeploy};
+use super::status::show;
+use super::status::watch::{Progress, Query, StatusWatch};
+use super::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, View, auth, tenant};
 use nodectl_model::command::{self, Action};
@@ -241,7 +243,8 @@ impl v1::apps_server::Apps for Api {
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
         let mut notes = self.replacement_notes(&self.store.view().state, &app, None, &is_restarted).await;
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
-        let waiting = super::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;
+        let waiting =
+            super::rollout::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;
         let reply = self.change(action).await?;
 
         let postponed = nodectl_scheduler::explain::postponed(&self.store.shared_view().state, &app);

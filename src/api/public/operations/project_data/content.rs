@@ -1,8 +1,9 @@
 //! The releases, config, secrets and record in a project's backup, and their return to the cluster's state.
 
 use crate::public::projects::record;
-use crate::public::workloads::deploy::content_hash;
-use crate::public::workloads::{privileges, target};
+use crate::public::workloads::rollout::deploy::content_hash;
+use crate::public::workloads::rollout::privileges;
+use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;

@@ -3,7 +3,7 @@
 //! Each deploy is simulated in the state that the earlier ones leave. One that conflicts there waits for
 //! the others, which may free the quota, port, host or capacity that it needs.
 
-use crate::public::workloads::deploy::Prepared;
+use super::deploy::Prepared;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;

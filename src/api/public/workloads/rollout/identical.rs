@@ -1,6 +1,6 @@
 //! Finds the running rollout that a repeated deploy, rollback or change has started, so that the call joins it.
 
-use crate::public::workloads::show;
+use crate::public::workloads::status::show;
 use crate::{Api, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
@@ -29,11 +29,12 @@ impl Api {
     pub(crate) fn rollout_to_join(&self, state: &ClusterState, key: &AppKey) -> Option<v1::RolledApp> {
         let (deployment, release) = running(state, key)?;
         let configured = state.configure(key, &release.spec).ok()?;
-        (crate::public::workloads::deploy::content_hash(&release.image, &configured.spec) == release.hash)
-            .then(|| v1::RolledApp {
+        (super::deploy::content_hash(&release.image, &configured.spec) == release.hash).then(|| {
+            v1::RolledApp {
                 app: key.app.to_string(),
                 what: Some(self.started(state, release, deployment, true)),
-            })
+            }
+        })
     }
 
     pub(in crate::public::workloads) fn started(

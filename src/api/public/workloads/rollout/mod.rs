@@ -1,10 +1,20 @@
-//! The inputs and checks of a deploy or rollback.
+//! Deploys, rollbacks and their plans, with their inputs and checks. Start with `deploy.rs`.
 
+pub(super) mod assumed;
 mod baselines;
 pub(super) mod batch;
+pub mod capacity;
+pub(super) mod command_output;
+pub(crate) mod deploy;
 pub(super) mod deploy_source;
 pub(super) mod identical;
 pub(super) mod kills;
 pub(super) mod patch;
+pub mod plan;
+pub(crate) mod privileges;
+pub(crate) mod redeploy;
+pub(crate) mod release_changes;
+pub(crate) mod releases;
 pub(super) mod site_rollback;
 pub(super) mod superseded;
+pub(super) mod waits;

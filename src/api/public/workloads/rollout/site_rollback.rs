@@ -1,8 +1,8 @@
 //! Keeps the hashed files of the serving release through the rollback of a static site, for pages that are open.
 
+use super::deploy::content_hash;
 use crate::host::{Progress, Secured};
 use crate::public::images::carry_over::on_disk;
-use crate::public::workloads::deploy::content_hash;
 use crate::{Api, Fault};
 use nodectl_build::retained;
 use nodectl_images::Pin;

@@ -2,8 +2,8 @@
 //! `layer_advice` has the wording.
 
 use super::layer_advice::Advice;
+use super::volumes::VolumeSelector;
 use crate::public::workloads::target;
-use crate::public::workloads::volumes::VolumeSelector;
 use crate::{Api, Fault, auth};
 use futures_util::future::{BoxFuture, join_all};
 use nodectl_model::ClusterState;

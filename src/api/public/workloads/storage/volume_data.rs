@@ -1,10 +1,10 @@
 //! Export, import and move of volumes. New content is staged on its node first and then committed
 //! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
 
+use super::volumes::{VolumeSelector, find};
 use super::{copy_warnings, layer_files};
 use crate::public::cluster::nodes;
 use crate::public::workloads::target;
-use crate::public::workloads::volumes::{VolumeSelector, find};
 use crate::stream::Reply;
 use crate::{Api, Fault, StoreError, tenant};
 use bytes::Bytes;

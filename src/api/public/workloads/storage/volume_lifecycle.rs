@@ -2,10 +2,10 @@
 
 use super::volume_data::check_readable;
 use super::volume_warnings;
+use super::volumes::{VolumeSelector, find, shown};
 use crate::host::HostError;
 use crate::public::cluster::nodes;
 use crate::public::workloads::target;
-use crate::public::workloads::volumes::{VolumeSelector, find, shown};
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::Kind;

@@ -1,9 +1,10 @@
 //! The replies and streams of `Apps/List`, `Apps/Status` and `Apps/WatchDeployment`.
 
 use super::findings::Findings;
-use super::rollout::kills;
-use super::{redact, show, target, why};
+use super::{show, why};
 use crate::host::Host;
+use crate::public::workloads::rollout::kills;
+use crate::public::workloads::{redact, target};
 use crate::stream::stopped;
 use crate::{Api, Fault, View, Watch, auth};
 use nodectl_model::ClusterState;
@@ -29,7 +30,7 @@ fn nodes_of<'a>(
 }
 
 /// The selection of a status call.
-pub(super) struct Query {
+pub(in crate::public::workloads) struct Query {
     pub tenant: nodectl_model::ids::TenantName,
     pub only: Option<Target>,
     pub api: Api,
@@ -38,7 +39,12 @@ pub(super) struct Query {
 impl Query {
     /// Warns of data outside volumes, a published PHP project and an outdated stack. Only for a single app, since it
     /// reads the image and asks nodes.
-    pub(super) async fn add_warnings(&self, host: &dyn Host, view: &View, reply: &mut v1::StatusReply) {
+    pub(in crate::public::workloads) async fn add_warnings(
+        &self,
+        host: &dyn Host,
+        view: &View,
+        reply: &mut v1::StatusReply,
+    ) {
         /// The image may be on an unreachable node, and status has to answer in an outage.
         const TIMEOUT: Duration = Duration::from_millis(500);
         let app = self.only.as_ref().and_then(|only| target::app(&view.state, &self.tenant, &only.app).ok());
@@ -62,7 +68,7 @@ impl Query {
         }
     }
 
-    pub(super) fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
+    pub(in crate::public::workloads) fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
         let state = &view.state;
         let ingress = self.api.ingress_report(state);
         let findings = Findings::new(&self.api, state);
@@ -109,7 +115,7 @@ impl Query {
 }
 
 /// `status --follow`: sends a message whenever the status changes.
-pub(super) struct StatusWatch {
+pub(in crate::public::workloads) struct StatusWatch {
     pub query: Query,
     pub host: Arc<dyn Host>,
     pub watch: Box<dyn Watch>,
@@ -118,7 +124,9 @@ pub(super) struct StatusWatch {
 }
 
 impl StatusWatch {
-    pub(super) async fn step(this: Option<Self>) -> Option<(Result<v1::StatusReply, Fault>, Option<Self>)> {
+    pub(in crate::public::workloads) async fn step(
+        this: Option<Self>,
+    ) -> Option<(Result<v1::StatusReply, Fault>, Option<Self>)> {
         let mut this = this?;
         loop {
             let view = match tokio::time::timeout(REFRESH_INTERVAL, this.watch.changed()).await {
@@ -146,7 +154,7 @@ impl StatusWatch {
 }
 
 /// Watches one deployment until it ends.
-pub(super) struct Progress {
+pub(in crate::public::workloads) struct Progress {
     pub key: AppKey,
     pub id: DeploymentId,
     pub api: Api,
@@ -155,7 +163,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) async fn step(
+    pub(in crate::public::workloads) async fn step(
         this: Option<Self>,
     ) -> Option<(Result<v1::DeploymentProgress, Fault>, Option<Self>)> {
         let mut this = this?;

@@ -1,8 +1,8 @@
 //! The checks before a move of volumes, and the move itself below feature level 5. From that level on, it is a stored
 //! operation: see `operations::volume_move`.
 
-use super::storage::copy_warnings;
-use super::storage::volume_data::{check_readable, location};
+use super::copy_warnings;
+use super::volume_data::{check_readable, location};
 use crate::host::{HostError, VolumeUsage};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
@@ -17,7 +17,7 @@ use nodectl_scheduler::volume_move::{companions, obstacle};
 
 impl Api {
     /// Moves `record` and its companions, which must not be in use.
-    pub(super) async fn move_before_level_5(
+    pub(in crate::public::workloads) async fn move_before_level_5(
         &self,
         state: &ClusterState,
         record: &VolumeRecord,

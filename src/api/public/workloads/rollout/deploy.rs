@@ -1,13 +1,15 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
-pub(crate) use super::rollout::deploy_source::app_of_image;
+pub(crate) use super::deploy_source::app_of_image;
 pub(crate) use nodectl_model::app::prepare::{check_not_leaving, check_platform};
 pub use nodectl_proto::hash::content_hash;
 
-use super::rollout::deploy_source::{By, DeploySource};
-use super::rollout::patch;
-use super::{capacity, show, target};
+use super::capacity;
+use super::deploy_source::{By, DeploySource};
+use super::patch;
 use crate::public::edits::keep::{self, SpecFrom};
+use crate::public::workloads::status::show;
+use crate::public::workloads::target;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_controller::store::holds;
 use nodectl_forge::confine::Confinement;
@@ -36,7 +38,7 @@ impl Api {
         let _naming = self.naming.read().await;
 
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
-        let build_secrets = super::build_secrets::named_by(&request);
+        let build_secrets = crate::public::workloads::configuration::build_secrets::named_by(&request);
         let (mut prepared, reply) = self.propose_deploy(request, build_secrets.as_ref()).await?;
         prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets.as_ref()).await);
         let Prepared { app, spec, notes, urls, .. } = prepared;
@@ -86,10 +88,14 @@ impl Api {
             );
             if request.refuse_if_superseded {
                 // Copying the image may have taken minutes.
-                super::rollout::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
+                super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
             }
 
-            let grant = super::build_secrets::plan_grant(&prepared.state, &prepared.app, build_secrets);
+            let grant = crate::public::workloads::configuration::build_secrets::plan_grant(
+                &prepared.state,
+                &prepared.app,
+                build_secrets,
+            );
             let grant = grant.filter(|_| prepared.state.feature_level >= LEVEL_5);
             let began = condition_of(&request).and_then(|it| it.record(&prepared.state, &prepared.app));
             let records: Vec<_> = grant.into_iter().chain(began).collect();
@@ -120,7 +126,7 @@ impl Api {
     }
 
     /// As [`Api::prepare_deploy`], in a simulated state if one is given.
-    pub(super) async fn prepare_deploy_in(
+    pub(in crate::public::workloads) async fn prepare_deploy_in(
         &self,
         mut request: v1::DeployRequest,
         simulated: Option<&ClusterState>,
@@ -214,7 +220,7 @@ impl Api {
         state.check_not_database(&app)?;
         check_not_leaving(&state, &app)?;
         if request.refuse_if_superseded {
-            super::rollout::superseded::check(&state, &app, &record.digest)?;
+            super::superseded::check(&state, &app, &record.digest)?;
         }
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let preview = crate::public::forge::confinement(&state, &app)?;
@@ -321,7 +327,7 @@ impl Api {
             |instance: &Instance| state.release(&app, instance.release).is_some_and(|it| it.hash != hash);
         notes.extend(self.replacement_notes(&state, &app, Some(&*spec), &is_replaced).await);
         if state.instances_of(&app).any(|instance| is_replaced(instance)) {
-            notes.extend(super::rollout::kills::note_for_next_deploy(&self.store.view(), &app));
+            notes.extend(super::kills::note_for_next_deploy(&self.store.view(), &app));
         }
         let action = Action::Deploy {
             app: app.clone(),
@@ -373,8 +379,8 @@ fn spec_notes(
     notes.extend(
         manifest::volume_warnings(spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
     );
-    notes.extend(super::storage::volume_warnings::unmounted(state, app, spec));
-    notes.extend(super::storage::volume_warnings::opened_by_tasks(state, app));
+    notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(state, app, spec));
+    notes.extend(crate::public::workloads::storage::volume_warnings::opened_by_tasks(state, app));
     notes
 }
 

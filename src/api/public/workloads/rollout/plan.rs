@@ -49,7 +49,7 @@ pub(crate) async fn foresee(state: &ClusterState, key: &AppKey, action: Action) 
     Ok(foresee_state(state, key, action).await?.0)
 }
 
-pub(super) async fn foresee_state(
+pub(in crate::public::workloads) async fn foresee_state(
     state: &ClusterState,
     key: &AppKey,
     action: Action,
@@ -136,7 +136,7 @@ impl Api {
     }
 
     /// Returns the plan and the state after it. Without `is_deployed`, it only compares the releases.
-    pub(super) async fn plan_prepared(
+    pub(in crate::public::workloads) async fn plan_prepared(
         &self,
         prepared: Prepared,
         values: bool,
@@ -155,7 +155,10 @@ impl Api {
         };
         let mut concealed = current.as_ref().map(|it| state.concealed_variables(it)).unwrap_or_default();
         concealed.extend(spec.secret_variables());
-        super::redact::conceal(&mut changed, [concealed, state.own_secret_variables(&key)]);
+        crate::public::workloads::redact::conceal(
+            &mut changed,
+            [concealed, state.own_secret_variables(&key)],
+        );
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
         notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
 

@@ -1,6 +1,6 @@
 //! The Secrets service. Values are encrypted before they are proposed and are never returned.
 
-use super::redeploy::Roll;
+use crate::public::workloads::rollout::redeploy::Roll;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError, auth, tenant};
 use nodectl_controller::vault::{Error, Reseal, Vault};

@@ -1,8 +1,8 @@
 //! The Instances service: exec here, logs in `logs.rs`.
 
 use super::restarting::{is_replaced, is_running};
-use super::target;
 use crate::host::{ExecRequest, ExecSession, HostError};
+use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, View, exec, tenant};
 use futures_util::StreamExt;

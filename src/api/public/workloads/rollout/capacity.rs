@@ -2,8 +2,9 @@
 //! scheduler decides whether they fit under the current load.
 
 use super::deploy::content_hash;
-use super::{plan, target};
+use super::plan;
 use crate::public::edits::keep::SpecFrom;
+use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec, ProcessSpec, memory};
@@ -16,7 +17,7 @@ use std::sync::Arc;
 
 /// Applies the default memory reservation to a complete spec. Only a manifest tells whether an older release stated
 /// its limit, and the new default alone is no reason to restart an app.
-pub(super) fn reserve_memory(
+pub(in crate::public::workloads) fn reserve_memory(
     state: &ClusterState,
     key: &AppKey,
     spec: &mut AppSpec,
@@ -34,7 +35,7 @@ pub(super) fn reserve_memory(
 }
 
 /// Refuses a release whose instances cannot be placed, if it has a release command. A migration cannot be undone.
-pub(super) async fn check_before_release_command(
+pub(in crate::public::workloads) async fn check_before_release_command(
     state: &ClusterState,
     app: &AppKey,
     spec: &AppSpec,

@@ -1,6 +1,6 @@
 //! Lets `exec`, `cp` and `port-forward` wait for the instance that a restart is about to start.
 
-use super::target;
+use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
@@ -77,11 +77,11 @@ pub(crate) fn restart_wait(state: &ClusterState, app: &App, target: &Target) -> 
     }
 }
 
-pub(super) fn is_running(instance: &Instance) -> bool {
+pub(in crate::public::workloads) fn is_running(instance: &Instance) -> bool {
     matches!(instance.observed.phase, Phase::Starting | Phase::Running)
 }
 
 /// Whether `restart` has asked for another instance in its place.
-pub(super) fn is_replaced(app: &App, instance: &Instance) -> bool {
+pub(in crate::public::workloads) fn is_replaced(app: &App, instance: &Instance) -> bool {
     instance.superseded || instance.generation < app.generation
 }

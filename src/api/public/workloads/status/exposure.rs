@@ -11,7 +11,11 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `directory` is the working directory of the release's image.
-pub(super) async fn warning(host: &dyn Host, release: &Release, directory: String) -> Option<String> {
+pub(in crate::public::workloads) async fn warning(
+    host: &dyn Host,
+    release: &Release,
+    directory: String,
+) -> Option<String> {
     let serves_top = |command: &Vec<String>| php::serves_top_directory(&command.join(" "));
     if !release.spec.processes.values().any(|process| process.command.as_ref().is_some_and(serves_top)) {
         return None;

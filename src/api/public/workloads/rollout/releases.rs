@@ -2,8 +2,10 @@
 
 use super::deploy::content_hash;
 use super::plan::{image_difference, to_plan_differences};
-use super::{privileges, redact, release_changes, show, target};
+use super::{privileges, release_changes};
 use crate::public::edits::keep;
+use crate::public::workloads::status::show;
+use crate::public::workloads::{redact, target};
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Metadata};
@@ -76,7 +78,11 @@ impl Api {
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
-        notes.extend(super::storage::volume_warnings::unmounted(&state, &app.key, &release.spec));
+        notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(
+            &state,
+            &app.key,
+            &release.spec,
+        ));
         notes.extend(
             self.replacement_notes(&state, &app.key, Some(&*release.spec), &|it| it.release != number).await,
         );
@@ -136,7 +142,7 @@ impl Api {
 
     /// The release that a rollback names, and the form in which it would run: with the app's present edits
     /// and databases.
-    pub(super) async fn rollback_target(
+    pub(in crate::public::workloads) async fn rollback_target(
         &self,
         state: &ClusterState,
         app: &App,

@@ -17,7 +17,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Api {
     /// Empty unless the deployment has failed in its release command, and the output can be read and redacted.
-    pub(super) async fn command_output(&self, state: &ClusterState, deployment: &Deployment) -> Vec<String> {
+    pub(in crate::public::workloads) async fn command_output(
+        &self,
+        state: &ClusterState,
+        deployment: &Deployment,
+    ) -> Vec<String> {
         let has_failed = matches!(deployment.status, DeploymentStatus::Failed | DeploymentStatus::Reverted);
         if !has_failed || deployment.stage != Stage::Preparing {
             return Vec::new();

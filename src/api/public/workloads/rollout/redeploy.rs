@@ -1,8 +1,10 @@
 //! Creates releases after a config or secret change, keeping the current manifest, image and
 //! counts.
 
+use super::capacity;
 use super::deploy::{MERGE_TRIES, content_hash};
-use super::{capacity, show, target};
+use crate::public::workloads::status::show;
+use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
 use nodectl_model::ClusterState;
@@ -77,7 +79,10 @@ struct Planned {
 }
 
 /// A warning for an app that starts with a release from before a change of its config.
-pub(super) fn pending_config_warning(state: &ClusterState, key: &AppKey) -> Option<String> {
+pub(in crate::public::workloads) fn pending_config_warning(
+    state: &ClusterState,
+    key: &AppKey,
+) -> Option<String> {
     let Ok(Next { current, .. }) = next(state, key, false) else { return None };
     Some(format!(
         "warning: v{} starts with its old variables, because their changes wait for a deploy: see `nodectl config show -a {}`",

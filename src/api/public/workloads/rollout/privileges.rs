@@ -3,7 +3,7 @@
 //! A grant is not stored separately: the app's current release holds it, so it ends with the first
 //! release that omits it.
 
-use super::target;
+use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};

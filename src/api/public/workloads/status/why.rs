@@ -1,8 +1,8 @@
 //! `why`: the scheduler's own explanation of an app, a process, an instance or a node.
 
 use super::findings::Findings;
-use super::target;
 use crate::public::cluster::nodes;
+use crate::public::workloads::target;
 use crate::{Api, Fault, View, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;

@@ -7,8 +7,8 @@
 //! ```
 //! The client's read rate applies backpressure: at most one line per instance is read ahead.
 
-use super::target;
 use crate::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
+use crate::public::workloads::target;
 use crate::stream::{Reply, stopped};
 use crate::{Api, Fault, View, Watch, auth, tenant};
 use futures_util::StreamExt;

@@ -1,9 +1,11 @@
 //! Tries requests on a private copy of the state, so that a plan can cover apps together with the databases, config
 //! and quotas that they need. Nothing is proposed.
 
-use super::{config, database_variables, plan, target};
+use super::plan;
 use crate::public::databases::{self, NewDatabase};
 use crate::public::tenants::parse_name;
+use crate::public::workloads::configuration::{config, database_variables};
+use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_controller::alert::receiver::Endpoint;
 use nodectl_model::ClusterState;
@@ -20,7 +22,7 @@ const CHANGES_MAX: usize = 1000;
 
 impl Api {
     /// Applies the accepted changes to `state`, and returns a result for each change.
-    pub(super) async fn assume_all(
+    pub(in crate::public::workloads) async fn assume_all(
         &self,
         state: &mut ClusterState,
         changes: Vec<v1::AssumedChange>,

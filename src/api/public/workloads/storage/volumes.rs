@@ -1,8 +1,8 @@
 //! The Volumes service: list, inspect and delete.
 
-use super::storage::volume_warnings;
-use super::target;
+use super::volume_warnings;
 use crate::host::HostError;
+use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{Source, VolumeKey, VolumeRecord};
@@ -164,7 +164,7 @@ pub(crate) fn find(
     Err(Fault::NotFound(format!("app {app} has no volume {}{slot}: {hint}", wanted.name)))
 }
 
-pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
+pub(in crate::public::workloads) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
     let node = state.nodes.get(&record.node);
     let app = state.app(&record.key.app);
     // The record names the process that created the volume, which may have been renamed since.

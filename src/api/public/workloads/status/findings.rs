@@ -12,7 +12,7 @@ use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
 /// The findings of the apps of one state.
-pub(super) struct Findings<'a> {
+pub(in crate::public::workloads) struct Findings<'a> {
     state: &'a ClusterState,
     usage: History,
     /// Firing and not silenced, the critical ones first.

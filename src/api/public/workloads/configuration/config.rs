@@ -1,9 +1,11 @@
 //! The Config service: app variables and shared config sets.
 
-use super::redeploy::Roll;
-use super::{config_write, database_variables, release_changes, target};
+use super::{config_write, database_variables};
 use crate::public::edits::secret::SecretValues;
 use crate::public::edits::variables;
+use crate::public::workloads::rollout::redeploy::Roll;
+use crate::public::workloads::rollout::release_changes;
+use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
@@ -224,7 +226,7 @@ fn changed_variables(
 }
 
 /// Merges the variables to set and unset. Unsetting a missing variable is an error: it is probably a typo.
-pub(super) fn wanted(
+pub(in crate::public::workloads) fn wanted(
     state: &ClusterState,
     key: &ConfigKey,
     set: BTreeMap<String, String>,
@@ -300,7 +302,7 @@ pub(crate) fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> 
 }
 
 /// The apps whose releases use the config.
-pub(super) fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
+pub(in crate::public::workloads) fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
     match &key.owner {
         Owner::Set(set) => state.apps_with_set(&key.tenant, set),
         Owner::App(app) => {
@@ -314,7 +316,7 @@ fn users(state: &ClusterState, tenant: &TenantName, set: &ConfigSetName) -> Vec<
     state.apps_with_set(tenant, set).iter().map(ToString::to_string).collect()
 }
 
-pub(super) fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
+pub(in crate::public::workloads) fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
     let key = key.unwrap_or_default();
     let tenant = tenant(&key.tenant)?;
     let owner = match key.owner {

@@ -1,6 +1,6 @@
 //! The Waits service: unary calls that return when a deployment or a removal has ended.
 
-use super::target;
+use crate::public::workloads::target;
 use crate::stream::stopped;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::{StreamExt, stream};

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const NAMED_MAX: usize = 20;
 
 /// The differences between a release and the one that it replaced: `image`, `set LOG_LEVEL`.
-pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String> {
+pub(in crate::public::workloads) fn of_release(state: &ClusterState, release: &Release) -> Vec<String> {
     let first = state.deployments_of(&release.app).find(|deployment| deployment.release == release.number);
     let replaced =
         first.filter(|first| first.started_at == release.created_at).and_then(|first| first.previous);
@@ -32,7 +32,11 @@ pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String>
 }
 
 /// Notes for a rollback to `release`, which takes the state from `before` to `after`.
-pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, release: &Release) -> Vec<String> {
+pub(in crate::public::workloads) fn rollback_notes(
+    before: &ClusterState,
+    after: &ClusterState,
+    release: &Release,
+) -> Vec<String> {
     let key = ConfigKey::of_app(&release.app);
     let known = before.config(&key).map_or(0, |record| record.number);
     // Each secret is restored in a change of its own.
@@ -50,7 +54,7 @@ pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, releas
 
 /// Warns if the app's next release changes more than the `requested` variables.
 pub(crate) fn side_effects(state: &ClusterState, key: &AppKey, requested: &[String]) -> Option<String> {
-    let current = super::target::base_of(state, state.app(key)?)?;
+    let current = crate::public::workloads::target::base_of(state, state.app(key)?)?;
     let names = pending(state, current, requested)?;
     Some(format!("warning: compared with v{}, this release also changes {names}", current.number))
 }

@@ -1,7 +1,7 @@
 //! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
 
-use super::target;
 use crate::public::ingress::report::IngressReport;
+use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
@@ -47,7 +47,7 @@ pub(crate) fn app_status(
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
         is_database: state.database(&app.key).is_some(),
         app: Some(v1::App::from(app)),
-        release: release.map(|release| super::redact::release(state, release)),
+        release: release.map(|release| crate::public::workloads::redact::release(state, release)),
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
         internal: release.filter(|_| !state.is_trial()).and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),

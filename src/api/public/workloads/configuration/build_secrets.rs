@@ -20,7 +20,7 @@ pub(crate) fn granted(state: &ClusterState, app: &AppKey) -> BTreeSet<String> {
 }
 
 /// The secrets in `[build]`; `None` if the request has no valid manifest.
-pub(super) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> {
+pub(in crate::public::workloads) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> {
     let Some(Source::Manifest(source)) = &request.source else { return None };
     let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
     let manifest = manifest::parse_environment(&source.file_name, &source.text, environment).ok()?;
@@ -28,7 +28,7 @@ pub(super) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> 
 }
 
 /// The change that records `names`; `None` if they are recorded already, or the caller may not grant them.
-pub(super) fn plan_grant(
+pub(in crate::public::workloads) fn plan_grant(
     state: &ClusterState,
     app: &AppKey,
     names: Option<&BTreeSet<String>>,
@@ -44,7 +44,7 @@ pub(super) fn plan_grant(
 impl Api {
     /// Records the grant unless the deploy's command has: below level 5, or after joining a running rollout.
     /// Returns a warning if it fails, because the rollout has started by now.
-    pub(super) async fn grant_build_secrets(
+    pub(in crate::public::workloads) async fn grant_build_secrets(
         &self,
         app: &AppKey,
         names: Option<&BTreeSet<String>>,

@@ -1,0 +1,5 @@
+//! Commands in instances, and their logs.
+
+pub(crate) mod instances;
+pub mod logs;
+pub(crate) mod restarting;

@@ -1,0 +1,7 @@
+//! An app's status, with its problems and their explanation.
+
+pub(super) mod exposure;
+pub(super) mod findings;
+pub(crate) mod show;
+pub(super) mod watch;
+pub(crate) mod why;
