@@ -1,4 +1,4 @@
-//! Records the health of outside services (`model::cluster::services`). Their clients call [`report`]. A loop on
+//! Records the health of external dependencies (`model::cluster::services`). Their clients call [`report`]. A loop on
 //! the leader does so for log sinks, which every node writes to, and for floating addresses.
 
 use crate::alert::records::plain_text;
@@ -44,9 +44,9 @@ pub async fn report(store: &dyn Store, used: &ClusterState, service: Service, er
 
     let (kind, name) = (service.kind(), service.name());
     if let Some(error) = error {
-        tracing::warn!(kind, name, error, "an outside service is failing");
+        tracing::warn!(kind, name, error, "an external dependency is failing");
     } else if state.service_health(&service).error.is_some() {
-        tracing::info!(kind, name, "an outside service works again");
+        tracing::info!(kind, name, "an external dependency works again");
     }
     write(store, vec![change]).await;
 }
@@ -115,7 +115,7 @@ fn judge(nodes: &[v1::LogSinkStatus], previous: Option<&Progress>) -> Option<Res
 
 async fn write(store: &dyn Store, changes: Vec<SettingChange>) {
     if let Err(error) = store.propose(AUTHOR, Action::ChangeSettings(changes)).await {
-        tracing::debug!(%error, "could not record the health of an outside service");
+        tracing::debug!(%error, "could not record the health of an external dependency");
     }
 }
 

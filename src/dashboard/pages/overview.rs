@@ -122,7 +122,7 @@ fn services(context: &Context) -> Markup {
         }
     } } };
     section(
-        "Outside services",
+        "External dependencies",
         html! {},
         html! { (list) (widgets::omitted(services.len(), widgets::ROWS_MAX)) },
     )

@@ -179,7 +179,7 @@ fn print_result(view: &KeyRotationView, out: &Out) -> anyhow::Result<()> {
     out.line("\nWhat a holder of an old server's disk still has:")?;
     item(
         "every value that was stored until then: change secrets, database passwords, certificates and \
-         credentials of outside services"
+         credentials of external dependencies"
             .into(),
     )?;
     if view.has_backup_store {

@@ -1,4 +1,4 @@
-//! The rule for outside services that fail. Each alert has the name of the service's condition.
+//! The rule for external dependencies that fail. Each alert has the name of the service's condition.
 
 use super::{Inputs, Observation};
 use crate::alert::message::rfc3339;

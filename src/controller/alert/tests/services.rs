@@ -1,4 +1,4 @@
-//! Tests of the health of outside services, from a report to its alert.
+//! Tests of the health of external dependencies, from a report to its alert.
 
 use super::*;
 use nodectl_model::cluster::gate::set_rehearsal;
