@@ -35,18 +35,24 @@ SCRIPT_TESTS = [
         "templates",
     ]
 ]
+
+
+def scripts_except(*used: str) -> list[str]:
+    return [pattern for pattern in [*SCRIPT_TESTS, "tools/package"] if pattern not in used]
+
+
 # The parts of the gate, each with the files that it does not read.
 GATE = {
-    "upgrades": [*SCRIPT_TESTS, "bench/*", "*.md"],
-    "crashes": [*SCRIPT_TESTS, "bench/*", "*.md"],
-    "ssh": [*RUST_TESTS, "bench/*", "*.md"],
-    "manual": [*RUST_TESTS, "bench/*"],
-    "pgo": [*RUST_TESTS, "*.md"],
-    "systemd": [*RUST_TESTS, "*.md"],
-    "small-server": [*RUST_TESTS, "docs/*.md"],
-    "frameworks": RUST_TESTS,
-    "arm64": [*RUST_TESTS, "bench/*", "*.md"],
-    "macos": [*RUST_TESTS, *SCRIPT_TESTS, "bench/*", "*.md"],
+    "upgrades": [*scripts_except(), "bench/*", "*.md"],
+    "crashes": [*scripts_except(), "bench/*", "*.md"],
+    "ssh": [*RUST_TESTS, *scripts_except("tests/ssh/*"), "bench/*", "*.md"],
+    "manual": [*RUST_TESTS, *scripts_except("tests/manual/*"), "bench/*"],
+    "pgo": [*RUST_TESTS, *scripts_except("tests/clustered/*", "tools/package"), "*.md"],
+    "systemd": [*RUST_TESTS, *scripts_except("tests/systemd/*", "tools/package"), "*.md"],
+    "small-server": [*RUST_TESTS, *scripts_except("tests/systemd/*"), "docs/*.md"],
+    "frameworks": [*RUST_TESTS, *scripts_except("tests/frameworks/*")],
+    "arm64": [*RUST_TESTS, *scripts_except("tests/arm64/*"), "bench/*", "*.md"],
+    "macos": [*RUST_TESTS, *scripts_except(), "bench/*", "*.md"],
 }
 # The text of a guide that tests follow: sections, hidden steps, the names of files to write, and code blocks.
 EXECUTED_TEXT = re.compile(

@@ -45,6 +45,8 @@ class ReleaseGate(unittest.TestCase):
             ("docs/guide.md", GUIDE.replace("start", "stop"), "manual frameworks"),
             ("CHANGELOG.md", "## 1.0\n", ""),
             ("tests/cluster/new.rs", "", "upgrades crashes"),
+            ("tests/systemd/guest.sh", "", "systemd small-server"),
+            ("tools/package", "", "pgo systemd"),
             ("src/new.rs", "", GATE),
             ("unknown/file", "", GATE),
         ]:
