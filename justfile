@@ -36,6 +36,6 @@ package:
     cargo build --locked --release
     tools/package target/release/nodectl target/packages
 
-# Every measurement of docs/benchmarks.md, or those in `names`; takes hours.
+# Every measurement of bench/all.py, or those in `names`; takes hours.
 bench *names:
     bench/all.py {{names}}

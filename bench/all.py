@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the measurements of docs/benchmarks.md on one commit, one after the other.
+"""Runs the measurements on one commit, one after the other. docs/benchmarks.md has the main results.
 
 It builds the `release` profile, unless --binary names a program. Each measurement's output is kept in
 target/bench/COMMIT/NAME.txt. A second run repeats only those that did not finish. Needs root, an idle machine, and

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs up to 100 real nodes on one host, and compares their costs with the targets in docs/benchmarks.md.
+"""Runs up to 100 real nodes on one host, and compares their costs with targets.
 
 Each scenario builds a cluster with default timing and prints its result as JSON. CPU is that of the node processes and
 their proxies. Bytes include Ethernet headers. If `host_busy` is near 1, trust bytes and counts, but not times.
