@@ -136,6 +136,22 @@ fn host_processes_survive_the_leader_and_only_their_user_changes_them() {
 }
 
 #[test]
+fn django_project_without_a_list_of_dependencies_runs_in_place() {
+    let Some(app) = App::hello() else { return };
+    fs::remove_file(app.dir.join("Procfile")).unwrap();
+    app.write(
+        "manage.py",
+        "import os, runpy\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')\n\
+         runpy.run_path('app.py', run_name='__main__')",
+    );
+
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from site/web.1 on ");
+    node.ok(&["deploy", app.path()]);
+    assert!(node.interrupt().success());
+}
+
+#[test]
 fn commands_need_the_flag_and_its_directory() {
     let Some(app) = App::hello() else { return };
     let other = App::new(&[("Procfile", PROCFILE), ("app.py", HELLO)]);

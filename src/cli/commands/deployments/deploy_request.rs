@@ -3,7 +3,7 @@
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
-use super::host_app::HostApp;
+use super::host_app::{HostApp, unbuildable_source};
 use super::site::{Choice, Folder};
 use super::unused::Report;
 use crate::client::Client;
@@ -42,7 +42,11 @@ pub(super) async fn request_with_report(
     let args = &mut args.clone();
     let _checkout = check_out(args)?;
 
-    let mut source = find(args, notes).inspect_err(|_| *unused = Report::of_refused(args))?;
+    let source = match find(args, notes) {
+        Ok(source) => Ok(source),
+        Err(error) => Box::pin(unbuildable_source(args, client)).await.ok_or(error),
+    };
+    let mut source = source.inspect_err(|_| *unused = Report::of_refused(args))?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
         return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
     }

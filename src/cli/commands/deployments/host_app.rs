@@ -3,14 +3,16 @@
 //! The commands go into a generated manifest. Every release needs an image, so it gets a placeholder site whose
 //! content is random: each deploy is then a new release, which restarts the app with the present files.
 
+use super::deploy::SourceArguments;
 use super::deploy_method::Method;
 use super::deploy_source::Source;
+use super::host_command;
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::target::MANIFEST;
 use nodectl_model::manifest::{self, PROCESS_OF_RELEASE};
 use nodectl_project::listing::Listing;
-use nodectl_project::{procfile, python};
+use nodectl_project::procfile;
 use nodectl_proto::v1::ListAppsRequest;
 use std::path::Path;
 use toml::{Table, Value};
@@ -65,6 +67,19 @@ impl HostApp {
     }
 }
 
+/// The source of a directory that cannot be built, if the node can run it in place.
+pub(super) async fn unbuildable_source(args: &SourceArguments, client: &Client) -> Option<Source> {
+    let dir = args.dir.as_deref().unwrap_or(Path::new("."));
+    let is_plain_code = args.file.is_empty() && !args.is_static && !dir.join(MANIFEST).exists();
+    if !is_plain_code || !host_command::has_default(dir) {
+        return None;
+    }
+
+    // If the node is unreachable, the caller's error about the directory is the more useful one.
+    let is_permitted = matches!(permitted_directory(dir, client).await, Ok(Some(_)));
+    is_permitted.then(|| Source::Code { dir: dir.to_owned() })
+}
+
 async fn permitted_directory(dir: &Path, client: &Client) -> anyhow::Result<Option<String>> {
     if client.is_far()? {
         return Ok(None);
@@ -115,7 +130,8 @@ fn convert(
             continue;
         }
 
-        let line = lines.remove(&name).or_else(|| (name == WEB).then(|| default_command(files)).flatten());
+        let line =
+            lines.remove(&name).or_else(|| (name == WEB).then(|| host_command::default(files)).flatten());
         let line = line.ok_or_else(|| {
             Failure::new(format!("process {name} has no command to run without a container")).hint(format!(
                 "add `{name}: COMMAND` to a file named Procfile; a server must listen on $PORT"
@@ -125,16 +141,6 @@ fn convert(
         process.insert("command".into(), procfile::command(&line).into());
     }
     Ok(top)
-}
-
-fn default_command(files: &Listing<'_>) -> Option<String> {
-    if let Ok(Some(start)) = python::start(files) {
-        return Some(start.command);
-    }
-    match files.package("").script("start") {
-        Some(_) => Some("npm start".to_owned()),
-        None => files.has("server.js").then(|| "node server.js".to_owned()),
-    }
 }
 
 fn table<'a>(parent: &'a mut Table, key: &str) -> &'a mut Table {

@@ -12,6 +12,7 @@ pub(crate) mod deploy_source;
 pub(crate) mod deploy_watch;
 mod files;
 mod host_app;
+pub(crate) mod host_command;
 pub(crate) mod plan;
 pub(crate) mod platforms;
 pub(crate) mod preview;

@@ -4,6 +4,7 @@ use super::dev::session;
 use super::enrol::Timing;
 use crate::client::address;
 use crate::commands::deployments::deploy_source::infer_kind;
+use crate::commands::deployments::host_command;
 use crate::failure::Failure;
 use crate::output::{Out, Table, units};
 use clap::{Args, ValueHint};
@@ -61,8 +62,12 @@ pub struct DevArguments {
 impl DevArguments {
     pub fn check_directory(&self) -> anyhow::Result<()> {
         let Some(dir) = self.dir.as_deref().filter(|dir| !session::is_project(dir)) else { return Ok(()) };
-        infer_kind(dir, "specify another directory, or run `nodectl dev` without one to start an empty node")
-            .map(drop)
+        let instead = match host_command::has_default(dir) {
+            true if self.no_isolation => return Ok(()),
+            true => "add --no-isolation to run it with the packages of this machine",
+            false => "specify another directory, or run `nodectl dev` without one to start an empty node",
+        };
+        infer_kind(dir, instead).map(drop)
     }
 
     pub fn watches(&self) -> bool {
