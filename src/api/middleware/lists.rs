@@ -59,8 +59,8 @@ impl Checker {
             }
             let Some(message) = rest.get(..length) else { break };
 
-            // A short message cannot have too many items, so most calls need no descriptors.
-            if length > ITEMS_MAX
+            // The descriptors take over 10 MB for good once they are loaded, and an upload's chunks do not need them.
+            if may_have_too_many_items(message, 0, &mut 0)
                 && let Some(method) = schema::method(&self.method)
             {
                 count_items(&method.input(), message, 0, &mut 0)?;
@@ -69,6 +69,17 @@ impl Checker {
         }
         Ok(())
     }
+}
+
+/// An upper bound for [`count_items`]: every field counts as an item, and all content as a message.
+fn may_have_too_many_items(mut message: &[u8], depth: u32, fields: &mut usize) -> bool {
+    while let Some((_, content)) = next_field(&mut message) {
+        *fields += 1;
+        if *fields > ITEMS_MAX || (depth < DEPTH_MAX && may_have_too_many_items(content, depth + 1, fields)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Adds the message's items to `items`. It stops at a malformed field, as the decoder will.
@@ -111,4 +122,24 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (content, rest) = message.split_at_checked(length)?;
     *message = rest;
     Some((number, content))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_proto::v1::LoadChunk;
+    use prost::Message;
+
+    fn needs_descriptors(data: Vec<u8>) -> bool {
+        let chunk = LoadChunk { data: data.into(), ..LoadChunk::default() };
+        may_have_too_many_items(&chunk.encode_to_vec(), 0, &mut 0)
+    }
+
+    #[test]
+    fn large_message_needs_descriptors_only_if_it_could_be_a_long_list() {
+        let empty_item = b"\x0a\x00";
+        assert!(!needs_descriptors(b"index.html\0\0\0".repeat(50_000)));
+        assert!(!needs_descriptors(empty_item.repeat(19_999)));
+        assert!(needs_descriptors(empty_item.repeat(20_000)));
+    }
 }
