@@ -60,7 +60,7 @@ impl Checker {
             let Some(message) = rest.get(..length) else { break };
 
             // The descriptors take over 10 MB for good once they are loaded, and an upload's chunks do not need them.
-            if may_have_too_many_items(message, 0, &mut 0)
+            if may_have_too_many_items(message, length, 0, &mut 0)
                 && let Some(method) = schema::method(&self.method)
             {
                 count_items(&method.input(), message, 0, &mut 0)?;
@@ -71,25 +71,35 @@ impl Checker {
     }
 }
 
-/// An upper bound for [`count_items`]: every field counts as an item, and all content as a message.
-fn may_have_too_many_items(mut message: &[u8], depth: u32, fields: &mut usize) -> bool {
-    while let Some((_, content)) = next_field(&mut message) {
+/// Whether any schema could decode too many items from the message in the first `length` bytes of `buffer`. Every
+/// field counts as an item, and all content as a message.
+///
+/// A field may run past the end of its message, because prost decodes such a field before it fails.
+fn may_have_too_many_items(mut buffer: &[u8], length: usize, depth: u32, fields: &mut usize) -> bool {
+    let bytes_after = buffer.len() - length;
+    while buffer.len() > bytes_after {
+        let Some(content_length) = skip_to_content(&mut buffer) else { break };
         *fields += 1;
-        if *fields > ITEMS_MAX || (depth < DEPTH_MAX && may_have_too_many_items(content, depth + 1, fields)) {
+        if *fields > ITEMS_MAX
+            || (depth < DEPTH_MAX && may_have_too_many_items(buffer, content_length, depth + 1, fields))
+        {
             return true;
         }
+        buffer.advance(content_length);
     }
     false
 }
 
-/// Adds the message's items to `items`. It stops at a malformed field, as the decoder will.
+/// Adds the message's items to `items`. It refuses a malformed field, which could hide items.
 fn count_items(
     descriptor: &MessageDescriptor,
     mut message: &[u8],
     depth: u32,
     items: &mut usize,
 ) -> Result<(), Status> {
-    while let Some((number, content)) = next_field(&mut message) {
+    while !message.is_empty() {
+        let (number, content) = next_field(&mut message)
+            .ok_or_else(|| Status::invalid_argument(format!("{} is malformed", descriptor.name())))?;
         let Some(field) = descriptor.get_field(number) else { continue };
         // Packed numbers count once: they take at most eight times their size.
         *items += usize::from(field.is_list() || field.is_map());
@@ -124,6 +134,19 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     Some((number, content))
 }
 
+/// Removes a field, except for any length-delimited content, and returns the length of that content. The start and
+/// the end of a group are fields of their own, so that each call reads only a few bytes.
+fn skip_to_content(buffer: &mut &[u8]) -> Option<usize> {
+    let (number, wire_type) = decode_key(buffer).ok()?;
+    match wire_type {
+        WireType::LengthDelimited => {
+            usize::try_from(decode_varint(buffer).ok()?).ok().filter(|length| *length <= buffer.len())
+        }
+        WireType::StartGroup | WireType::EndGroup => Some(0),
+        _ => skip_field(wire_type, number, buffer, DecodeContext::default()).ok().map(|()| 0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,7 +155,22 @@ mod tests {
 
     fn needs_descriptors(data: Vec<u8>) -> bool {
         let chunk = LoadChunk { data: data.into(), ..LoadChunk::default() };
-        may_have_too_many_items(&chunk.encode_to_vec(), 0, &mut 0)
+        may_have_too_many_items(&chunk.encode_to_vec(), chunk.encoded_len(), 0, &mut 0)
+    }
+
+    fn check_plan(message: &[u8]) -> Result<(), String> {
+        let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+        let mut checker = Checker { method: "Apps/Plan".to_owned(), unchecked: BytesMut::new() };
+        checker.check(&[&[0], &length[..], message].concat()).map_err(|status| status.message().to_owned())
+    }
+
+    #[test]
+    fn list_that_runs_past_the_end_of_its_parent_is_refused() {
+        // Field 65 is `batch`. The outer one claims one byte, and the inner one 90,000.
+        let items = b"\x8a\x04\x00".repeat(30_000);
+        let overrun = [b"\x8a\x04\x01\x8a\x04\x90\xbf\x05", &items[..]].concat();
+        assert_eq!(check_plan(&overrun), Err("DeployRequest is malformed".to_owned()));
+        assert_eq!(check_plan(&items[..60_000]), Ok(()));
     }
 
     #[test]
