@@ -14,6 +14,9 @@ use std::path::PathBuf;
 const HELLO: &str = include_str!("../../examples/hello/app.py");
 /// Leaves a process in a session of its own.
 const PROCFILE: &str = "web: (setsid sleep 600 &); python3 app.py";
+/// Looks like Django's, and runs `app.py`.
+const MANAGE_PY: &str = "import os, runpy\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')\n\
+                         runpy.run_path('app.py', run_name='__main__')";
 
 #[test]
 fn watched_site_outlives_a_failure_and_follows_each_save() {
@@ -139,15 +142,28 @@ fn host_processes_survive_the_leader_and_only_their_user_changes_them() {
 fn django_project_without_a_list_of_dependencies_runs_in_place() {
     let Some(app) = App::hello() else { return };
     fs::remove_file(app.dir.join("Procfile")).unwrap();
-    app.write(
-        "manage.py",
-        "import os, runpy\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')\n\
-         runpy.run_path('app.py', run_name='__main__')",
-    );
+    app.write("manage.py", MANAGE_PY);
 
     let mut node = app.start_without_isolation(&[]);
     wait_for_page(&node, "/", "Hello from site/web.1 on ");
     node.ok(&["deploy", app.path()]);
+    assert!(node.interrupt().success());
+}
+
+#[test]
+fn server_beside_an_index_page_runs_in_place_and_is_not_a_site() {
+    let Some(app) = App::hello() else { return };
+    fs::remove_file(app.dir.join("Procfile")).unwrap();
+    app.write("manage.py", MANAGE_PY);
+    app.write("index.html", "a template");
+
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from site/web.1 on ");
+
+    // The first release's placeholder is a site, which must not make the app one.
+    let again = node.run(&["deploy", app.path()]);
+    let notes = text(&again.stderr);
+    assert!(again.status.success() && !notes.contains("static site"), "{notes}");
     assert!(node.interrupt().success());
 }
 

@@ -3,7 +3,7 @@
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
-use super::host_app::{HostApp, unbuildable_source};
+use super::host_app::{HostApp, runnable_source};
 use super::site::{Choice, Folder};
 use super::unused::Report;
 use crate::client::Client;
@@ -43,8 +43,10 @@ pub(super) async fn request_with_report(
     let _checkout = check_out(args)?;
 
     let source = match find(args, notes) {
-        Ok(source) => Ok(source),
-        Err(error) => Box::pin(unbuildable_source(args, client)).await.ok_or(error),
+        found @ (Ok(Source::Site { .. }) | Err(_)) => {
+            Box::pin(runnable_source(args, client)).await.map_or(found, Ok)
+        }
+        found => found,
     };
     let mut source = source.inspect_err(|_| *unused = Report::of_refused(args))?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {

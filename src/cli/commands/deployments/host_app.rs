@@ -67,15 +67,15 @@ impl HostApp {
     }
 }
 
-/// The source of a directory that cannot be built, if the node can run it in place.
-pub(super) async fn unbuildable_source(args: &SourceArguments, client: &Client) -> Option<Source> {
+/// The directory as code, if its files imply a command and the node can run that in place.
+pub(super) async fn runnable_source(args: &SourceArguments, client: &Client) -> Option<Source> {
     let dir = args.dir.as_deref().unwrap_or(Path::new("."));
     let is_plain_code = args.file.is_empty() && !args.is_static && !dir.join(MANIFEST).exists();
     if !is_plain_code || !host_command::has_default(dir) {
         return None;
     }
 
-    // If the node is unreachable, the caller's error about the directory is the more useful one.
+    // If the node is unreachable, the caller's own result for the directory is the more useful one.
     let is_permitted = matches!(permitted_directory(dir, client).await, Ok(Some(_)));
     is_permitted.then(|| Source::Code { dir: dir.to_owned() })
 }
