@@ -111,7 +111,8 @@ fn container_network_tests_pass_on_the_debian_kernel() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
     let vm = vm
         .program_as(&tests(&["--lib"], "nodectl_runtime"), "unit-tests")?
-        .programs_in_path(&["nft", "iptables", "iptables-nft", "iptables-legacy"])?
+        // Busybox's `ip` ignores the name of a veth's peer.
+        .programs_in_path(&["ip", "nft", "iptables", "iptables-nft", "iptables-legacy"])?
         .folder(Path::new("/usr/lib/x86_64-linux-gnu/xtables"))?
         // Two minutes on idle cores; the emulation may have to share them.
         .time_limit(Duration::from_secs(1500));
