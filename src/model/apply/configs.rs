@@ -44,6 +44,15 @@ pub struct Configured {
     pub reads: BTreeMap<ConfigKey, u64>,
 }
 
+/// Whether the manifest is the only source of variables.
+fn has_only_manifest(spec: &AppSpec) -> bool {
+    let mut origins = spec.config.iter().flat_map(|config| config.origins.values());
+    spec.config_sets().is_empty()
+        && spec.network.depends_on.is_empty()
+        && spec.network.attached.is_empty()
+        && origins.all(|origin| *origin == Origin::Manifest)
+}
+
 impl ClusterState {
     pub fn config(&self, key: &ConfigKey) -> Option<&Arc<ConfigRecord>> {
         self.configs.get(key)
@@ -97,17 +106,12 @@ impl ClusterState {
             merged.lay_secrets(&Origin::App, &names.collect());
         }
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
-        let is_merged = record.is_some()
-            || !spec.config_sets().is_empty()
-            || !spec.network.depends_on.is_empty()
-            || !attached.is_empty();
 
         // Record an absent config too, so that creating one concurrently causes a conflict.
         reads.insert(own, record.map_or(0, |record| record.modified));
         let mut result = spec.clone();
 
-        // With only a manifest, leave `config` unset so that such releases stay the same as before.
-        result.config = is_merged.then(|| Config {
+        result.config = Some(Config {
             sets: spec.config_sets().to_vec(),
             manifest: spec.manifest_env().clone(),
             manifest_secrets: secrets,
@@ -115,6 +119,9 @@ impl ClusterState {
         });
         result.env = merged.values;
         result.network.attached = attached;
+        if has_only_manifest(&result) && !self.records_manifest_origins(app) {
+            result.config = None;
+        }
 
         let newest = merged.secrets.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name)));
         result.secrets = newest.collect();
@@ -129,6 +136,15 @@ impl ClusterState {
             warnings: warnings.into_values().collect(),
             reads,
         })
+    }
+
+    /// Whether a release with only the manifest's variables records their origins. That means nothing, but changes its
+    /// hash, so it follows the app's present release: an unchanged deploy must not restart the app.
+    fn records_manifest_origins(&self, app: &AppKey) -> bool {
+        match self.app(app).and_then(|app| self.base_release(app)) {
+            Some(present) if has_only_manifest(&present.spec) => present.spec.config.is_some(),
+            _ => self.config(&ConfigKey::of_app(app)).is_some(),
+        }
     }
 
     /// Whether any config that a deploy read has changed since.

@@ -2,7 +2,7 @@
 
 use crate::testing::{World, key};
 use nodectl_model::app::AppSpec;
-use nodectl_model::app::config::{Config, ConfigKey};
+use nodectl_model::app::config::{Config, ConfigKey, Origin};
 use nodectl_model::command::Action;
 use nodectl_model::command::Command;
 use nodectl_model::command::{Rejection, Reply};
@@ -61,6 +61,48 @@ fn spec_is_unchanged_without_config() {
     let configured = world.state.configure(&key("shop"), &plain).unwrap();
     assert_eq!(configured.spec, plain);
     assert_eq!(configured.reads, [(ConfigKey::of_app(&key("shop")), 0)].into(), "that there is none");
+}
+
+#[test]
+fn emptied_config_does_not_change_a_release_from_before_it() {
+    let mut world = World::new();
+    let (app, manifest) = (key("shop"), spec(&[], &[("A", "1")]));
+    let first = world.state.configure(&app, &manifest).unwrap();
+    deploy(&mut world, first).unwrap();
+
+    // A rollback, or a change that fails, leaves the same state.
+    change(&mut world, ConfigKey::of_app(&app), &[("B", Some("2"))]).unwrap();
+    change(&mut world, ConfigKey::of_app(&app), &[("B", None)]).unwrap();
+    assert_eq!(world.state.configure(&app, &manifest).unwrap().spec, manifest);
+}
+
+#[test]
+fn release_from_an_emptied_config_is_unchanged_with_or_without_that_config() {
+    let (app, manifest) = (key("shop"), spec(&[], &[("A", "1")]));
+    let origins = [("A".to_owned(), Origin::Manifest)].into();
+    let config = Config { manifest: manifest.env.clone(), origins, ..Config::default() };
+    let released = AppSpec { config: Some(config), ..manifest.clone() };
+
+    // A project's restore brings back the release, but no empty config.
+    let mut world = World::new();
+    let restored = Configured { spec: released.clone(), ..world.state.configure(&app, &manifest).unwrap() };
+    deploy(&mut world, restored).unwrap();
+    assert_eq!(world.state.configure(&app, &manifest).unwrap().spec, released);
+
+    change(&mut world, ConfigKey::of_app(&app), &[("B", Some("2"))]).unwrap();
+    change(&mut world, ConfigKey::of_app(&app), &[("B", None)]).unwrap();
+    assert_eq!(world.state.configure(&app, &manifest).unwrap().spec, released);
+}
+
+#[test]
+fn manifest_that_drops_its_set_records_no_origins() {
+    let mut world = World::new();
+    let (app, manifest) = (key("shop"), spec(&[], &[("A", "1")]));
+    change(&mut world, set("common"), &[]).unwrap();
+    let with_set = world.state.configure(&app, &spec(&["common"], &[("A", "1")])).unwrap();
+    deploy(&mut world, with_set).unwrap();
+
+    assert_eq!(world.state.configure(&app, &manifest).unwrap().spec, manifest);
 }
 
 #[test]
