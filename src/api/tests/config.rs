@@ -213,6 +213,36 @@ async fn config_change_builds_on_the_serving_release_not_the_failed_one() {
 }
 
 #[tokio::test]
+async fn undoing_a_variable_replaces_the_failed_release_that_has_it() {
+    for manifest in ["app = \"shop\"", "app = \"shop\"\nconfig = [\"common\"]"] {
+        let world = World::new().await;
+        changed(&world, change(set("common"), &[], false)).await;
+        world.deployed(manifest).await;
+        changed(&world, change(app("shop"), &[("B", "bad")], true)).await;
+        world.fail("shop");
+
+        let unset = v1::ChangeConfigRequest { unset: vec!["B".into()], ..change(app("shop"), &[], true) };
+        let reply = changed(&world, unset).await;
+        let Some(What::Started(started)) = &reply.apps[0].what else { panic!("{reply:?}") };
+        assert_eq!((started.release, started.reused), (1, true), "{manifest}");
+        world.settle();
+    }
+}
+
+#[tokio::test]
+async fn change_that_affects_neither_release_keeps_a_failed_one() {
+    let world = World::new().await;
+    changed(&world, change(set("common"), &[("A", "1")], false)).await;
+    let manifest = |value| format!("app = \"shop\"\nconfig = [\"common\"]\n[env]\nA = \"{value}\"");
+    world.deployed(&manifest("good")).await;
+    world.deploy(&manifest("bad")).await.expect("deploys");
+    world.fail("shop");
+
+    let reply = changed(&world, change(set("common"), &[("A", "2")], true)).await;
+    assert_eq!(reply.apps[0].what, Some(What::Skipped("is unchanged: v1 is not affected".into())));
+}
+
+#[tokio::test]
 async fn first_app_config_does_not_show_unchanged_manifest_variables_in_diff() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[env]\nA = \"1\"\nB = \"1\"").await;

@@ -8,7 +8,7 @@ use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
+use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
@@ -90,6 +90,15 @@ pub(in crate::public::workloads) fn pending_config_warning(
     ))
 }
 
+/// Whether the app keeps a failed release, as `auto_revert = false` asks, whose variables have changed since.
+fn holds_outdated_release(state: &ClusterState, app: &App) -> bool {
+    let held = app.target.filter(|_| app.deployment.is_none() && app.target != app.serving);
+    let Some(held) = held.and_then(|number| state.release(&app.key, number)) else { return false };
+    state
+        .configure(&app.key, &held.spec)
+        .is_ok_and(|now| now.spec.env != held.spec.env || now.spec.all_secrets() != held.spec.all_secrets())
+}
+
 /// Returns the app's next release, or the reason for not creating one.
 fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
     let skipped = |reason: &str| What::Skipped(reason.to_owned());
@@ -111,7 +120,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
 
     let hash = content_hash(&current.image, &configured.spec);
-    if hash == current.hash {
+    if hash == current.hash && !holds_outdated_release(state, app) {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
     if app.stopped {
