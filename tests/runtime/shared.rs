@@ -38,13 +38,10 @@ async fn per_user_kernel_limits_are_not_charged_to_root() {
     }
 
     let host = Host::new().await;
-    let base =
-        CgroupPath { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
     let (mut owners, mut containers) = (Vec::new(), Vec::new());
     for instance in [1, 2] {
         let container = host.start(host.launch(instance, "exec sleep 1000")).await;
-        let pid = base.child(&format!("{instance}.1")).pids()[0];
-        let namespace = File::open(format!("/proc/{pid}/ns/user")).expect("a namespace");
+        let namespace = File::open(format!("/proc/{}/ns/user", container.pid())).expect("a namespace");
         let mut owner: libc::uid_t = 0;
         // SAFETY: the kernel writes one uid there.
         assert_eq!(unsafe { libc::ioctl(namespace.as_raw_fd(), OWNER, &raw mut owner) }, 0);
