@@ -1,6 +1,7 @@
 //! `plan --repo` with real git repositories.
 
 use crate::golden::{Run, nodectl};
+use crate::skipped::has_programs;
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -32,6 +33,10 @@ fn plan(home: &TempDir, arguments: &str) -> Run {
 
 #[test]
 fn the_file_of_another_platform_is_read_in_the_clone() {
+    if !has_programs(&["git"]) {
+        return;
+    }
+
     let home = home_with(
         "mkdir -p shop/deploy; echo FROM base >shop/Dockerfile
          echo 'build.dockerfile = \"Dockerfile\"' >shop/deploy/fly.toml
@@ -46,6 +51,10 @@ fn the_file_of_another_platform_is_read_in_the_clone() {
 
 #[test]
 fn a_pull_request_gets_only_the_submodules_of_the_default_branch() {
+    if !has_programs(&["git"]) {
+        return;
+    }
+
     let home = home_with(
         "mkdir shop theme private; touch shop/index.html theme/a private/b; save theme; save private; save shop
          cd shop; git submodule -q add ../theme; save .; git checkout -qb topic
