@@ -200,7 +200,8 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
     let place = |i: &Instance| (i.slot, process.paused.then_some(i.release));
     let mut best: BTreeMap<_, &Instance> = BTreeMap::new();
     for instance in &process.current {
-        let rank = |i: &Instance| (!process.is_ready(i), i.id);
+        // A held release may be ready only between crashes, so the desired release wins a tie.
+        let rank = |i: &Instance| (!process.is_ready(i), Some(i.release) != process.release, i.id);
         let better = |a: &Instance, b: &Instance| rank(a) < rank(b);
         best.entry(place(instance))
             .and_modify(|kept| {
