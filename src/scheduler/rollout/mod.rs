@@ -212,13 +212,17 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
             .or_insert(instance);
     }
 
-    let doubles = process.current.len() - best.len();
+    // The replacement of a held instance stays while it starts.
+    let is_starting =
+        |i: &Instance| Some(i.release) == process.release && best[&place(i)].release != i.release;
+    let removable = process.current.iter().filter(|i| !is_starting(i));
+    let doubles = removable.clone().count() - best.len();
     let more = best.len().saturating_sub(process.most as usize).max(process.displaced());
     if doubles + more == 0 {
         return Vec::new();
     }
 
-    let candidates = process.current.iter().filter_map(|instance| {
+    let candidates = removable.filter_map(|instance| {
         let node = ctx.node_of(instance)?;
         let double = best.get(&place(instance)).is_some_and(|kept| kept.id != instance.id);
         let ready = u8::from(process.is_ready(instance));
