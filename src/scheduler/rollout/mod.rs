@@ -193,15 +193,14 @@ fn move_reason(node: &Node) -> String {
 const DOUBLE: u8 = 0;
 const READY_DOUBLE: u8 = 1;
 
-/// Returns the surplus current instances: slot duplicates first, then unready instances, then the highest
-/// slot in the fullest location. A ready duplicate stays while a wanted slot is not ready, so that the app
-/// does not fall below its count.
+/// Returns the surplus current instances: slot duplicates first, then those of a held release, then unready
+/// ones, then the highest slot in the fullest location. A ready duplicate stays while a wanted slot is not
+/// ready, so that the app does not fall below its count.
 fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>) -> Vec<Candidate<'a>> {
     let place = |i: &Instance| (i.slot, process.paused.then_some(i.release));
     let mut best: BTreeMap<_, &Instance> = BTreeMap::new();
     for instance in &process.current {
-        // A held release may be ready only between crashes, so the desired release wins a tie.
-        let rank = |i: &Instance| (!process.is_ready(i), Some(i.release) != process.release, i.id);
+        let rank = |i: &Instance| (!process.is_ready(i), process.is_held(i), i.id);
         let better = |a: &Instance, b: &Instance| rank(a) < rank(b);
         best.entry(place(instance))
             .and_modify(|kept| {
@@ -212,17 +211,13 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
             .or_insert(instance);
     }
 
-    // The replacement of a held instance stays while it starts.
-    let is_starting =
-        |i: &Instance| Some(i.release) == process.release && best[&place(i)].release != i.release;
-    let removable = process.current.iter().filter(|i| !is_starting(i));
-    let doubles = removable.clone().count() - best.len();
+    let doubles = process.current.len() - best.len();
     let more = best.len().saturating_sub(process.most as usize).max(process.displaced());
     if doubles + more == 0 {
         return Vec::new();
     }
 
-    let candidates = removable.filter_map(|instance| {
+    let candidates = process.current.iter().filter_map(|instance| {
         let node = ctx.node_of(instance)?;
         let double = best.get(&place(instance)).is_some_and(|kept| kept.id != instance.id);
         let ready = u8::from(process.is_ready(instance));
@@ -237,7 +232,8 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         let tier = match (double, is_beyond) {
             (true, _) => DOUBLE + ready,
             (false, true) => READY_DOUBLE + 1,
-            (false, false) => READY_DOUBLE + 2 + ready + is_alone,
+            (false, false) if process.is_held(instance) => READY_DOUBLE + 2,
+            (false, false) => READY_DOUBLE + 3 + ready + is_alone,
         };
         Some(Candidate { instance, node, tier, rank: instance.slot.into(), counted: true, current: true })
     });

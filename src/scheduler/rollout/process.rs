@@ -66,7 +66,7 @@ pub struct Process<'a> {
     pub last_slot: u32,
     /// Slots used by other releases that run side by side with this one.
     pub beside: BTreeSet<u32>,
-    /// Slots with an unready instance of a held, failed release.
+    /// Slots with an instance of a held, failed release that is unready or is being replaced.
     pub held: BTreeSet<u32>,
 }
 
@@ -102,6 +102,9 @@ impl<'a> Process<'a> {
             process.sort_in(ctx, goal, instance);
         }
 
+        if goal.held.is_some() {
+            all.values_mut().for_each(Self::set_aside_held);
+        }
         all.into_values().collect()
     }
 
@@ -198,6 +201,32 @@ impl<'a> Process<'a> {
                 self.held.insert(instance.slot);
             }
         }
+    }
+
+    /// Whether a current instance belongs to a held, failed release.
+    pub(super) fn is_held(&self, instance: &Instance) -> bool {
+        !self.paused && Some(instance.release) != self.release
+    }
+
+    /// A held release may be ready only between crashes. So an instance of it does not count as current if it
+    /// would make a starting instance of the desired release surplus, in the same slot or in the total.
+    fn set_aside_held(&mut self) {
+        let (held, desired): (Vec<&Instance>, Vec<&Instance>) =
+            self.current.iter().partition(|i| self.is_held(i));
+        let held: BTreeSet<u32> = held.iter().map(|i| i.slot).collect();
+        let filled: BTreeSet<u32> = desired.iter().map(|i| i.slot).collect();
+        let ready: BTreeSet<u32> = desired.iter().filter(|i| self.is_ready(i)).map(|i| i.slot).collect();
+        let starting = &filled - &ready;
+
+        // Volumes belong to slots, so an instance with volumes is replaced only in its own slot.
+        let most = if self.is_bound() { usize::MAX } else { self.most as usize };
+        let excess = held.union(&filled).count().saturating_sub(most).min(starting.len());
+        let mut aside = &held & &starting;
+        aside.extend((&held - &filled).into_iter().rev().take(excess));
+
+        let stays = |i: &&Instance| !(self.is_held(i) && aside.contains(&i.slot));
+        self.current = self.current.iter().copied().filter(stays).collect();
+        self.held.extend(aside);
     }
 
     /// When a recreate rollout stops waiting for an old instance on a down node: immediately, or for an
