@@ -220,7 +220,7 @@ impl<'a> Process<'a> {
 
         // Volumes belong to slots, so an instance with volumes is replaced only in its own slot.
         let most = if self.is_bound() { usize::MAX } else { self.most as usize };
-        let excess = held.union(&filled).count().saturating_sub(most).min(starting.len());
+        let excess = held.union(&filled).count().saturating_sub(most).min((&starting - &held).len());
         let mut aside = &held & &starting;
         aside.extend((&held - &filled).into_iter().rev().take(excess));
 
