@@ -7,7 +7,7 @@ use crate::usage::Counts;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::event::{EventRing, Fact};
+use nodectl_model::event::{Event, EventKind, EventRing, Fact};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey};
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::reason::Reason;
@@ -184,12 +184,16 @@ impl Recorder {
             return;
         }
 
+        let is_rename = |event: &&Arc<Event>| {
+            event.kind == EventKind::ConfigChanged && *Entry::of(event).fact() == Fact::Renamed
+        };
+        let renames: Vec<&Arc<Event>> = events.after(after, u32::MAX).filter(is_rename).collect();
         for event in events.after(after, u32::MAX) {
             if let Some(removal) = Entry::of_removal(event) {
                 self.unwritten.subjects.entry(Subject::Cluster).or_default().entries.push(removal);
             }
 
-            let subject = match event.app.as_ref().map(|key| state.app(key)) {
+            let subject = match latest_key(event, &renames).map(|key| state.app(key)) {
                 None => Subject::Cluster,
                 Some(Some(app)) if app.created_at <= event.at => Subject::of(app),
                 // Its app was removed.
@@ -384,6 +388,16 @@ impl Unwritten {
 fn ended_attempts(instance: &Instance) -> u32 {
     let observed = &instance.observed;
     if observed.phase == Phase::Backoff { observed.attempt } else { observed.attempt.saturating_sub(1) }
+}
+
+/// The key of the event's app after the later `renames`. Each rename has an event for the old key, then one for the new.
+fn latest_key<'a>(event: &'a Event, renames: &[&'a Arc<Event>]) -> Option<&'a AppKey> {
+    let later =
+        renames.windows(2).filter(|pair| pair[0].index == pair[1].index && pair[0].index > event.index);
+    later.fold(
+        event.app.as_ref(),
+        |key, pair| if key == pair[0].app.as_ref() { pair[1].app.as_ref() } else { key },
+    )
 }
 
 /// Whether the instance last exited with status 0, as queue workers do after some jobs. A process with a port is

@@ -297,3 +297,40 @@ fn small_new_incident_is_kept_beside_the_worst() {
     assert_eq!(errors, [22, 21, 20, 19, 18, 17, 16, 15, 14, 13, 12, 11, 10, 9, 8, 5, 4, 3, 2, 1]);
     assert_eq!(report.omitted, 2);
 }
+
+#[test]
+fn events_follow_renames_that_happen_before_the_next_tick() {
+    use nodectl_model::event::{Event, EventKind, Fact};
+
+    let server = Server::new();
+    let mut events = EventRing::default();
+    for (index, sub, app, kind, message) in [
+        (1, 0, "first", EventKind::Deployed, "v1"),
+        (2, 0, "first", EventKind::ConfigChanged, "app first renamed to second"),
+        (2, 1, "second", EventKind::ConfigChanged, "app first renamed to second"),
+        (3, 0, "first", EventKind::Deployed, "v1 of a later app"),
+        (4, 0, "second", EventKind::ConfigChanged, "app second renamed to shop"),
+        (4, 1, "shop", EventKind::ConfigChanged, "app second renamed to shop"),
+    ] {
+        events.push(Event {
+            index,
+            sub,
+            at: server.world.now,
+            kind,
+            app: Some(key(app)),
+            instance: None,
+            target: app.into(),
+            node: None,
+            message: message.into(),
+            tenant: None,
+            fact: (kind == EventKind::ConfigChanged).then_some(Fact::Renamed),
+        });
+    }
+
+    let mut recorder = crate::history::recorder::Recorder::default();
+    recorder.tick(&server.world.state, &events, START_MS);
+
+    let (_, entries) = recorder.unwritten_of(Subject::of(server.world.state.app(&key("shop")).unwrap()));
+    let messages = Vec::from_iter(entries.iter().map(|entry| entry.message.as_str()));
+    assert_eq!(messages, ["v1", "app first renamed to second", "app second renamed to shop"]);
+}
