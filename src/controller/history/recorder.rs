@@ -193,6 +193,11 @@ impl Recorder {
                 self.unwritten.subjects.entry(Subject::Cluster).or_default().entries.push(removal);
             }
 
+            // A rename is stored once, by its event for the new key. Another app may have the old key by now.
+            if is_rename(&event) && renames.iter().any(|it| it.index == event.index && it.sub > event.sub) {
+                continue;
+            }
+
             let subject = match latest_key(event, &renames).map(|key| state.app(key)) {
                 None => Subject::Cluster,
                 Some(Some(app)) if app.created_at <= event.at => Subject::of(app),
@@ -390,14 +395,16 @@ fn ended_attempts(instance: &Instance) -> u32 {
     if observed.phase == Phase::Backoff { observed.attempt } else { observed.attempt.saturating_sub(1) }
 }
 
-/// The key of the event's app after the later `renames`. Each rename has an event for the old key, then one for the new.
+/// The key of the event's app after the later `renames`. Each rename has an event for the old key, then one
+/// for the new.
 fn latest_key<'a>(event: &'a Event, renames: &[&'a Arc<Event>]) -> Option<&'a AppKey> {
-    let later =
-        renames.windows(2).filter(|pair| pair[0].index == pair[1].index && pair[0].index > event.index);
-    later.fold(
-        event.app.as_ref(),
-        |key, pair| if key == pair[0].app.as_ref() { pair[1].app.as_ref() } else { key },
-    )
+    let mut key = event.app.as_ref();
+    for pair in renames.windows(2).filter(|pair| pair[0].index == pair[1].index) {
+        if pair[0].index > event.index && key == pair[0].app.as_ref() {
+            key = pair[1].app.as_ref();
+        }
+    }
+    key
 }
 
 /// Whether the instance last exited with status 0, as queue workers do after some jobs. A process with a port is

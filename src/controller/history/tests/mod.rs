@@ -306,11 +306,13 @@ fn events_follow_renames_that_happen_before_the_next_tick() {
     let mut events = EventRing::default();
     for (index, sub, app, kind, message) in [
         (1, 0, "first", EventKind::Deployed, "v1"),
-        (2, 0, "first", EventKind::ConfigChanged, "app first renamed to second"),
-        (2, 1, "second", EventKind::ConfigChanged, "app first renamed to second"),
-        (3, 0, "first", EventKind::Deployed, "v1 of a later app"),
-        (4, 0, "second", EventKind::ConfigChanged, "app second renamed to shop"),
-        (4, 1, "shop", EventKind::ConfigChanged, "app second renamed to shop"),
+        (2, 0, "shop", EventKind::ConfigChanged, "app shop renamed to other"),
+        (2, 1, "other", EventKind::ConfigChanged, "app shop renamed to other"),
+        (3, 0, "first", EventKind::ConfigChanged, "app first renamed to second"),
+        (3, 1, "second", EventKind::ConfigChanged, "app first renamed to second"),
+        (4, 0, "first", EventKind::Deployed, "v1 of a later app"),
+        (5, 0, "second", EventKind::ConfigChanged, "app second renamed to shop"),
+        (5, 1, "shop", EventKind::ConfigChanged, "app second renamed to shop"),
     ] {
         events.push(Event {
             index,
