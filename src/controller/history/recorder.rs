@@ -198,12 +198,7 @@ impl Recorder {
                 continue;
             }
 
-            let subject = match latest_key(event, &renames).map(|key| state.app(key)) {
-                None => Subject::Cluster,
-                Some(Some(app)) if app.created_at <= event.at => Subject::of(app),
-                // Its app was removed.
-                Some(_) => continue,
-            };
+            let Some(subject) = subject_of(state, event, &renames) else { continue };
             self.unwritten.subjects.entry(subject).or_default().entries.push(Entry::of(event));
         }
         self.position = Position { incarnation: state.incarnation, index: state.index };
@@ -395,16 +390,24 @@ fn ended_attempts(instance: &Instance) -> u32 {
     if observed.phase == Phase::Backoff { observed.attempt } else { observed.attempt.saturating_sub(1) }
 }
 
-/// The key of the event's app after the later `renames`. Each rename has an event for the old key, then one
-/// for the new.
-fn latest_key<'a>(event: &'a Event, renames: &[&'a Arc<Event>]) -> Option<&'a AppKey> {
-    let mut key = event.app.as_ref();
-    for pair in renames.windows(2).filter(|pair| pair[0].index == pair[1].index) {
-        if pair[0].index > event.index && key == pair[0].app.as_ref() {
-            key = pair[1].app.as_ref();
+/// The event's subject after the later `renames`, or `None` if its app was removed. Each rename has an event for
+/// the old key, then one for the new.
+fn subject_of(state: &ClusterState, event: &Event, renames: &[&Arc<Event>]) -> Option<Subject> {
+    let Some(mut key) = event.app.as_ref() else { return Some(Subject::Cluster) };
+    let is_later_rename =
+        |pair: &&[&Arc<Event>]| pair[0].index == pair[1].index && pair[0].index > event.index;
+
+    for pair in renames.windows(2).filter(is_later_rename) {
+        let (old, new) = pair[0].app.as_ref().zip(pair[1].app.as_ref())?;
+        // A rename takes only a free key.
+        if key == new {
+            return None;
+        }
+        if key == old {
+            key = new;
         }
     }
-    key
+    state.app(key).filter(|app| app.created_at <= event.at).map(|app| Subject::of(app))
 }
 
 /// Whether the instance last exited with status 0, as queue workers do after some jobs. A process with a port is

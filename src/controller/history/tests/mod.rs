@@ -311,8 +311,9 @@ fn events_follow_renames_that_happen_before_the_next_tick() {
         (3, 0, "first", EventKind::ConfigChanged, "app first renamed to second"),
         (3, 1, "second", EventKind::ConfigChanged, "app first renamed to second"),
         (4, 0, "first", EventKind::Deployed, "v1 of a later app"),
-        (5, 0, "second", EventKind::ConfigChanged, "app second renamed to shop"),
-        (5, 1, "shop", EventKind::ConfigChanged, "app second renamed to shop"),
+        (5, 0, "shop", EventKind::Deployed, "v1 of an app that is then removed"),
+        (6, 0, "second", EventKind::ConfigChanged, "app second renamed to shop"),
+        (6, 1, "shop", EventKind::ConfigChanged, "app second renamed to shop"),
     ] {
         events.push(Event {
             index,
