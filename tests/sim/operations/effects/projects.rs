@@ -4,6 +4,7 @@ use super::reach;
 use crate::operations::apps::{self, Draft};
 use crate::operations::plans::Kind;
 use crate::operations::{Cluster, Operations, Proposer};
+use nodectl::model::ClusterState;
 use nodectl::model::app::Release;
 use nodectl::model::app::config::ConfigKey;
 use nodectl::model::app::trash::VolumeChange;
@@ -14,6 +15,7 @@ use nodectl::model::cluster::Maintenance;
 use nodectl::model::command::{self, Action};
 use nodectl::model::ids::{AppName, Digest};
 use nodectl::model::operation::{Operation, Plan};
+use nodectl_operations::backups::is_up;
 use nodectl_operations::backups::job::{Operation as Job, Replacement, Task};
 use nodectl_operations::effect::ProjectEffect;
 use nodectl_operations::{Error, Reply, project_rollout};
@@ -87,6 +89,7 @@ impl Operations {
     pub fn run_backup_jobs(&mut self, cluster: &mut dyn Cluster) {
         for mut job in Job::all(cluster.state()).into_iter().filter(|job| job.finished_at_ms.is_none()) {
             let result = match &job.task {
+                Task::BackUp(subjects) if has_stopping_user(cluster.state(), subjects) => continue,
                 Task::BackUp(subjects) => {
                     subjects.iter().map(|subject| self.back_up(cluster, subject)).collect()
                 }
@@ -153,6 +156,12 @@ impl Operations {
         let action = Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Restore(records)));
         self.commit(cluster, &Proposer::Operation(operation.into()), action).map(drop)
     }
+}
+
+/// The leader's backup loop waits for a stopped app's last write, unless the instance's node is down.
+fn has_stopping_user(state: &ClusterState, subjects: &[Subject]) -> bool {
+    let mut users = subjects.iter().filter_map(Subject::volume).flat_map(|key| state.users_of(key));
+    users.any(|user| is_up(state, user.node) && state.app(&user.app).is_some_and(|app| app.stopped))
 }
 
 /// Gives the apps their releases and variables, and leaves them stopped.
