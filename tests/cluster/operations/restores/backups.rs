@@ -50,6 +50,26 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
 }
 
 #[test]
+fn backup_after_a_stop_has_the_last_write() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let script = "trap 'sleep 2; echo last >/www/rows; exit' TERM; httpd -f -p 8080 -h /www & wait";
+        server.deploy("db", &format!("{VOLUME}\ncommand = \"{script}\""));
+        write_page(&server, "first");
+        server.ok("backups set --store store");
+        server.wait_for("backups status", "db/data.1 ok");
+
+        server.ok("stop db");
+        server.ok("backups run db");
+        let at = server.json("backups ls db")["backups"][1]["at"].clone();
+        server.ok(&format!("backups restore db/data --at {at}"));
+        server.ok("start db");
+
+        wait_for_page(&server, "last");
+    });
+}
+
+#[test]
 fn lost_volume_is_restored_elsewhere_and_its_node_returns_without_it() {
     with_lab(|lab| {
         let server = lab.init("");
