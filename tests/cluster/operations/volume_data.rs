@@ -173,3 +173,28 @@ fn instance_that_fills_the_disk_beyond_its_size_stops_until_there_is_space() {
         server.wait_for("exec logs/web.1 -- echo started again", "started again");
     });
 }
+
+#[test]
+fn volume_rm_waits_for_a_stop_but_not_for_a_restart() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let command = "command = \"trap 'sleep 3; exit' TERM; httpd -f -p 8080 & wait\"";
+        let with_volume = format!("volumes = ['data:/data']\n{command}");
+        let count = |list: &str| server.json(list)["volumes"].as_array().unwrap().len();
+
+        server.deploy("db", &with_volume);
+        assert_contains(&server.fails("volume rm db/data.1"), "in use by db/web.1");
+        server.ok("restart db");
+        server.wait_for("ps db", "stopping");
+        assert_contains(&server.fails("volume rm db/data.1 --purge"), "in use by db/web.1");
+
+        server.deploy("db", command);
+        server.ok("volume rm db/data.1 --purge");
+        assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 0));
+
+        server.deploy("db", &with_volume);
+        server.ok("stop db");
+        server.ok("volume rm db/data.1");
+        assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 1));
+    });
+}

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::Code;
 
 /// The server waits up to a minute for an instance that is stopping.
-const UNDELETE_WITHIN: Duration = Duration::from_secs(120);
+const CHANGE_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Args, Debug)]
 pub struct VolumeRmArguments {
@@ -51,10 +51,10 @@ pub async fn remove(args: VolumeRmArguments, client: Client) -> anyhow::Result<(
 
     let reply = if args.purge {
         let message = v1::PurgeVolumeRequest { tenant: String::new(), volume: volume.clone(), id: args.id };
-        client.volume_lifecycle().await?.purge(request(message)).await
+        client.volume_lifecycle().await?.purge(request_within(message, CHANGE_WITHIN)).await
     } else {
         let message = v1::VolumeRequest { volume: volume.clone(), ..Default::default() };
-        client.volumes().await?.remove(request(message)).await
+        client.volumes().await?.remove(request_within(message, CHANGE_WITHIN)).await
     };
     let reply = reply.map_err(from_status)?.into_inner();
 
@@ -101,7 +101,7 @@ pub async fn undelete(args: VolumeUndeleteArguments, client: Client) -> anyhow::
         id: args.id,
         replace: args.replace,
     };
-    let reply = client.volume_lifecycle().await?.undelete(request_within(message, UNDELETE_WITHIN)).await;
+    let reply = client.volume_lifecycle().await?.undelete(request_within(message, CHANGE_WITHIN)).await;
 
     report(&out, &volume, reply.map_err(from_status)?.get_ref(), &format!("undeleted volume {volume}"))?;
     out.next(format!("nodectl app start {}, or deploy it again if it was removed", app_of(&volume)));

@@ -18,9 +18,10 @@ use nodectl_model::cluster::features::{LEVEL_2, LEVEL_5};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
-use nodectl_model::instance::Desired;
+use nodectl_model::instance::{Desired, Instance};
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -212,10 +213,35 @@ impl Api {
                 && !users.is_empty()
                 && stopping.all(|is_stopping| is_stopping)
         };
+        self.wait_while(is_stopping).await;
+    }
+
+    /// Waits for the instances that use the volumes, if all are stopping and none will have a successor with its
+    /// volume. In a restart, a volume is unused only until the successor starts.
+    pub(super) async fn wait_for_last_use(&self, records: &[Arc<VolumeRecord>]) {
+        self.wait_while(|state| {
+            let mut uses = records
+                .iter()
+                .flat_map(|record| state.users_of(&record.key).into_iter().map(move |user| (record, user)))
+                .peekable();
+            uses.peek().is_some() && uses.all(|(record, user)| is_last_use(state, record, user))
+        })
+        .await;
+    }
+
+    async fn wait_while(&self, is_stopping: impl Fn(&ClusterState) -> bool) {
         let mut watch = self.store.watch();
         let stopped = async { while watch.changed().await.is_some_and(|view| is_stopping(&view.state)) {} };
         let _ = tokio::time::timeout(STOP_WAIT, stopped).await;
     }
+}
+
+fn is_last_use(state: &ClusterState, record: &VolumeRecord, user: &Instance) -> bool {
+    let Some(app) = state.app(&user.app) else { return false };
+    let mut processes = state.current_releases(app).flat_map(|release| release.spec.processes.values());
+    let is_dropped = !processes.any(|process| process.mounts_volume(&app.key, user.slot, &record.key));
+
+    check_readable(state, record).is_ok() && (app.stopped || (is_dropped && user.desired == Desired::Stop))
 }
 
 pub(crate) fn check_destination(node: &Node) -> Result<(), Fault> {

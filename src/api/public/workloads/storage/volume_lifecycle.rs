@@ -107,6 +107,9 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
             .filter(|record| selection.contains(&record.key))
             .cloned()
             .collect();
+        if selection.id.is_none() {
+            self.wait_for_last_use(&live).await;
+        }
         let (records, action) = if live.is_empty() || selection.id.is_some() {
             let found = state.find_deleted(&selection, self.store.now()).map_err(Fault::from)?;
             let records = found.iter().map(|deleted| Arc::new(deleted.record.clone())).collect();

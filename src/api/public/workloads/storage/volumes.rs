@@ -90,6 +90,7 @@ impl v1::volumes_server::Volumes for Api {
         let wanted = VolumeSelector::read(&request.volume)?;
         let view = self.view(false).await?;
         let records = find(&view.state, &tenant, &wanted)?;
+        self.wait_for_last_use(&records).await;
 
         let app = AppKey { tenant, app: wanted.app };
         let mut reply =
