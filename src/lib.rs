@@ -36,6 +36,5 @@ mod linux {
     pub use nodectl_raft as raft; // makes the model durable and replicated
     pub use nodectl_runtime as runtime; // containers on this host: shims, networks, logs, exec
 
-    #[doc(hidden)]
     pub use nodectl_node::devcluster as stage;
 }

@@ -20,19 +20,15 @@ mod usage;
 mod watcher;
 mod writers;
 
-#[doc(hidden)]
 mod environment;
 
 use environment::with_secrets;
 use exits::{exit_of, start_failure};
 use mounts::{MountReservation, is_at};
 use nodectl_base::{background, clock};
-#[doc(hidden)]
 pub use pause::VolumePause;
-#[doc(hidden)]
 pub use peers::Peers;
 pub(crate) use scratch::{Dump, Scratch};
-#[doc(hidden)]
 pub use scratch::{ScratchError, ScratchOutcome};
 pub use uptests::OnFailure;
 use watcher::remove;
@@ -181,7 +177,6 @@ impl Host {
         Host { secrets: Some(secrets), ..self }
     }
 
-    #[doc(hidden)]
     pub fn with_peers(self, peers: Arc<dyn Peers>) -> Host {
         Host { peers: Some(peers), ..self }
     }

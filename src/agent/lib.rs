@@ -11,15 +11,12 @@ mod answer;
 mod busy;
 mod check;
 pub mod containers;
-#[doc(hidden)]
 pub mod disk;
 pub mod engine;
 mod front_page;
-#[doc(hidden)]
 pub mod layers;
 pub mod leases;
 pub mod probe;
-#[doc(hidden)]
 pub mod redact;
 pub mod reporter;
 mod requests;
@@ -84,7 +81,6 @@ pub trait Containers: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
     /// Runs the attempt's `pre_stop` command within its time limit, unless it has none or it has run. Returns
     /// its failure, for users.
-    #[doc(hidden)]
     fn pre_stop(
         &self,
         _instance: InstanceId,
@@ -108,7 +104,6 @@ pub trait Containers: Send + Sync + 'static {
         health: &Health,
     ) -> impl Future<Output = Answer> + Send;
     /// Sends the attempt a visitor's `GET /`. The caller sets the deadline.
-    #[doc(hidden)]
     fn request_page(
         &self,
         _instance: InstanceId,
@@ -119,25 +114,20 @@ pub trait Containers: Send + Sync + 'static {
         std::future::ready(PageOutcome::Closed)
     }
     /// Whether [`Self::request_page`] has had an HTTP response from the attempt.
-    #[doc(hidden)]
     fn has_answered(&self, _instance: InstanceId, _attempt: u32) -> bool {
         false
     }
     /// The IP address of the attempt's container, while it has one.
-    #[doc(hidden)]
     fn ip(&self, _instance: InstanceId, _attempt: u32) -> Option<IpAddr> {
         None
     }
     /// Called before each report that the attempt is ready. The first call ends its start-up.
-    #[doc(hidden)]
     fn note_ready(&self, _assignment: &Assignment, _attempt: u32) {}
     /// The kept layers that belong in the instance's reports.
-    #[doc(hidden)]
     fn kept_layers(&self, _instance: InstanceId) -> Vec<KeptLayer> {
         Vec::new()
     }
     /// The TCP connections that the attempt serves; empty if they cannot be listed.
-    #[doc(hidden)]
     fn connections(
         &self,
         _instance: InstanceId,
@@ -146,7 +136,6 @@ pub trait Containers: Send + Sync + 'static {
         std::future::ready(Vec::new())
     }
     /// The end of the instance's latest pause for a backup, which is in the future while it lasts.
-    #[doc(hidden)]
     fn paused_until(&self, _instance: InstanceId) -> Option<std::time::Instant> {
         None
     }
@@ -157,7 +146,6 @@ pub trait Gate: Send + Sync + 'static {
     /// Stops admitting requests, and returns when those in flight finish or after `drain`.
     fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) -> impl Future<Output = ()> + Send;
     /// As [`Self::close`], but does not wait for WebSockets and event streams.
-    #[doc(hidden)]
     fn close_ignoring_streams(
         &self,
         instance: InstanceId,
@@ -167,17 +155,14 @@ pub trait Gate: Send + Sync + 'static {
         self.close(instance, attempt, drain)
     }
     /// Ends the attempt's WebSockets and event streams.
-    #[doc(hidden)]
     fn end_streams(&self, _instance: InstanceId, _attempt: u32) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
     /// Returns once the process has stopping instances but none that takes requests, or its app is removed.
-    #[doc(hidden)]
     fn until_unserved(&self, _process: &ProcessKey) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
     /// Whether the attempt has requests in flight. `None` if that is unknown, as it is outside of routing.
-    #[doc(hidden)]
     fn has_requests(
         &self,
         _instance: InstanceId,
@@ -186,7 +171,6 @@ pub trait Gate: Send + Sync + 'static {
         std::future::ready(Some(false))
     }
     /// `None` if the attempt has sent a response since its last request.
-    #[doc(hidden)]
     fn unanswered(
         &self,
         _instance: InstanceId,
@@ -195,7 +179,6 @@ pub trait Gate: Send + Sync + 'static {
         std::future::ready(None)
     }
     /// Whether the attempt has sent part of a long response within `period`.
-    #[doc(hidden)]
     fn has_streamed(
         &self,
         _instance: InstanceId,

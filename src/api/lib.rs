@@ -34,7 +34,6 @@ mod stream;
 mod tests;
 mod transaction;
 
-#[doc(hidden)]
 pub use auth::authorizer::{Authorizer, catch_up};
 pub use auth::table::{CallerKind, allowed};
 pub use host::{
@@ -54,17 +53,13 @@ pub use nodectl_controller::store::{Leader, Store, StoreError, Watch};
 pub use nodectl_forge::git;
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
-#[doc(hidden)]
 pub use peer::identity::{RENEWAL_PROOF_KEY, SESSION_KEY};
 pub use peer::machine::{Machine, Remote};
 pub use public::cluster::backup::write_backup;
-#[doc(hidden)]
 pub use public::cluster::backup::write_backup_with;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
-#[doc(hidden)]
 pub use public::logs::settings::log_config;
-#[doc(hidden)]
 pub use public::operations::Restarter;
 pub use public::workloads::rollout::deploy::content_hash;
 
@@ -233,7 +228,6 @@ fn routes_and_authorizer(
 }
 
 /// As [`routes`], with the authorizer for [`serve_with`]. The loops for jobs and uptests run in `tasks`.
-#[doc(hidden)]
 pub fn supervised_routes(
     deps: Deps,
     restarter: Option<Arc<dyn Restarter>>,
@@ -283,7 +277,6 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 }
 
 /// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
-#[doc(hidden)]
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
     registration::node_services(Machine { host, tasks }, None).routes()
@@ -312,7 +305,6 @@ pub async fn serve(
 }
 
 /// As [`serve`]. With an authorizer, members of tenants are admitted and calls are audited.
-#[doc(hidden)]
 pub async fn serve_with(
     routes: Routes,
     authorizer: Option<Authorizer>,
@@ -380,8 +372,6 @@ pub enum ServeError {
     Transport(#[source] tonic::transport::Error),
 }
 
-#[doc(hidden)]
 pub use self::ApiListener as Place;
 
-#[doc(hidden)]
 pub use self::CallerKind as Who;

@@ -67,7 +67,6 @@ impl Repository {
     ///
     /// # Errors
     /// As for [`Repository::restore`], or no snapshot has one of the files.
-    #[doc(hidden)]
     pub fn restore_files(&self, directory: &str, names: &[String], target: &Path) -> Result<()> {
         let absent = || Error::NotFound("no backup has the files".into());
         if !self.exists()? {

@@ -20,7 +20,6 @@ const LONG: Duration = Duration::from_secs(5);
 
 /// As `tokio::spawn`. The future is boxed, so that tokio's task machinery is compiled once for each type of
 /// output instead of once for each caller.
-#[doc(hidden)]
 pub fn spawn<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {

@@ -15,7 +15,6 @@ pub fn now() -> Timestamp {
 
 /// Sleeps until the next multiple of `period`, which is at most that long. Loops whose periods divide each other
 /// then share one wake-up of the process, where `sleep` would give each its own.
-#[doc(hidden)]
 pub fn tick(period: Duration) -> Sleep {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 

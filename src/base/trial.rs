@@ -25,26 +25,22 @@ pub fn is_enabled() -> bool {
 }
 
 /// As [`enable`], for `dev --no-isolation`: an app's commands may run in `directory`, as host processes.
-#[doc(hidden)]
 pub fn enable_with_host_processes(directory: String) {
     enable();
     HOST_DIRECTORY.get_or_init(|| directory);
 }
 
 /// The canonical path of the directory in which host processes may run.
-#[doc(hidden)]
 pub fn host_directory() -> Option<&'static str> {
     HOST_DIRECTORY.get().map(String::as_str)
 }
 
 /// The variable that makes [`ends_with_node`] true in a child. A node with host processes leaves nothing running.
-#[doc(hidden)]
 pub fn child_variable() -> Option<(&'static str, &'static str)> {
     host_directory().map(|_| (ENDS_WITH_NODE, "1"))
 }
 
 /// Whether this shim or proxy must exit when its node does.
-#[doc(hidden)]
 pub fn ends_with_node() -> bool {
     std::env::var_os(ENDS_WITH_NODE).is_some()
 }

@@ -23,7 +23,6 @@ pub struct Cache {
 }
 
 /// A cache that is opened on first use, so that a full disk does not keep the node from starting.
-#[doc(hidden)]
 pub struct LazyCache {
     root: PathBuf,
     opened: Mutex<Option<Arc<Cache>>>,
@@ -127,7 +126,6 @@ impl Cache {
     }
 
     /// The size of all entries, including those in use.
-    #[doc(hidden)]
     pub fn size_bytes(&self) -> u64 {
         self.entries().iter().map(|entry| entry.record().size_bytes).sum()
     }

@@ -13,7 +13,6 @@ pub struct Failure(pub String);
 pub type Result<T> = std::result::Result<T, Failure>;
 
 /// Returns a [`Failure`] with a formatted message.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! fail {
     ($($argument:tt)*) => { return Err($crate::executor::Failure(format!($($argument)*))) };

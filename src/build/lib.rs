@@ -12,18 +12,12 @@
 //! ```
 
 mod archive;
-#[doc(hidden)]
 pub mod buildpack;
-#[doc(hidden)]
 pub mod cache;
-#[doc(hidden)]
 pub mod dockerfile;
 mod elf;
-#[doc(hidden)]
 pub mod executor;
-#[doc(hidden)]
 pub mod layer;
-#[doc(hidden)]
 pub mod retained;
 mod server;
 mod server_layer;
@@ -31,11 +25,9 @@ mod site;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
-#[doc(hidden)]
 pub mod stack;
 mod upload;
 
-#[doc(hidden)]
 pub use server::static_server_at;
 pub use server::static_server_main;
 pub use upload::static_site_archive;

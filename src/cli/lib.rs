@@ -37,15 +37,12 @@ use commands::nodes::devcluster::DevArguments;
 pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
 pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
 pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
-#[doc(hidden)]
 pub use commands::nodes::keys::{KeysOptions, KeysRequest};
 use commands::nodes::node::NodeVerb;
-#[doc(hidden)]
 pub use commands::nodes::restore::RestoreSource;
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
 use commands::nodes::token::TokenVerb;
-#[doc(hidden)]
 pub use commands::nodes::{
     dev::data_dir::relocation_target as dev_relocation_target, dev::serve as dev_serve,
     devcluster::serve as stage_serve,
@@ -99,7 +96,6 @@ pub struct Request {
 }
 
 /// The parts of a command line that the released [`Parsed`] has no place for.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct Extras {
     /// The store of `restore --from`.
@@ -140,7 +136,6 @@ pub fn parse() -> Parsed {
 }
 
 /// As [`parse`], and fills in `extras`.
-#[doc(hidden)]
 pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
     let line: Vec<OsString> = std::env::args_os().collect();
     let matches = guesses::matches(line.clone());
@@ -213,7 +208,6 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
 }
 
 /// The declared name of the command in the words after `nodectl`: `join` for `node join`.
-#[doc(hidden)]
 pub fn command_name(words: &[OsString]) -> Option<String> {
     let words = spellings::to_declared(words);
     Some(words[*spellings::command_positions(&words).first()?].to_str()?.to_owned())
@@ -448,5 +442,4 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-#[doc(hidden)]
 pub use self::RecoveryReport as Held;

@@ -24,7 +24,6 @@ pub trait Counts: Send + Sync {
     fn window(&self, app: &AppKey, release: ReleaseNumber, since: Timestamp) -> Counted;
 
     /// The latencies of the same window by index into [`FINE_BOUNDS_US`], as far as they are known.
-    #[doc(hidden)]
     fn fine_latency(&self, _: &AppKey, _: ReleaseNumber, _: Timestamp) -> BTreeMap<usize, u32> {
         BTreeMap::new()
     }

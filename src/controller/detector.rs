@@ -96,7 +96,6 @@ impl Detector {
 
     /// Counts a new session of a watched node as a sign of life. Heartbeats from before its claim
     /// are ignored, so the node would otherwise be marked down again until the next one.
-    #[doc(hidden)]
     pub fn observe_session(&mut self, node: NodeId, session: Session, at: Timestamp) {
         if let Some(history) = self.nodes.get_mut(&node)
             && history.session.replace(session) != Some(session)

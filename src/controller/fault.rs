@@ -93,7 +93,6 @@ impl From<Unreadable> for Fault {
     }
 }
 
-#[doc(hidden)]
 impl From<nodectl_operations::Error> for Fault {
     fn from(error: nodectl_operations::Error) -> Self {
         use nodectl_operations::Error;
@@ -110,7 +109,6 @@ impl From<nodectl_operations::Error> for Fault {
     }
 }
 
-#[doc(hidden)]
 impl From<Fault> for nodectl_operations::Error {
     fn from(fault: Fault) -> Self {
         match fault {

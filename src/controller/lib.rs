@@ -14,67 +14,43 @@
 //! same steps under virtual time.
 
 mod acme;
-#[doc(hidden)]
 pub mod addresses;
-#[doc(hidden)]
 pub mod alert;
-#[doc(hidden)]
 pub mod answers;
-#[doc(hidden)]
 pub mod archive;
-#[doc(hidden)]
 pub mod autoscale;
-#[doc(hidden)]
 pub mod backups;
 pub mod canary_analysis;
 pub mod counts;
-#[doc(hidden)]
 pub mod databases;
 pub mod detector;
-#[doc(hidden)]
 pub mod dns;
-#[doc(hidden)]
 pub mod drills;
-#[doc(hidden)]
 pub mod fault;
-#[doc(hidden)]
 pub mod gauges;
-#[doc(hidden)]
 pub mod history;
-#[doc(hidden)]
 pub mod jobs;
-#[doc(hidden)]
 pub mod keys;
-#[doc(hidden)]
 pub mod leader;
 pub mod membership;
-#[doc(hidden)]
 pub mod nodes;
-#[doc(hidden)]
 pub mod operations;
-#[doc(hidden)]
 pub mod outside;
 mod rebalance;
 pub mod replicas;
 mod rewind;
-#[doc(hidden)]
 pub mod services;
-#[doc(hidden)]
 pub mod settings;
 pub mod step;
-#[doc(hidden)]
 pub mod store;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod uptests;
 pub mod usage;
 pub mod vault;
-#[doc(hidden)]
 pub mod volume_sizes;
 mod waits;
 
-#[doc(hidden)]
 pub use acme::{account_url as acme_account_url, admit as admit_on_demand_name};
 
 use canary_analysis::Counts;
@@ -89,7 +65,6 @@ use step::{Controller, Next};
 use tokio_util::sync::CancellationToken;
 
 /// The failure of an effect that the API or the node supplies. Loops only log it and retry.
-#[doc(hidden)]
 pub type EffectError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Whether this node is the leader, and the current term.
@@ -222,5 +197,4 @@ async fn sleep(wait: Option<Duration>) {
 }
 
 // Module paths from version 0.1, kept for compatibility.
-#[doc(hidden)]
 pub use canary_analysis as judge;

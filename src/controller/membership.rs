@@ -5,7 +5,6 @@
 
 #[doc(inline)]
 pub use nodectl_model::cluster::servers::voters_wanted;
-#[doc(hidden)]
 pub use nodectl_model::cluster::servers::voters_wanted_in;
 use nodectl_model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +66,6 @@ fn awaits_vote(raft_id: u64, servers: &BTreeMap<u64, &Zone>, members: &Members) 
 }
 
 /// Whether the local server has yet to get a vote that the cluster needs, or to become a learner.
-#[doc(hidden)]
 pub fn awaits_own_vote(store: &nodectl_raft::Handle) -> bool {
     let (metrics, state) = (store.metrics(), store.view().state);
     let servers = state.servers().filter_map(|node| Some((node.raft_id?.0, &node.zone))).collect();

@@ -5,7 +5,6 @@
 
 pub(crate) mod repair;
 
-#[doc(hidden)]
 pub use repair::ImageStores;
 
 use nodectl_model::ClusterState;

@@ -119,7 +119,6 @@ pub fn failure(status: StatusCode, reason: &str) -> Response<Body> {
 }
 
 /// As [`failure`], with a link that repeats the sign-in with another account.
-#[doc(hidden)]
 pub fn refusal(status: StatusCode, reason: &str, other_account: Option<&str>) -> Response<Body> {
     let content = html! {
         p role="alert" { (widgets::prose(&sentence(reason))) }

@@ -65,7 +65,6 @@ enum Error {
 
 /// Runs the supervisor until it is told to stop. With arguments, runs them instead, as the image's own
 /// entrypoint does.
-#[doc(hidden)]
 pub fn main(args: &[OsString]) -> ExitCode {
     if let Some((program, args)) = args.split_first() {
         let error = std::process::Command::new(program).args(args).exec();

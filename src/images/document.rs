@@ -38,7 +38,6 @@ pub struct Image {
     /// The image's run configuration: entrypoint, environment, user, ports.
     pub config: ImageConfiguration,
     /// The configuration as stored, with the fields that only Docker defines.
-    #[doc(hidden)]
     pub config_json: Vec<u8>,
     /// Lowest first, as in the manifest.
     pub layers: Vec<Layer>,

@@ -15,7 +15,6 @@ const BLOCK_BYTES: u64 = 512;
 
 impl Store {
     /// Writes the named manifests and their blobs. The caller keeps the images pinned.
-    #[doc(hidden)]
     pub fn export(&self, images: &[(ImageName, Digest)], output: &mut dyn Write) -> Result<(), Error> {
         let (mut index, mut listing, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (name, manifest) in images {

@@ -15,9 +15,7 @@ pub mod name;
 mod paths;
 mod pipeline;
 mod platform;
-#[doc(hidden)]
 pub mod pull;
-#[doc(hidden)]
 pub mod registry;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
@@ -26,7 +24,6 @@ mod source;
 mod store;
 mod streams;
 mod tar;
-#[doc(hidden)]
 pub mod tree;
 mod unpack;
 mod writeback;
@@ -34,22 +31,16 @@ mod writeback;
 pub use document::{Image, Layer};
 pub use error::Error;
 pub use fetch::{Fetched, Peer};
-#[doc(hidden)]
 pub use import::Reuse;
-#[doc(hidden)]
 pub use import::extend::NewLayer;
 pub use import::{Imported, LayerWriter, Progress};
 pub use limits::Limits;
 pub use platform::Platform;
 pub use store::{BlobReader, GcReport, Pin, Store, Usage};
 
-#[doc(hidden)]
 pub use document::{OCI_INDEX, OCI_MANIFEST, is_index_type};
-#[doc(hidden)]
 pub use platform::first_supported;
-#[doc(hidden)]
 pub use store::{BlobWriter, Reclaim};
-#[doc(hidden)]
 pub use streams::digest_bytes;
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use nodectl_model::ids::Digest;
 use std::fmt;
 
 /// The registry of names that mention none.
-#[doc(hidden)]
 pub const DOCKER_HUB: &str = "docker.io";
 
 /// Why a text is not a valid image name. Safe to show to users.
@@ -86,7 +85,6 @@ impl ImageName {
     }
 
     /// The registry's `HOST[:PORT]`.
-    #[doc(hidden)]
     pub fn registry(&self) -> &str {
         self.repository
             .split_once('/')
@@ -95,7 +93,6 @@ impl ImageName {
     }
 
     /// The repository as its registry knows it: `library/postgres`.
-    #[doc(hidden)]
     pub fn remote_path(&self) -> String {
         match self.repository.split_once('/') {
             Some((first, path)) if is_host(first) => path.to_owned(),
@@ -105,7 +102,6 @@ impl ImageName {
     }
 
     /// The name with nothing left out: `docker.io/library/postgres:17`.
-    #[doc(hidden)]
     pub fn qualified(&self) -> String {
         let repository = format!("{}/{}", self.registry(), self.remote_path());
         ImageName { repository, ..self.clone() }.to_string()
@@ -141,7 +137,6 @@ pub fn normalise(text: &str) -> Result<String, NameError> {
 }
 
 /// A registry's `HOST[:PORT]` as it appears in image names, from a host or a URL.
-#[doc(hidden)]
 pub fn normalise_registry(text: &str) -> Result<String, String> {
     let address = text.split_once("://").map_or(text, |(_, rest)| rest);
     let host = address.split('/').next().unwrap_or_default().trim().to_ascii_lowercase();

@@ -55,7 +55,6 @@ impl Platform {
 
 /// The result of `import` for the first of `machines` that the image supports. If it supports none, the
 /// error is that of the first.
-#[doc(hidden)]
 pub fn first_supported<T>(
     machines: &[Platform],
     mut import: impl FnMut(&Platform) -> Result<T, Error>,

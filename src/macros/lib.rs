@@ -14,7 +14,6 @@ use syn::{FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, Path, ReturnType, Type, 
 /// Replaces `#[tonic::async_trait]` on the implementation of a trait for a type of the same crate.
 ///
 /// It speeds up the methods that take `&self` and owned arguments, as RPCs do. `async_trait` expands the others.
-#[doc(hidden)]
 #[proc_macro_attribute]
 pub fn async_impl(_arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);

@@ -167,14 +167,12 @@ impl FloatingAddress {
         Self::key_of(self.address)
     }
 
-    #[doc(hidden)]
     pub fn key_of(address: IpAddr) -> String {
         format!("{RECORDS}{address}")
     }
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn floating_addresses(&self) -> Vec<FloatingAddress> {
         self.settings_under(RECORDS).filter_map(|(_, setting)| setting.readable(&ADDRESS)).collect()
     }

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Backoff {
     pub first: Duration,
     pub longest: Duration,

@@ -32,10 +32,8 @@ pub struct Command {
     /// Added to the audit log unless the action is rejected.
     pub audit: Option<super::audit::AuditBatch>,
     /// The record of a client's request id; see `cluster/requests.rs`. The command is rejected if it exists.
-    #[doc(hidden)]
     pub request_key: Option<String>,
     /// Makes `apply` check the holds of operations. `None` below level 6, and in simulations.
-    #[doc(hidden)]
     pub actor: Option<super::operation::Actor>,
 }
 
@@ -162,7 +160,6 @@ pub enum Action {
         stopped: bool,
     },
     /// Stops or starts an app for the operation with this id; see `operation/suspension.rs`.
-    #[doc(hidden)]
     SetSuspended {
         app: AppKey,
         operation: String,
@@ -174,7 +171,6 @@ pub enum Action {
         volumes: bool,
     },
     /// See `apply/rename`.
-    #[doc(hidden)]
     RenameApp {
         app: AppKey,
         name: super::ids::AppName,
@@ -205,7 +201,6 @@ pub enum Action {
         values: BTreeMap<String, Option<String>>,
     },
     /// Makes a stored secret the value of a variable in the app's config.
-    #[doc(hidden)]
     GiveSecret {
         app: AppKey,
         variable: String,
@@ -237,7 +232,6 @@ pub enum Action {
     /// Changes several cluster settings atomically.
     ChangeSettings(Vec<SettingChange>),
     /// Changes a request for another tenant's app; see `dependencies/change.rs`.
-    #[doc(hidden)]
     ChangeDependency {
         change: Box<super::dependencies::change::Change>,
         values: Vec<(SecretId, u64, Sealed)>,
@@ -271,14 +265,12 @@ pub enum Action {
         slot: Option<u32>,
     },
     /// Changes a database's record and then applies `steps`, atomically; see `database/change.rs`.
-    #[doc(hidden)]
     ChangeDatabase {
         app: AppKey,
         change: Box<super::database::Change>,
         steps: Vec<Action>,
     },
     /// Applies all of `steps` or none. It is rejected if a config in `reads` has changed.
-    #[doc(hidden)]
     Transaction {
         reads: BTreeMap<super::app::config::ConfigKey, u64>,
         steps: Vec<Action>,
@@ -298,7 +290,6 @@ pub enum Action {
 
 impl Action {
     /// One action that applies both or neither. With a `next`, it needs level 5.
-    #[doc(hidden)]
     pub fn followed_by(self, next: Option<Action>) -> Action {
         match next {
             Some(next) => Action::Transaction { reads: BTreeMap::new(), steps: vec![self, next] },
@@ -326,7 +317,6 @@ pub struct NodeFacts {
 
 impl NodeFacts {
     /// For tests: a worker in zone `a` with all other facts empty.
-    #[doc(hidden)]
     pub fn plain(id: NodeId, name: &str) -> Self {
         Self {
             id,
@@ -353,7 +343,6 @@ pub struct Report {
 
 impl Action {
     /// Records a node's reports, without the fields that `feature_level` would refuse.
-    #[doc(hidden)]
     pub fn observe(node: NodeId, mut reports: Vec<Report>, feature_level: u32) -> Self {
         if feature_level < crate::cluster::features::LEVEL_7 {
             for report in &mut reports {
@@ -372,10 +361,8 @@ pub struct ImageRecord {
     pub size_bytes: u64,
     pub platform: String,
     pub loaded_at: Timestamp,
-    #[doc(hidden)]
     pub variants: super::app::variants::Variants,
     /// Set if it was built on a stack.
-    #[doc(hidden)]
     pub provenance: Option<std::sync::Arc<crate::stack::Provenance>>,
 }
 
@@ -423,13 +410,11 @@ pub enum ChangeKind {
         reason: String,
     },
     /// Stop an instance to make room for a process with a higher priority.
-    #[doc(hidden)]
     Preempt {
         instance: InstanceId,
         by: super::app::priority::Preemptor,
     },
     /// Replaces the app's `open_periods`.
-    #[doc(hidden)]
     OpenPeriods {
         app: AppKey,
         open: BTreeSet<String>,
@@ -463,7 +448,6 @@ pub enum ChangeKind {
         judgement: Box<Judgement>,
     },
     /// Records a problem that does not fail a deployment.
-    #[doc(hidden)]
     Warn {
         app: AppKey,
         deployment: DeploymentId,

@@ -18,13 +18,11 @@ pub struct EdgeConfig {
     pub certificates: Vec<EdgeCertificate>,
     pub challenges: Vec<Challenge>,
     /// See [`probe_prefix`].
-    #[doc(hidden)]
     pub probe_prefix: Option<String>,
     /// Hosts that wait for their first automatic certificate, and get a self-signed one unless an upload
     /// covers them.
     pub pending_hosts: Vec<String>,
     /// Some app takes on-demand names, so the proxy asks about names that it has no certificate for.
-    #[doc(hidden)]
     pub has_on_demand: bool,
     /// By public port.
     pub tcp: BTreeMap<u16, TcpTarget>,
@@ -38,13 +36,11 @@ pub struct EdgeConfig {
     pub has_ssh_keys: bool,
     /// The port on which clients reach this node's HTTPS listener.
     pub https_port: Option<u16>,
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dashboard: Option<crate::sign_in::edge::DashboardEdge>,
 }
 
 impl EdgeConfig {
-    #[doc(hidden)]
     pub fn to_json(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(serde_json::to_vec(self).expect("strings and numbers serialize"))
     }
@@ -90,24 +86,20 @@ pub struct Challenge {
 }
 
 /// The response to an http-01 request whose token starts with [`probe_prefix`].
-#[doc(hidden)]
 pub const PROBE_RESPONSE: &str = "nodectl\n";
 
 /// The start of the tokens with which the leader tests whether a name leads to this cluster, and not to another.
-#[doc(hidden)]
 pub fn probe_prefix(cluster_id: u128) -> String {
     format!("nodectl-{}-", &blake3::hash(&cluster_id.to_le_bytes()).to_hex()[..16])
 }
 
 /// Whether a certificate for `names` is valid for `host`. A wildcard stands for exactly one label.
-#[doc(hidden)]
 pub fn covers(names: &[String], host: &str) -> bool {
     let wildcard = wildcard_for(host);
     names.iter().any(|name| name == host || Some(name) == wildcard.as_ref())
 }
 
 /// `*.example.com` for `shop.example.com`.
-#[doc(hidden)]
 pub fn wildcard_for(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }
@@ -125,18 +117,14 @@ pub enum HttpsListen {
 
 impl HttpsListen {
     /// The default port of `nodectl dev`.
-    #[doc(hidden)]
     pub const DEV_PORT: u16 = 8443;
     /// The default port of a cluster node.
-    #[doc(hidden)]
     pub const PORT: u16 = 443;
 
-    #[doc(hidden)]
     pub fn is_default(&self) -> bool {
         *self == Self::Default
     }
 
-    #[doc(hidden)]
     pub fn address(self, http: SocketAddr, default_port: u16) -> Option<SocketAddr> {
         match self {
             Self::Default => Some(SocketAddr::new(http.ip(), default_port)),

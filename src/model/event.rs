@@ -23,14 +23,12 @@ pub struct Event {
     /// The tenant of an image, secret or config set, unless it is the default one.
     pub tenant: Option<TenantName>,
     /// `None` for an event that was stored or sent only as text.
-    #[doc(hidden)]
     pub fact: Option<Fact>,
 }
 
 /// The content of an event as data, for rules that would otherwise read its message. It is stored as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
-#[doc(hidden)]
 pub enum Fact {
     DeployBegan {
         release: u64,
@@ -127,7 +125,6 @@ impl Event {
     }
 
     /// `None` for an event of the whole cluster.
-    #[doc(hidden)]
     pub fn owning_tenant(&self) -> Option<TenantName> {
         let is_of_tenant = matches!(
             self.kind,
@@ -164,13 +161,11 @@ pub struct Notice {
     pub node: Option<NodeId>,
     pub message: String,
     /// `None` if no rule needs one. Since level 7.
-    #[doc(hidden)]
     pub fact: Option<Fact>,
 }
 
 impl Action {
     /// Removes the facts of its notices, which a server before feature level 7 would not read.
-    #[doc(hidden)]
     pub fn remove_facts(&mut self) {
         match self {
             Action::Record { notices, .. } => notices.iter_mut().for_each(|notice| notice.fact = None),
@@ -209,7 +204,6 @@ pub enum EventKind {
     Uptest,
     Alert,
     /// A change of a database's members or their roles. Not in [`EventKind::ALL`], whose length is released.
-    #[doc(hidden)]
     Database,
 }
 

@@ -74,7 +74,6 @@ label!(
 
 impl NodeName {
     /// The default name of a node on the host `name`: a DNS label, or `node-1` if the name is unusable.
-    #[doc(hidden)]
     pub fn label_of_host(name: &str) -> String {
         let first = name.split('.').next().unwrap_or_default().to_ascii_lowercase();
         let label: String =
@@ -100,7 +99,6 @@ impl TenantName {
         Self("default".into())
     }
 
-    #[doc(hidden)]
     pub fn is_default(&self) -> bool {
         self.as_str() == "default"
     }
@@ -122,7 +120,6 @@ pub struct AppKey {
 
 impl AppKey {
     /// The name that is unique in the cluster: `shop` in the default tenant, else `billing/shop`.
-    #[doc(hidden)]
     pub fn qualified(&self) -> String {
         if self.tenant.is_default() { self.app.to_string() } else { format!("{}/{}", self.tenant, self.app) }
     }

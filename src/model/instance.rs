@@ -24,10 +24,8 @@ pub struct Instance {
     /// `restart shop/web.3`: to be replaced by a fresh instance.
     pub superseded: bool,
     /// The page that it must serve before it first becomes ready.
-    #[doc(hidden)]
     pub awaited_page: Option<crate::app::front_page::FrontPage>,
     /// The default check may restart it if it hangs. False if it was placed before that could be turned off.
-    #[doc(hidden)]
     pub checks_hangs: bool,
     pub observed: Observed,
     /// Log index of the last change of the desired part.
@@ -40,7 +38,6 @@ impl Instance {
         format!("{}/{}.{}", self.app, self.process, self.slot)
     }
     /// The name that is unique in the cluster: `billing/shop/web.1` outside the default tenant.
-    #[doc(hidden)]
     pub fn qualified_name(&self) -> String {
         format!("{}/{}.{}", self.app.qualified(), self.process, self.slot)
     }
@@ -52,7 +49,6 @@ impl Instance {
         self.desired == Desired::Run && self.observed.ready
     }
     /// Ready, or done with its work: a rollout need not wait for it.
-    #[doc(hidden)]
     pub fn is_ready_or_completed(&self) -> bool {
         self.desired == Desired::Run && (self.observed.ready || self.observed.has_completed())
     }
@@ -96,11 +92,9 @@ pub struct Observed {
     /// Last lines of the log, kept when an attempt failed.
     pub log_tail: Vec<String>,
     /// The layers of its earlier attempts that the node keeps, and those from which its volumes took files.
-    #[doc(hidden)]
     pub kept_layers: Vec<crate::app::layer_files::KeptLayer>,
 }
 
-#[doc(hidden)]
 impl Observed {
     /// Whether it has ended, and its restart policy leaves it so. The instance keeps its slot.
     pub fn has_exited(&self) -> bool {
@@ -108,7 +102,6 @@ impl Observed {
     }
 
     /// Whether it is unready only because its health checks time out, perhaps behind a slow request.
-    #[doc(hidden)]
     pub fn is_busy(&self) -> bool {
         self.phase == Phase::Running && !self.ready && crate::reason::Reason::Busy.is_in(&self.message)
     }
@@ -127,7 +120,6 @@ impl Observed {
 }
 
 /// The message of an instance that [has exited](Observed::has_exited). It is stored, so keep the wording.
-#[doc(hidden)]
 pub const NOT_RESTARTED: &str = "not restarted, by its restart policy";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

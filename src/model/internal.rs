@@ -19,7 +19,6 @@ impl ClusterState {
     ///
     /// # Errors
     /// Every number is taken.
-    #[doc(hidden)] /*W*/
     pub fn allot_number(&self, key: &AppKey) -> Result<u16, Rejection> {
         let mut taken: BTreeSet<u16> = self.apps.values().map(|app| app.number).collect();
         taken.extend(self.declared_services().map(|service| service.number));
@@ -62,7 +61,6 @@ pub fn tcp_services(app: &App, spec: &AppSpec) -> BTreeMap<u16, ProcessName> {
 ///
 /// # Errors
 /// The services are invalid or conflict with each other.
-#[doc(hidden)] /*W*/
 pub fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessName, u16>, Rejection> {
     let mut kept = app.tcp_ports.clone();
     let mut taken: BTreeMap<u16, &ProcessName> = BTreeMap::new();

@@ -57,8 +57,6 @@ pub enum Bug {
 }
 
 /// A bug in the rules for volumes. Separate from [`Bug`], which is released and cannot gain variants.
-#[doc(hidden)]
-#[non_exhaustive]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeBug {
     /// A slot is placed while an instance of another process has its volume.
@@ -68,14 +66,12 @@ pub enum VolumeBug {
 }
 
 /// Like [`is_planted`], for a [`VolumeBug`].
-#[doc(hidden)]
 #[inline]
 pub fn is_volume_bug_planted(bug: VolumeBug) -> bool {
     switch::planted_volume_bug() == Some(bug)
 }
 
 /// A bug in the holds and suspensions of operations.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationBug {
     /// A project's deploy replaces a hotfix that was deployed after its start.
@@ -87,7 +83,6 @@ pub enum OperationBug {
 }
 
 /// Like [`is_planted`], for an [`OperationBug`].
-#[doc(hidden)]
 #[inline]
 pub fn is_operation_bug_planted(bug: OperationBug) -> bool {
     switch::planted_operation_bug() == Some(bug)
@@ -118,7 +113,6 @@ mod switch {
     }
 
     /// Like [`plant`], for an [`OperationBug`].
-    #[doc(hidden)]
     pub fn plant_operation_bug(bug: Option<OperationBug>) {
         PLANTED_OPERATION_BUG.set(bug);
     }
@@ -128,7 +122,6 @@ mod switch {
     }
 
     /// Like [`plant`], for a [`VolumeBug`].
-    #[doc(hidden)]
     pub fn plant_volume_bug(bug: Option<VolumeBug>) {
         PLANTED_VOLUME_BUG.set(bug);
     }

@@ -9,23 +9,18 @@ use std::fmt;
 pub const SHORTFALL_SEPARATOR: &str = "; warning: ";
 
 /// Precedes the log lines at the end of a deployment's message.
-#[doc(hidden)]
 pub const LOG_SEPARATOR: &str = "; its last lines:\n";
 
 /// Part of the message of a health check that found its port closed.
-#[doc(hidden)]
 pub const PORT_CLOSED: &str = "nothing listens";
 
 /// Precedes the app's open ports, in the message of a health check that found its own port closed.
-#[doc(hidden)]
 pub const LISTENERS_SEPARATOR: &str = ", but the app listens on ";
 
 /// Begins the part of a stopped instance's message that says that its grace period ran out.
-#[doc(hidden)]
 pub const KILLED_AFTER_GRACE: &str = "killed, because it still ran";
 
 /// The fix for such a message, if it names a port that the proxy could reach.
-#[doc(hidden)]
 pub fn port_advice(message: &str, process: &str) -> Option<String> {
     let (_, listeners) = message.split_once(LISTENERS_SEPARATOR)?;
     let ports: Vec<&str> =
@@ -42,7 +37,6 @@ pub fn port_advice(message: &str, process: &str) -> Option<String> {
 }
 
 /// Whether an instance's message says that it listens, but does not serve its front page yet.
-#[doc(hidden)]
 pub fn awaits_page(message: &str) -> bool {
     Reason::PageStarting.is_in(message) || Reason::PageFails.is_in(message)
 }
@@ -66,16 +60,12 @@ pub enum Reason {
     /// A manifest has a key that the parser does not know.
     UnknownKey,
     /// A new instance listens, and its front page is silent or unavailable.
-    #[doc(hidden)]
     PageStarting,
     /// A new instance's front page answers with an error.
-    #[doc(hidden)]
     PageFails,
     /// A watched release is reverted for its responses.
-    #[doc(hidden)]
     RequestsFail,
     /// An instance accepts connections, but answers nothing.
-    #[doc(hidden)]
     Hung,
 }
 

@@ -75,16 +75,13 @@ pub struct ClusterState {
     /// The location of each slot's data.
     pub volumes: OrdMap<VolumeKey, Arc<VolumeRecord>>,
     /// Deleted volumes, by key and id; see `apply/trash.rs`.
-    #[doc(hidden)]
     pub trash: OrdMap<(VolumeKey, u64), Arc<DeletedVolume>>,
     /// Managed databases, by the key of their app.
-    #[doc(hidden)]
     pub databases: OrdMap<AppKey, Arc<Database>>,
     /// The time until which a lost copy of an exclusive process may still be running.
     pub fences: OrdMap<ProcessKey, Timestamp>,
     /// Recent callers and their outcomes; see `idempotency.rs`.
     pub callers: OrdMap<u64, Caller>,
-    #[doc(hidden)]
     pub audit: AuditLog,
 
     // Written through `put_instance` and `remove_instance` only.

@@ -37,12 +37,10 @@ pub struct Task {
     pub command: Vec<String>,
     pub revision: String,
     /// The hash of a build's inputs, if its client gave one for the source.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub inputs: String,
     pub limits: Limits,
     /// The part of the memory limit that placement counts; `None` is all of it.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_reservation_bytes: Option<u64>,
     pub retries: u32,
@@ -152,7 +150,6 @@ impl Task {
     }
 
     /// The memory held back from other tasks on its node.
-    #[doc(hidden)]
     pub fn placed_bytes(&self) -> u64 {
         self.memory_reservation_bytes.unwrap_or(self.reserved_bytes())
     }
@@ -176,13 +173,11 @@ impl Task {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn task(&self, id: &str) -> Option<Task> {
         self.readable(&TASK, &key(id))
     }
 
     /// All recorded tasks, newest first.
-    #[doc(hidden)]
     pub fn tasks(&self) -> Vec<Task> {
         let mut tasks: Vec<Task> =
             self.settings_under(KEY_PREFIX).filter_map(|(_, record)| record.readable(&TASK)).collect();
@@ -191,7 +186,6 @@ impl ClusterState {
     }
 
     /// The changes that add a task and drop the oldest finished ones of its kind.
-    #[doc(hidden)]
     pub fn plan_new_task(&self, task: &Task) -> Vec<SettingChange> {
         let is_history = |old: &Task| old.kind == task.kind && old.observed_state(self) != State::Running;
         let mut history: Vec<Task> = self.tasks().into_iter().filter(is_history).collect();

@@ -17,29 +17,21 @@ mod setup;
 mod skipped;
 mod state;
 mod storage;
-#[doc(hidden)]
 pub mod trial;
 pub mod upgrade;
 
 pub use crate::health::doctor;
-#[doc(hidden)]
 pub use crate::keys::manage::{KeysAction, KeysStatus, manage_keys};
-#[doc(hidden)]
 pub use crate::member::chooser::Chooser;
 pub use crate::network::ingress::DevHttps;
 pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
 pub use crate::setup::enrol::{Choice, Enrolment};
-#[doc(hidden)]
 pub use crate::setup::joining::ignored_options;
 pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
-#[doc(hidden)]
 pub use crate::setup::relocate::relocate;
-#[doc(hidden)]
 pub use crate::setup::restore::StoreRestore;
-#[doc(hidden)]
 pub use run::teardown::{TEARDOWN_VERB, teardown_main};
 pub use run::{Options, Part, Standing, Up};
-#[doc(hidden)]
 pub use storage::jobs::{VERB as BACKUP_JOB_VERB, main as backup_job_main};
 
 use crate::setup::enrol;
@@ -115,7 +107,6 @@ pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitC
 }
 
 /// Enrols a node whose keys are wrapped from the start, without running it.
-#[doc(hidden)]
 pub fn enrol_wrapped(choice: &Choice, enrolment: Enrolment, commands: &KeyCommands) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
@@ -125,7 +116,6 @@ pub fn enrol_wrapped(choice: &Choice, enrolment: Enrolment, commands: &KeyComman
 }
 
 /// Enrols a node as the only one of the cluster in a backup store, without running it.
-#[doc(hidden)]
 pub fn restore_from_store(choice: &Choice, from: StoreRestore, commands: Option<&KeyCommands>) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
@@ -136,7 +126,6 @@ pub fn restore_from_store(choice: &Choice, from: StoreRestore, commands: Option<
 }
 
 /// Enrols a node as the only one of the cluster in a backup file, without running it.
-#[doc(hidden)]
 pub fn restore_from_file(
     choice: &Choice,
     (file, key): (PathBuf, Arc<RecoveryKey>),
@@ -216,5 +205,4 @@ fn hint(text: &str) -> Option<&'static str> {
 }
 
 // Module paths from version 0.1, kept for compatibility.
-#[doc(hidden)]
 pub use crate::state::publish;

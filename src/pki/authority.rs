@@ -81,7 +81,6 @@ impl Authority {
         &self.certificate
     }
 
-    #[doc(hidden)]
     pub fn certificate_pem(&self) -> String {
         super::keyring::armour("CERTIFICATE", &self.certificate)
     }
@@ -175,7 +174,6 @@ impl Request {
     ///
     /// # Errors
     /// The key is malformed.
-    #[doc(hidden)]
     pub fn for_key_of(credentials: &Credentials) -> Result<Self, Error> {
         Self::of(KeyPair::try_from(credentials.key())?)
     }
@@ -189,7 +187,6 @@ impl Request {
     ///
     /// # Errors
     /// The request is malformed, or not signed with the key in it.
-    #[doc(hidden)]
     pub fn key_hash(request: &[u8]) -> Result<[u8; 32], Error> {
         use rcgen::PublicKeyData;
         use sha2::Digest;

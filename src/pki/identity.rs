@@ -38,7 +38,6 @@ impl Role {
         matches!(self, Role::Server | Role::Worker)
     }
 
-    #[doc(hidden)]
     pub fn is_login(self) -> bool {
         matches!(self, Role::Operator | Role::User)
     }
@@ -157,7 +156,6 @@ impl Credentials {
     }
 
     /// The certificate of the CA that issued these credentials.
-    #[doc(hidden)]
     pub fn issuer(&self) -> &CertificateDer<'static> {
         self.0.chain.last().expect("`new` refuses an empty chain")
     }
@@ -166,13 +164,11 @@ impl Credentials {
     ///
     /// # Errors
     /// The certificate is malformed.
-    #[doc(hidden)]
     pub fn issuer_pin(&self) -> Result<[u8; 32], Error> {
         super::token::pin_of(self.issuer())
     }
 
     /// The same certificate and key, trusting `roots`.
-    #[doc(hidden)]
     pub fn with_roots(&self, roots: Vec<CertificateDer<'static>>) -> Self {
         let Inner { identity, not_before, not_after, .. } = *self.0;
         let (chain, key) = (self.0.chain.clone(), self.0.key.clone_key());
@@ -180,7 +176,6 @@ impl Credentials {
     }
 
     /// Whether both have the same issuer and trust the same CAs.
-    #[doc(hidden)]
     pub fn has_authorities_of(&self, other: &Self) -> bool {
         self.issuer() == other.issuer() && self.roots() == other.roots()
     }

@@ -85,14 +85,12 @@ impl Keyring {
     ///
     /// # Errors
     /// They are damaged.
-    #[doc(hidden)]
     pub fn proxy_credentials(&self) -> Result<Option<Credentials>, Error> {
         self.has(PROXY)?.then(|| self.read_credentials(PROXY)).transpose()
     }
 
     /// # Errors
     /// The file cannot be written.
-    #[doc(hidden)]
     pub fn put_proxy_credentials(&self, credentials: &Credentials) -> Result<(), Error> {
         self.write(PROXY, encode_credentials(credentials).as_bytes())
     }
@@ -120,14 +118,12 @@ impl Keyring {
     }
 
     /// The proof that the latest key rotation gave this worker, if any.
-    #[doc(hidden)]
     pub fn renewal_proof(&self) -> Option<Vec<u8>> {
         self.read(RENEWAL_PROOF).ok()
     }
 
     /// # Errors
     /// The file cannot be written.
-    #[doc(hidden)]
     pub fn put_renewal_proof(&self, proof: &[u8]) -> Result<(), Error> {
         self.write(RENEWAL_PROOF, proof)
     }
@@ -136,7 +132,6 @@ impl Keyring {
     ///
     /// # Errors
     /// There are none, or they are damaged.
-    #[doc(hidden)]
     pub fn roots(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let text = self.read(AUTHORITY)?;
         let path = self.dir.join(AUTHORITY);
@@ -208,7 +203,6 @@ impl Keyring {
     ///
     /// # Errors
     /// The keyring is not a server's, or is damaged.
-    #[doc(hidden)]
     pub fn key_sets(&self) -> Result<ServerKeys, Error> {
         if !self.has(ROTATION)? {
             return Ok(KeySet { authority: self.authority()?, cluster_key: self.cluster_key()? }.into());
@@ -230,7 +224,6 @@ impl Keyring {
     ///
     /// # Errors
     /// A file cannot be written.
-    #[doc(hidden)]
     pub fn put_key_sets(&self, keys: &ServerKeys) -> Result<(), Error> {
         let stored: Vec<[&[u8]; 3]> = keys
             .all()
@@ -257,7 +250,6 @@ impl Keyring {
     ///
     /// # Errors
     /// The keyring is not wrapped under `key`, or is damaged.
-    #[doc(hidden)]
     pub fn unlock(self, key: KeyringKey) -> Result<Self, Error> {
         let unlocked = Unlocked::read(&self.dir, key)?;
         Ok(Self { dir: self.dir, unlocked: Some(Arc::new(Mutex::new(unlocked))) })
@@ -268,7 +260,6 @@ impl Keyring {
     ///
     /// # Errors
     /// The keyring is locked, or a file cannot be read or written.
-    #[doc(hidden)]
     pub fn wrap(self, wrapping: Wrapping, key: KeyringKey) -> Result<Self, Error> {
         let mut files = PrivateFiles::new();
         for name in PRIVATE {
@@ -287,7 +278,6 @@ impl Keyring {
     ///
     /// # Errors
     /// The keyring is locked, or a file cannot be written.
-    #[doc(hidden)]
     pub fn store_plain(self) -> Result<(), Error> {
         let Some(unlocked) = self.wrapped(NODE)? else { return Ok(()) };
         for name in PRIVATE {
@@ -307,7 +297,6 @@ impl Keyring {
     ///
     /// # Errors
     /// The keyring is locked, or a file cannot be written.
-    #[doc(hidden)]
     pub fn erase_plain_keys(&self) -> Result<(), Error> {
         if self.wrapped(NODE)?.is_none() {
             return Ok(());

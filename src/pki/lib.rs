@@ -13,7 +13,6 @@ mod identity;
 mod keyring;
 mod local_ca;
 pub mod mesh;
-#[doc(hidden)]
 pub mod public;
 mod server_keys;
 #[cfg(test)]
@@ -26,19 +25,14 @@ mod wrapping;
 pub use authority::{Authority, Request, SERVERS, SHORT_LIVED};
 pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
 pub use keyring::{ClusterKey, Keyring};
-#[doc(hidden)]
 pub use local_ca::LocalCa;
-#[doc(hidden)]
 pub use server_keys::{KeySet, ServerKeys, SharedKeys};
-#[doc(hidden)]
 pub use tls::RENEWABLE;
 pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
 };
 pub use token::{Kind, Token, hash_of_secret};
-#[doc(hidden)]
 pub use web::WebIssuer;
-#[doc(hidden)]
 pub use wrapping::{KeyCommands, KeyringKey, Wrapping};
 
 /// Why a certificate, key or token was refused. Safe to show to users.

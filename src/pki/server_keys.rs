@@ -32,7 +32,6 @@ impl KeySet {
 
     /// The value with which a worker shows, during a rotation to these keys, that the leader has reached it at its
     /// address. Its certificate shows nothing then, since the old CA's key may be in other hands.
-    #[doc(hidden)]
     pub fn renewal_proof(&self, node: u128) -> [u8; 32] {
         let key = blake3::derive_key("nodectl renewal proof 1", &self.cluster_key.0);
         blake3::keyed_hash(&key, &node.to_be_bytes()).into()

@@ -17,7 +17,6 @@ pub fn label_from(name: &str) -> Option<String> {
 }
 
 /// Formats the first few names and the number of remaining ones.
-#[doc(hidden)]
 pub fn some_of(names: &[String]) -> String {
     const SHOWN: usize = 5;
     let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");

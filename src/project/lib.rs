@@ -10,16 +10,13 @@ pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
-#[doc(hidden)]
 pub mod lfs;
 pub mod listing;
 pub mod node_version;
-#[doc(hidden)]
 pub mod own_output;
 pub mod package;
 pub mod php;
 pub mod pipeline;
-#[doc(hidden)]
 pub mod platforms;
 pub mod procfile;
 pub mod python;
@@ -27,7 +24,6 @@ mod servers;
 pub mod source;
 pub mod staticfile;
 pub mod unmarked;
-#[doc(hidden)]
 pub mod unused;
 
 #[cfg(test)]

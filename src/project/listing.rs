@@ -47,7 +47,6 @@ impl<'a> Listing<'a> {
     }
 
     /// As [`Self::of_directory`], with another rule for the paths to leave out.
-    #[doc(hidden)]
     pub fn of_directory_without(root: &'a Path, is_skipped: fn(&Path) -> bool) -> Self {
         let (mut paths, mut pending) = (Vec::new(), VecDeque::from([PathBuf::new()]));
         while let Some(directory) = pending.pop_front().filter(|_| paths.len() < ENTRIES_MAX) {

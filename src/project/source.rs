@@ -72,7 +72,6 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Decodes as [`read_text`] does. Invalid sequences become U+FFFD.
-#[doc(hidden)]
 pub fn decode_text(bytes: &[u8]) -> String {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())

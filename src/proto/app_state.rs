@@ -2,7 +2,6 @@
 
 use crate::v1::{AppStatus, DeploymentStatus};
 
-#[doc(hidden)]
 impl AppStatus {
     /// The server's word. A server before 0.5 sends none, so it is derived.
     pub fn state_word(&self) -> &str {

@@ -19,9 +19,7 @@ mod front_page;
 mod instance;
 mod keys;
 mod layer_files;
-#[doc(hidden)]
 pub mod maintenance;
-#[doc(hidden)]
 pub mod members;
 mod network;
 mod node;
@@ -31,11 +29,9 @@ mod placement;
 pub mod routes;
 mod scheduling;
 pub mod secret;
-#[doc(hidden)]
 pub mod settings;
 mod spec;
 mod stack;
-#[doc(hidden)]
 pub mod tenant;
 #[cfg(test)]
 mod tests;
@@ -61,7 +57,6 @@ pub struct Error {
 }
 
 impl Error {
-    #[doc(hidden)]
     pub fn new(field: &str, problem: impl Into<String>) -> Self {
         Self { field: field.to_owned(), problem: problem.into(), newer: false }
     }
@@ -71,7 +66,6 @@ impl Error {
     }
 
     /// A value that only a newer version can have written.
-    #[doc(hidden)]
     pub fn unknown(field: &str, description: impl Into<String>) -> Self {
         Self { field: field.to_owned(), problem: description.into(), newer: true }
     }
@@ -135,7 +129,6 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Exactly the 32 lower-case hex digits that `Display` writes.
-#[doc(hidden)]
 pub fn hex_u128(text: &str, field: &str) -> Result<u128, Error> {
     let bad = || Error::new(field, format!("{text:?} is not an id of 32 hex digits"));
     if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
@@ -144,12 +137,10 @@ pub fn hex_u128(text: &str, field: &str) -> Result<u128, Error> {
     u128::from_str_radix(text, 16).map_err(|_| bad())
 }
 
-#[doc(hidden)]
 pub fn node_id(text: &str, field: &str) -> Result<NodeId, Error> {
     hex_u128(text, field).map(NodeId)
 }
 
-#[doc(hidden)]
 pub fn digest(text: &str, field: &str) -> Result<Digest, Error> {
     name(Digest::new(text), field)
 }

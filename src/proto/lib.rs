@@ -3,22 +3,14 @@
 mod app_state;
 pub mod backup;
 pub mod convert; // model values <-> messages
-#[doc(hidden)]
 pub mod difference;
-#[doc(hidden)]
 pub mod hash;
-#[doc(hidden)]
 pub mod levels;
-#[doc(hidden)]
 pub mod policy;
-#[doc(hidden)]
 pub mod raw;
-#[doc(hidden)]
 pub mod rpc;
-#[doc(hidden)]
 pub mod server;
 mod unary;
-#[doc(hidden)]
 pub mod verdict;
 
 /// `nodectl.v1`: the public API, and the records of the store.
@@ -37,24 +29,19 @@ pub const INSTANCE_KEY: &str = "nodectl-instance";
 /// Metadata key set only when rejecting an unauthenticated caller. A caller that presented a certificate
 /// learns from it that it is no longer a member. It is not set for an expired certificate, because this
 /// server's clock may be wrong.
-#[doc(hidden)]
 pub const UNAUTHENTICATED_KEY: &str = "nodectl-stranger";
 
 /// Starts each note of a plan, deploy or rollback that names a volume which the app stops mounting.
-#[doc(hidden)]
 pub const UNMOUNT_WARNING: &str = "warning: this release does not mount volume ";
 
 /// Begins the note that says with whose files a volume starts.
-#[doc(hidden)]
 pub const NEW_VOLUME_NOTE: &str = "the new volume ";
 
 /// Starts each note of a plan or deploy that names an edit which the manifest would undo.
-#[doc(hidden)]
 pub const UNDO_WARNING: &str = "warning: this deploy undoes an edit: ";
 
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// The largest status reply: some hundreds of thousands of instances.
-#[doc(hidden)]
 pub const STATUS_BYTES_MAX: usize = 256 << 20;

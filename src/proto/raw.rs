@@ -20,10 +20,8 @@ pub const STALE_KEY: &str = "nodectl-stale";
 /// Request metadata with the tenant of a request whose message names none.
 pub const TENANT_KEY: &str = "nodectl-tenant";
 /// Response metadata for a login: the addresses of the cluster's servers, separated by commas.
-#[doc(hidden)]
 pub const SERVERS_KEY: &str = "nodectl-servers";
 /// Request metadata that lets a client repeat a write, and get the first result.
-#[doc(hidden)]
 pub const REQUEST_ID_KEY: &str = "nodectl-request-id";
 
 type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
@@ -62,7 +60,6 @@ impl RawClient {
 
     /// A client whose writes carry the request id in the `headers` of an HTTP request, if it has one. The second
     /// and later writes add their number to it.
-    #[doc(hidden)]
     pub fn with_request_id_of(&self, headers: &http::HeaderMap) -> Self {
         let id = headers.get(REQUEST_ID_KEY).or_else(|| headers.get("idempotency-key"));
         let Some(id) = id.filter(|id| !id.is_empty()).cloned() else { return self.clone() };
@@ -95,7 +92,6 @@ impl RawClient {
     }
 
     /// As [`Self::call`], with messages that arrive during the call.
-    #[doc(hidden)]
     pub fn call_streaming(
         &self,
         method: &str,

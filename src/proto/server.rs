@@ -74,7 +74,6 @@ impl Connected for Box<dyn Connection> {
 pub struct InsertConnectInfo(Arc<dyn Fn(&mut Extensions) + Send + Sync>);
 
 /// The streams that a connection may still open. Each of its requests has this extension.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct StreamSlots(pub Arc<Semaphore>);
 

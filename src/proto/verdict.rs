@@ -36,7 +36,6 @@ impl Health {
     }
 }
 
-#[doc(hidden)]
 impl AppStatus {
     pub fn verdict(&self) -> Verdict {
         let of_state = match self.state_word() {
@@ -88,7 +87,6 @@ impl AppStatus {
     }
 }
 
-#[doc(hidden)]
 impl AppFinding {
     pub fn describe(&self) -> String {
         match self.alert.as_str() {

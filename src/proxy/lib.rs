@@ -45,31 +45,21 @@ mod tls;
 mod upstream;
 mod worker;
 
-#[doc(hidden)]
 pub use account::report::Accounts;
 pub use by_release::ReleaseStats;
-#[doc(hidden)]
 pub use confine::confine;
-#[doc(hidden)]
 pub use control::changed_entries::ChangedEntries;
 pub use control::sockets::{INSIDE_PORT, Inside, NAMES_PORT};
-#[doc(hidden)]
 pub use control::spawn::stop_left_running;
 pub use control::supervisor::{Event, GateClosed, Supervisor};
-#[doc(hidden)]
 pub use control::wire::EndlessStreams;
-#[doc(hidden)]
 pub use edge::listeners::Protocol as ListenerProtocol;
-#[doc(hidden)]
 pub use edge::proxy_protocol::ProxyHeader;
 pub use process::main;
 pub use routing::access_log::{AccessEntry, AccessPage, AccessQuery};
-#[doc(hidden)]
 pub use routing::backlog::{RequestClass, ServiceBacklog};
-#[doc(hidden)]
 pub use routing::unrouted::UnroutedHosts;
 pub use stats::{InstanceStats, LATENCY_BOUNDS_US, ServiceStats, Stats};
-#[doc(hidden)]
 pub use upstream::http1::fuzz::parse_response;
 
 use std::net::{IpAddr, SocketAddr};

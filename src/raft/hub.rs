@@ -203,7 +203,6 @@ pub struct Subscription {
 
 impl Subscription {
     /// Returns views at a longer interval, so that a stream of writes rarely wakes the watcher.
-    #[doc(hidden)]
     #[must_use]
     pub fn relaxed(mut self) -> Self {
         self.pace.minimum = RELAXED_VIEWS_EVERY;

@@ -42,7 +42,6 @@ mod snapshot_store;
 #[cfg(test)]
 mod tests;
 mod timers;
-#[doc(hidden)]
 pub mod transitions;
 mod types;
 mod wal;

@@ -91,7 +91,6 @@ impl Handle {
     }
 
     /// Like [`Handle::propose_outcome`], for a command that is built already.
-    #[doc(hidden)]
     pub async fn propose_command(&self, command: Command) -> Result<Outcome, ProposeError> {
         let call = self.inner.calls.begin();
         let command = self.encode(&call, command)?;

@@ -64,7 +64,6 @@ struct ShimRequest {
 }
 
 /// The connection to a shim, before there is a [`Container`].
-#[doc(hidden)]
 pub struct Link {
     state: watch::Receiver<State>,
     gone: watch::Receiver<bool>,
@@ -261,36 +260,30 @@ impl Container {
     }
 
     /// The address of one of its ports. A host process has only the port that it was assigned.
-    #[doc(hidden)]
     pub fn socket_address(&self, port: u16) -> Option<std::net::SocketAddr> {
         crate::host_process::address(&self.shared.order).or_else(|| Some((self.address()?, port).into()))
     }
 
-    #[doc(hidden)]
     pub fn identity(&self) -> nodectl_model::routes::policy::Caller {
         self.shared.order.identity()
     }
 
     /// The overlay's upper directory, which holds the files that the container changed.
-    #[doc(hidden)]
     pub fn writable_layer(&self) -> std::path::PathBuf {
         self.shared.order.scratch.join("upper")
     }
 
     /// A path in its run directory, which outlives the node process and is removed with the container.
-    #[doc(hidden)]
     pub fn run_file(&self, name: &str) -> std::path::PathBuf {
         self.shared.remains.dir.join(name)
     }
 
     /// Removes its network interface, leaving only loopback.
-    #[doc(hidden)]
     pub async fn disconnect(&self) -> Result<(), String> {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
     /// Opens its network namespace; `None` if it has ended.
-    #[doc(hidden)]
     pub fn network_namespace(&self) -> Option<crate::network::Namespace> {
         require_namespaces().ok()?;
         let namespace = crate::network::Namespace::of_process(self.pid()).ok();
@@ -299,7 +292,6 @@ impl Container {
     }
 
     /// Creates a socket in its network, through which to reach its loopback interface.
-    #[doc(hidden)]
     pub async fn loopback_socket(&self) -> std::io::Result<tokio::net::TcpSocket> {
         require_namespaces().map_err(std::io::Error::other)?;
         let (pid, start_time) = (self.pid(), self.start_time());
@@ -377,7 +369,6 @@ impl Container {
     }
 
     /// The time from the stop signal to SIGKILL.
-    #[doc(hidden)]
     pub fn stop_grace(&self) -> Duration {
         Duration::from_millis(self.shared.order.stop_grace_ms)
     }
@@ -439,18 +430,15 @@ impl Container {
     }
 
     /// The CPU time alone, which is much cheaper to read than [`Self::stats`].
-    #[doc(hidden)]
     pub fn cpu_us(&self) -> Option<u64> {
         self.shared.order.cgroup.cpu_us()
     }
 
-    #[doc(hidden)]
     pub fn pids(&self) -> Vec<i32> {
         self.shared.order.cgroup.pids()
     }
 
     /// The time for which its CPU limit has held it back; `None` if the kernel does not tell.
-    #[doc(hidden)]
     pub fn throttled_us(&self) -> Option<u64> {
         self.shared.order.cgroup.throttled_us()
     }
@@ -459,7 +447,6 @@ impl Container {
     ///
     /// # Errors
     /// This process lacks `CAP_SYS_RESOURCE`.
-    #[doc(hidden)]
     pub fn protect_from_oom_killer(&self) -> std::io::Result<()> {
         let protect = |pid: i32| std::fs::write(format!("/proc/{pid}/oom_score_adj"), "-800");
         // The first process comes first, so that later children inherit the score. The others may have ended.
@@ -471,13 +458,11 @@ impl Container {
     }
 
     /// The memory that is left below the cap of all containers together.
-    #[doc(hidden)]
     pub fn shared_headroom_bytes(&self) -> Option<u64> {
         self.shared.order.cgroup.parent().headroom_bytes()
     }
 
     /// Whether it has run into its own memory limit; `None` after exit.
-    #[doc(hidden)]
     pub fn reached_memory_limit(&self) -> Option<bool> {
         self.shared.order.cgroup.reached_memory_limit()
     }
@@ -492,26 +477,22 @@ impl Container {
     }
 
     /// Like [`exec`](Self::exec), for a health check: the OOM killer treats it as part of the app.
-    #[doc(hidden)]
     pub async fn exec_probe(&self, spec: ExecSpec) -> Result<ExecSession, Error> {
         self.open_session(spec, None, true).await
     }
 
     /// Like [`exec`](Self::exec), but in the network namespace of `other`.
-    #[doc(hidden)]
     pub async fn exec_in_network_of(&self, other: &Container, spec: ExecSpec) -> Result<ExecSession, Error> {
         self.open_session(spec, Some((other.pid(), other.start_time())), false).await
     }
 
     /// The names of the executable files in one of its directories, sorted.
-    #[doc(hidden)]
     pub async fn list_executables(&self, directory: &str) -> std::io::Result<Vec<String>> {
         let (root, directory) = (self.open_root()?, directory.to_owned());
         tokio::task::spawn_blocking(move || executables::list(&root, &directory)).await?
     }
 
     /// The first `bytes_max` bytes of one of its regular files.
-    #[doc(hidden)]
     pub async fn read_file(&self, path: std::path::PathBuf, bytes_max: u64) -> std::io::Result<Vec<u8>> {
         let root = self.open_root()?;
         tokio::task::spawn_blocking(move || executables::read(&root, &path, bytes_max)).await?

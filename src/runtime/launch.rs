@@ -12,7 +12,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// In [`Launch::hosts`], this stands for the container's own address, which it gets only when it starts.
-#[doc(hidden)]
 pub const OWN_ADDRESS: std::net::IpAddr = std::net::IpAddr::V4(std::net::Ipv4Addr::BROADCAST);
 
 /// One container to run.
@@ -195,7 +194,6 @@ pub struct ContainerConfig {
 
 impl ContainerConfig {
     /// The container's identity. One that predates tenants is in the default tenant, and is named after its app.
-    #[doc(hidden)]
     pub fn identity(&self) -> Caller {
         let caller = self.caller.clone().unwrap_or_else(|| Caller {
             app: self.name.split_once('/').and_then(|(app, _)| AppName::new(app).ok()),
@@ -298,7 +296,6 @@ pub fn volumes(image: &oci_spec::image::Config) -> Vec<String> {
     volumes.filter(|path| path.starts_with('/') && !path.contains('\0')).cloned().collect()
 }
 
-#[doc(hidden)]
 pub use self::ContainerConfig as Order;
 
 #[cfg(test)]

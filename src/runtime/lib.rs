@@ -23,13 +23,11 @@ pub mod exit;
 pub mod host;
 mod host_process;
 pub mod launch;
-#[doc(hidden)]
 pub mod layers;
 pub mod logs;
 pub mod manager;
 pub mod network;
 pub mod oci;
-#[doc(hidden)]
 pub mod pause;
 mod reclaim;
 pub mod redact;
@@ -39,9 +37,7 @@ pub mod shim;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
-#[doc(hidden)]
 pub mod teardown;
-#[doc(hidden)]
 pub mod trial;
 mod volume_lock;
 pub mod volumes;
@@ -51,7 +47,6 @@ pub use container::{Container, State, Stats};
 pub use exec::{ExecSession, ExecSpec};
 pub use exit::Exit;
 pub use host::boottime::BootTime;
-#[doc(hidden)]
 pub use host::exe::installed_binary;
 pub use host::exe::{SealedExe, run_from_sealed_copy};
 pub use host::sys::end_at_once;
@@ -59,27 +54,16 @@ pub use launch::{
     Launch, LogLimits, Mount, MountSource, MountedFile, Options, Resources, Stop, UserNamespace,
 };
 pub use manager::{Config, Error, Runtime};
-#[doc(hidden)]
 pub use network::remove_host_network;
-#[doc(hidden)]
 pub use reclaim::remove_dead_layers;
-#[doc(hidden)]
 pub use rootfs::remove::remove_all;
 
 // Paths of version 0.1.
-#[doc(hidden)]
 pub use cgroup::cpu_weights::{TURNS_EVERY, Turns};
-#[doc(hidden)]
 pub use create::spec;
-#[doc(hidden)]
 pub use host::boottime;
-#[doc(hidden)]
 pub use host::exe;
-#[doc(hidden)]
 pub use host::ids;
-#[doc(hidden)]
 pub use redact as hidden;
-#[doc(hidden)]
 pub use rootfs::users;
-#[doc(hidden)]
 pub use shim::protocol;

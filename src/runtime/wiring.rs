@@ -22,7 +22,6 @@ pub trait Wiring: Send + Sync {
     /// Called between create and start: the namespace exists and nothing runs in it.
     fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>>;
     /// As `attach`. Successive containers of one `owner` should get the same address.
-    #[doc(hidden)]
     fn attach_for(&self, key: &str, netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         self.attach(key, netns)
     }
@@ -35,7 +34,6 @@ pub trait Wiring: Send + Sync {
     /// Idempotent; also called for what was never attached.
     fn detach(&self, key: &str) -> Reply<'_, ()>;
     /// A descriptor that each shim keeps open, so that the containers' isolation outlives the node process.
-    #[doc(hidden)]
     fn isolation_socket(&self) -> Option<OwnedFd> {
         None
     }

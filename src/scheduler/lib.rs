@@ -19,43 +19,31 @@
 mod context;
 pub mod explain;
 mod extent;
-#[doc(hidden)]
 pub mod handover;
 pub mod impact;
-#[doc(hidden)]
 pub mod jobs;
 mod placement;
 mod plan;
 mod preemption;
-#[doc(hidden)]
 pub mod rebalance;
 mod rollout;
 pub mod simulate;
-#[doc(hidden)]
 pub mod split;
-#[doc(hidden)]
 pub mod standby;
-#[doc(hidden)]
 pub mod task;
-#[doc(hidden)]
 pub mod testing;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod volume_drain;
-#[doc(hidden)]
 pub mod volume_move;
 mod work_queue;
 
 pub use extent::wanted;
-#[doc(hidden)]
 pub use placement::in_place::RECREATE_ADVICE;
 pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
-#[doc(hidden)]
 pub use rollout::verdict::{on_node, quote_log};
 pub use work_queue::WorkQueue;
 
-#[doc(hidden)]
 pub use self::WorkQueue as Agenda;

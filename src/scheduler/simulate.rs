@@ -3,7 +3,6 @@
 
 mod restart;
 
-#[doc(hidden)]
 pub use restart::blocked_restarts;
 
 use super::impact::Impact;
@@ -119,7 +118,6 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
 }
 
 /// As [`simulate`], and also describes each instance and job run that would be preempted.
-#[doc(hidden)]
 pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation, Vec<String>) {
     let mut before = settle_present(state);
     let mut world = Copy::of(&before.state);
@@ -170,7 +168,6 @@ pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<For
 }
 
 /// As [`foresee`], and also returns the state after the change, in which further changes can be simulated.
-#[doc(hidden)]
 pub fn foresee_state(
     state: &ClusterState,
     app: &AppKey,
@@ -180,7 +177,6 @@ pub fn foresee_state(
 }
 
 /// As [`foresee_state`], and also warns of a rollout that finishes but runs fewer instances than wanted.
-#[doc(hidden)]
 pub fn foresee_with_warnings(
     state: &ClusterState,
     app: &AppKey,

@@ -33,7 +33,6 @@ pub struct Requirements {
 
 impl Requirements {
     /// Widens `platform` to every architecture for which the release has an image.
-    #[doc(hidden)]
     pub fn with_variants_of(mut self, release: &Release) -> Self {
         let platforms = release.spec.images.keys();
         let architectures: Vec<String> =

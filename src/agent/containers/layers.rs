@@ -24,7 +24,6 @@ pub(super) struct InheritError {
 
 impl Host {
     /// The data in the writable layer of a running instance; none until it has been ready.
-    #[doc(hidden)]
     pub async fn scan_layer(&self, instance: InstanceId) -> LayerFiles {
         let Some(layer) = self.running(instance).map(|it| it.writable_layer()) else {
             return LayerFiles::default();

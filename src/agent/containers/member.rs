@@ -32,7 +32,6 @@ impl Host {
     ///
     /// # Cancel safety
     /// A dropped call closes its connection, so a later call never receives its answer.
-    #[doc(hidden)]
     pub async fn exchange_with_member(&self, instance: InstanceId, mut line: Vec<u8>) -> io::Result<Vec<u8>> {
         let watched = self.running(instance).and_then(|container| self.get(instance, container.attempt()));
         let watched = watched.ok_or_else(|| io::Error::other("its container is not running"))?;

@@ -75,7 +75,6 @@ impl VolumePause {
     }
 }
 
-#[doc(hidden)]
 impl Host {
     /// The containers that mount one of the volumes.
     pub fn volume_users(&self, keys: &[VolumeKey]) -> Vec<Container> {

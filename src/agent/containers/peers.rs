@@ -15,7 +15,6 @@ pub trait Peers: Send + Sync {
     fn slots(&self, process: &ProcessKey) -> Vec<u32>;
 
     /// The name of this node.
-    #[doc(hidden)]
     fn node_name(&self) -> Option<String> {
         None
     }

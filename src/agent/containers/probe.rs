@@ -16,7 +16,6 @@ const LOG_DELAY: Duration = Duration::from_millis(200);
 
 impl Host {
     /// Requests the page once, for a server. `None` if the instance does not run.
-    #[doc(hidden)]
     pub async fn sample_page(&self, assignment: &Assignment, page: &FrontPage) -> Option<PageReply> {
         let instance = assignment.instance.id;
         let container = self.running(instance)?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 impl Host {
     /// Takes every running instance out of routing, waits for its requests, and stops it by its own policy.
     /// The agent must have ended, or it would restart them.
-    #[doc(hidden)]
     pub async fn drain_and_stop(&self, gate: &impl Gate, drain: Duration) {
         let stops = self.watched().into_iter().map(|watched| async move {
             let container = &watched.container;

@@ -27,7 +27,6 @@ pub(super) fn is_task(container: &Container) -> bool {
 
 impl Host {
     /// Fetches the image and opens the secrets of a process without volumes.
-    #[doc(hidden)]
     pub async fn prepare_task(&self, assignment: &Assignment) -> Result<Launch, String> {
         Ok(self.launch(assignment, 1).await?.0)
     }
@@ -82,7 +81,6 @@ impl Host {
     }
 
     /// Starts a container that the caller must remove. The node's shutdown waits for the guard.
-    #[doc(hidden)]
     pub async fn start_task(
         &self,
         mut launch: Launch,

@@ -34,7 +34,6 @@ pub enum OnFailure {
 impl Host {
     /// Returns the results in name order; `None` if the process has no uptests, or if the instance or
     /// the node stopped first. Dropping the future ends the tests and removes their container.
-    #[doc(hidden)]
     pub async fn run_uptests(
         &self,
         assignment: &Assignment,

@@ -4,7 +4,6 @@ use super::Host;
 use nodectl_model::ids::InstanceId;
 use std::time::Instant;
 
-#[doc(hidden)]
 impl Host {
     /// The running containers, by instance and attempt, for a caller that reads only some of their counters.
     pub fn running_containers(&self) -> Vec<((InstanceId, u32), nodectl_runtime::Container)> {

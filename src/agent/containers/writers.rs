@@ -49,13 +49,11 @@ impl Restraint {
 }
 
 impl Host {
-    #[doc(hidden)]
     pub fn disk_status(&self) -> Status {
         self.disk.lock().clone()
     }
 
     /// The last known size of an instance's writable layer and volumes.
-    #[doc(hidden)]
     pub fn disk_bytes(&self, instance: InstanceId) -> Option<u64> {
         self.disk.lock().charges.get(&instance).map(|charge| charge.layer_bytes + charge.volume_bytes)
     }

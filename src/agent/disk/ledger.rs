@@ -54,7 +54,6 @@ impl Account {
 
 /// The disk space that one instance uses. A shared volume counts for its first writer.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Charge {
     /// The qualified name of the instance.
     pub name: String,

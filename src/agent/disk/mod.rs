@@ -12,7 +12,6 @@ mod floor;
 mod holds;
 mod layer;
 mod ledger;
-#[doc(hidden)]
 pub mod reserve;
 pub(crate) mod walk;
 mod writers;
@@ -40,7 +39,6 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// The results of the guard, for the node's reports and for starts.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Status {
     /// The name of each instance, with the last known size of its writable layer.
     pub layers: Vec<(String, Usage)>,

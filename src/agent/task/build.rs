@@ -59,7 +59,6 @@ pub enum Method {
 
 impl Runner {
     /// Receives the context from `input`, builds the image, and adds it to the local store.
-    #[doc(hidden)]
     pub async fn build(
         self: &Arc<Self>,
         build: Build,

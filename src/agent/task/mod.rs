@@ -16,17 +16,11 @@ mod run;
 mod sandbox;
 mod session;
 
-#[doc(hidden)]
 pub use build::{Build, Method};
-#[doc(hidden)]
 pub use download::is_closed_to_containers;
-#[doc(hidden)]
 pub use drill::run_drill;
-#[doc(hidden)]
 pub use executor::{Executor, outcome_of};
-#[doc(hidden)]
 pub use run::Run;
-#[doc(hidden)]
 pub use session::{Input, Session};
 
 use crate::containers;
@@ -53,7 +47,6 @@ pub struct Runner {
 }
 
 impl Runner {
-    #[doc(hidden)]
     pub fn new(containers: containers::Host, images: nodectl_images::Store, data_dir: &Path) -> Self {
         Self {
             containers,
@@ -67,13 +60,11 @@ impl Runner {
     }
 
     /// Shares the build cache with the node, which shrinks it when it needs space.
-    #[doc(hidden)]
     pub fn with_cache(self, cache: Arc<LazyCache>) -> Self {
         Self { cache, ..self }
     }
 
     /// Marks a task as running here until the session is dropped.
-    #[doc(hidden)]
     pub fn register(&self, id: &str, session: Session) -> Result<Arc<Session>> {
         let session = Arc::new(session);
         self.sessions().retain(|_, session| session.strong_count() > 0);
@@ -85,25 +76,21 @@ impl Runner {
 
     /// Gives the node's reserve to a command with volumes, because an owner frees a full disk with one. Call before
     /// its log is created.
-    #[doc(hidden)]
     pub fn make_room_for_command(&self, volume_count: usize) {
         if volume_count > 0 {
             crate::disk::reserve::release_if_full(self.containers.volumes().data_dir());
         }
     }
 
-    #[doc(hidden)]
     pub fn session(&self, id: &str) -> Option<Arc<Session>> {
         self.sessions().get(id)?.upgrade()
     }
 
-    #[doc(hidden)]
     pub fn log_path(&self, id: &str) -> PathBuf {
         self.directory.join("logs").join(id)
     }
 
     /// Deletes the logs of tasks that are neither running nor recorded.
-    #[doc(hidden)]
     pub fn prune_logs(&self, is_recorded: impl Fn(&str) -> bool) {
         for log in std::fs::read_dir(self.log_path("")).into_iter().flatten().flatten() {
             if log.file_name().to_str().is_some_and(|id| self.session(id).is_none() && !is_recorded(id)) {
@@ -113,7 +100,6 @@ impl Runner {
     }
 
     /// Empties a namespace of the build cache and returns the bytes freed.
-    #[doc(hidden)]
     pub async fn prune_cache(&self, namespace: String) -> Result<u64> {
         let cache = self.cache().await?;
         blocking(move || Ok(cache.evict_from(&namespace, 0))).await

@@ -47,7 +47,6 @@ impl Secrets for SentSecrets {
 
 impl Runner {
     /// Runs the command until it succeeds or has no retries left, and notes the result in `task`.
-    #[doc(hidden)]
     pub async fn run(&self, run: &Run, session: &Session, mut input: Input, task: &mut Task) -> Result<()> {
         let assignment = run.assignment(task);
         let containers = match &run.secrets {

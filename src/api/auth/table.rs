@@ -36,7 +36,6 @@ impl CallerKind {
         CallerKind::User,
     ];
 
-    #[doc(hidden)]
     pub fn of(caller: &Caller) -> CallerKind {
         match caller {
             Caller::Local => CallerKind::Local,

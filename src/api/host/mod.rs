@@ -36,13 +36,11 @@ pub trait Host: Send + Sync + 'static {
     fn http_port(&self) -> Option<u16>;
 
     /// The address of the HTTP listener of this node's proxy.
-    #[doc(hidden)]
     fn proxy_address(&self) -> Option<std::net::SocketAddr> {
         None
     }
 
     /// Waits, for a few seconds at most, until this node's proxy serves the routes of the state at `index`.
-    #[doc(hidden)]
     async fn wait_for_routes(&self, _index: u64) {}
 
     /// The state of this node's HTTPS and public TCP listeners.
@@ -61,19 +59,16 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Answers a server's request about floating addresses; `None` if this host cannot hold any.
-    #[doc(hidden)]
     async fn answer_addresses(&self, _request: NodeRequest) -> Option<NodeReply> {
         None
     }
 
     /// This node's archive of application logs.
-    #[doc(hidden)]
     fn log_archive(&self) -> Option<std::sync::Arc<nodectl_logs::Archive>> {
         None
     }
 
     /// Whether `node` is this host, and a server has told it that it is no longer in the cluster.
-    #[doc(hidden)]
     fn was_told_of_removal(&self, _node: NodeId) -> bool {
         false
     }
@@ -146,7 +141,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Fails with [`HostError::Exhausted`] if the volume's node has no space for a copy of that size.
-    #[doc(hidden)]
     async fn check_volume_space(
         &self,
         _volume: &VolumeRecord,
@@ -156,7 +150,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Has a node take one step in the copy of a volume that moves.
-    #[doc(hidden)]
     async fn copy_volume(
         &self,
         _node: NodeId,
@@ -171,7 +164,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Has a node work on the backup store; `None` is this node. Dropping the future stops the job.
-    #[doc(hidden)]
     async fn run_backup_job(
         &self,
         _node: Option<NodeId>,
@@ -182,7 +174,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Replaces a job's password with the keys of its repositories, so that it may be sent to another node.
-    #[doc(hidden)]
     fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
         nodectl_proto::v1::BackupJob { password: String::new(), ..job }
     }
@@ -205,13 +196,11 @@ pub trait Host: Send + Sync + 'static {
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
 
     /// Measures the disk of `node`; `None` is this node.
-    #[doc(hidden)]
     async fn measure_disk(&self, _node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
         Err(HostError::Unable("this host cannot measure its disk".into()))
     }
 
     /// Checks the port of an outside service on the host of `node`. The default serves a cluster of one node.
-    #[doc(hidden)]
     async fn check_host_port(
         &self,
         _node: NodeId,
@@ -222,13 +211,11 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Sends `GET /` to an instance.
-    #[doc(hidden)]
     async fn request_page(&self, _instance: InstanceId, _page: &FrontPage) -> Result<PageReply, HostError> {
         Err(HostError::Unable("this host cannot request pages".into()))
     }
 
     /// The data in the writable layer of an instance.
-    #[doc(hidden)]
     async fn scan_layer(&self, _instance: InstanceId) -> Result<LayerFiles, HostError> {
         Ok(LayerFiles::default())
     }
@@ -239,7 +226,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Sends a directive to a Postgres member on this node and returns its report, both as JSON.
-    #[doc(hidden)]
     async fn exchange_with_member(
         &self,
         _instance: InstanceId,
@@ -249,7 +235,6 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Runs a restore drill on this node. Dropping the future ends it.
-    #[doc(hidden)]
     async fn run_drill(
         &self,
         _request: nodectl_proto::v1::NodeDrillRequest,

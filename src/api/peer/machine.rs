@@ -288,7 +288,6 @@ impl Remote {
     }
 
     /// The tenant is part of the name, so that an older node refuses it instead of listing another app's logs.
-    #[doc(hidden)]
     pub async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut client = self.client.clone();
         let call = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
@@ -310,7 +309,6 @@ impl Remote {
         Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
     }
 
-    #[doc(hidden)]
     pub async fn check_volume_space(
         &self,
         volume: &VolumeRecord,
@@ -321,7 +319,6 @@ impl Remote {
         self.within(self.client.clone().volume_usage(request)).await.map(drop)
     }
 
-    #[doc(hidden)]
     pub async fn check_host_port(
         &self,
         address: std::net::SocketAddr,
@@ -331,7 +328,6 @@ impl Remote {
     }
 
     /// The caller sets the deadline.
-    #[doc(hidden)]
     pub async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
         let request = v1::PageRequest { instance: instance.0, page: Some(page.into()) };
         let reply = self.client.clone().request_page(request).await;
@@ -339,34 +335,29 @@ impl Remote {
         PageReply::try_from(reply).map_err(|error| HostError::Unable(error.to_string()))
     }
 
-    #[doc(hidden)]
     pub async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError> {
         let request = v1::ScanLayerRequest { instance: instance.0 };
         self.within(self.client.clone().scan_layer(request)).await.map(Into::into)
     }
 
     /// Takes as long as the tests do, so the caller sets the deadline.
-    #[doc(hidden)]
     pub async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         let reply = self.client.clone().run_uptests(v1::NodeUptestRequest { instance: instance.0 }).await;
         let results = reply.map_err(|status| self.to_host_error(&status))?.into_inner().results;
         Ok(results.into_iter().map(Into::into).collect())
     }
 
-    #[doc(hidden)]
     pub async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
         let mut client = self.client.clone();
         let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
         Ok(to_chunks(chunks, |chunk| chunk.data))
     }
 
-    #[doc(hidden)]
     pub async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
         self.within(self.client.clone().discard_staged_volume(v1::VolumeRecord::from(volume))).await.map(drop)
     }
 
     /// Has no timeout, since the duration depends on the volume's size; keepalive pings detect a dead node.
-    #[doc(hidden)]
     pub async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
         let first = v1::StageVolumeRequest { volume: Some(volume.into()), ..Default::default() };
         let (data, failure) = pipe::split_error(tar);

@@ -2,11 +2,8 @@
 
 pub mod names;
 #[cfg(target_os = "linux")]
-#[doc(hidden)]
 pub mod port;
-#[doc(hidden)]
 pub mod routes;
-#[doc(hidden)]
 pub mod server;
 pub mod tls;
 

@@ -3,10 +3,8 @@
 
 pub mod figures;
 mod health;
-#[doc(hidden)]
 pub mod journal;
 
-#[doc(hidden)]
 pub use health::Health;
 
 use std::io::IsTerminal;

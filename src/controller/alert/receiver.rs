@@ -289,7 +289,6 @@ impl Endpoint {
     }
 
     /// Whether the result of [`Self::to_secret`] includes a password or token.
-    #[doc(hidden)]
     pub fn has_password(secret: &SecretValue) -> bool {
         Self::from_secret(secret).is_some_and(|endpoint| !endpoint.password.is_empty())
     }

@@ -29,7 +29,6 @@ impl Access {
     ///
     /// # Errors
     /// The source has expired, or its secrets cannot be decrypted.
-    #[doc(hidden)]
     pub fn open_source(state: &ClusterState, vault: &Vault, id: &str) -> Result<Self, BackupJobFailure> {
         if id.is_empty() {
             return Self::open(state, vault);

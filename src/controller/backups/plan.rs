@@ -18,7 +18,6 @@ const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
 static DISCOVERY: Record<Discovery> = Record::new(DISCOVERY_KEY);
 
 /// Bounds the memory and the disk space that jobs take on a node.
-#[doc(hidden)]
 pub const JOBS_PER_NODE: Limits = Limits { per_tenant: 2, total: 6, reserve: 2 };
 /// A changed cluster is backed up again after this long, or as soon as a volume or a database is.
 const CLUSTER_INTERVAL_MS: u64 = 300_000;

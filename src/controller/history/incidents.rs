@@ -174,7 +174,6 @@ impl Timeline<'_> {
 }
 
 /// Shortens `incidents`, which are sorted worst first, to [`INCIDENTS_MAX`]. Their order is not kept.
-#[doc(hidden)]
 pub fn keep_newest_and_worst<T>(incidents: &mut Vec<T>, start_ms: impl Fn(&T) -> u64) {
     let mut ranked: Vec<(usize, T)> = std::mem::take(incidents).into_iter().enumerate().collect();
     ranked.sort_by_key(|(_, incident)| Reverse(start_ms(incident)));

@@ -37,7 +37,6 @@ impl Heartbeats {
     }
 
     /// Records the cumulative request counts of a node's proxy.
-    #[doc(hidden)]
     pub fn record_counts(&self, node: NodeId, sums: Sums) {
         self.counted.lock().expect("no panic while it is locked").insert(node, sums);
     }
@@ -51,7 +50,6 @@ impl Heartbeats {
         self.beats.lock().expect("no panic while it is locked").clone()
     }
 
-    #[doc(hidden)]
     pub fn last(&self, node: NodeId) -> Option<Heartbeat> {
         self.beats.lock().expect("no panic while it is locked").get(&node).copied()
     }

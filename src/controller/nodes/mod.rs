@@ -3,7 +3,6 @@
 
 pub(crate) mod absence;
 pub(crate) mod disposal;
-#[doc(hidden)]
 pub mod handover;
 mod heartbeats;
 mod isolation;

@@ -3,9 +3,7 @@
 
 pub mod audit;
 mod handle;
-#[doc(hidden)]
 pub mod holds;
-#[doc(hidden)]
 pub mod request;
 pub(crate) mod scheduling;
 
@@ -33,7 +31,6 @@ pub trait Store: Send + Sync + 'static {
     /// The state that this node has applied; may lag behind the leader.
     fn view(&self) -> View;
     /// Like [`Store::view`], and cheaper, for checks that every request makes.
-    #[doc(hidden)]
     fn shared_view(&self) -> Arc<View> {
         Arc::new(self.view())
     }
@@ -52,7 +49,6 @@ pub trait Store: Send + Sync + 'static {
         None
     }
     /// On the leader, the servers that have not acknowledged it lately. `None` if the others are no quorum.
-    #[doc(hidden)]
     fn cut_off_servers(&self) -> Option<Vec<NodeId>> {
         Some(Vec::new())
     }
@@ -60,7 +56,6 @@ pub trait Store: Send + Sync + 'static {
     /// Cluster time, as this node would stamp it.
     fn now(&self) -> Timestamp;
     /// Whether the servers have compared their clocks. Until then, [`Store::now`] may be behind.
-    #[doc(hidden)]
     fn is_time_known(&self) -> bool {
         true
     }

@@ -39,7 +39,6 @@ struct AppSamples<'a> {
 }
 
 impl History {
-    #[doc(hidden)]
     pub fn current(&self, state: &ClusterState, query: &Query<'_>) -> v1::CurrentUsageReply {
         let samples = self.lock();
         let length = if samples.has_any_proxy() { samples.recent_ticks.iter().sum() } else { Duration::ZERO };

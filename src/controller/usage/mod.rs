@@ -23,7 +23,6 @@ mod warm_up;
 use crate::history::Store;
 pub(crate) use canaries::CanaryCounts;
 pub(crate) use counts::{Counts, FineHistogram};
-#[doc(hidden)]
 pub use current::Query;
 use current::Totals;
 use instances::{InstanceUsage, NodeSamples, Selection};
@@ -34,7 +33,6 @@ use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber}
 use nodectl_model::instance::Instance;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
-#[doc(hidden)]
 pub use recent::RecentRequests;
 use series::Series;
 use std::collections::{BTreeMap, VecDeque};
@@ -44,11 +42,9 @@ use std::time::Duration;
 use warm_up::{Stage, WarmUps};
 
 /// How often nodes report, and how often [`History::tick`] is called.
-#[doc(hidden)]
 pub const INTERVAL: Duration = Duration::from_secs(1);
 /// The distance between two points of a series.
 const STEP: Duration = Duration::from_secs(15);
-#[doc(hidden)]
 pub const RETENTION: Duration = Duration::from_secs(3600);
 /// Current figures are averages over this many ticks.
 const CURRENT_TICKS: u32 = 10;
@@ -80,7 +76,6 @@ struct Samples {
 
 /// Requests through all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct RequestTotals {
     pub requests: u64,
     /// Requests with a 5xx status or no response.
@@ -89,18 +84,15 @@ pub struct RequestTotals {
 
 impl History {
     /// A history that also passes its reports to a [`Store`] in `dir`.
-    #[doc(hidden)]
     pub fn stored_in(dir: PathBuf) -> Self {
         Self { samples: Arc::default(), store: Some(Arc::new(Store::new(dir))) }
     }
 
-    #[doc(hidden)]
     pub fn store(&self) -> Option<Arc<Store>> {
         self.store.clone()
     }
 
     /// Stores a node's report. Entries about unknown apps, or other nodes' instances, are ignored.
-    #[doc(hidden)]
     pub fn record(&self, state: &ClusterState, node: NodeId, mut report: v1::UsageReport) {
         if let Some(store) = &self.store {
             store.record(state, node, &report);
@@ -131,7 +123,6 @@ impl History {
     }
 
     /// Advances the time to the monotonic `clock` and the cluster time `now`.
-    #[doc(hidden)]
     pub fn tick(&self, state: &ClusterState, clock: Duration, now: Timestamp) {
         let samples = &mut *self.lock();
         samples.recent_ticks.push_back(clock.saturating_sub(samples.clock));
@@ -151,7 +142,6 @@ impl History {
     }
 
     /// The requests of an app in the last minutes. Empty without samples.
-    #[doc(hidden)]
     pub fn recent_requests(&self, app: &AppKey) -> RecentRequests {
         let samples = self.lock();
         samples.apps.get(app).map(|series| series.recent_requests(samples.now)).unwrap_or_default()
@@ -164,7 +154,6 @@ impl History {
     }
 
     /// An app's points in the last `window`, each the average of `merged` steps.
-    #[doc(hidden)]
     pub fn points(&self, app: &AppKey, window: Duration, merged: u32) -> Vec<v1::UsagePoint> {
         let samples = self.lock();
         let first = samples.first_step(window);
@@ -172,13 +161,11 @@ impl History {
     }
 
     /// The distance between the results of [`History::points`].
-    #[doc(hidden)]
     pub fn step(merged: u32) -> Duration {
         STEP * merged
     }
 
     /// The load of a process's ready instances.
-    #[doc(hidden)]
     pub fn load(&self, state: &ClusterState, key: &ProcessKey) -> Load {
         let samples = self.lock();
         let (mut load, mut staged) = (Load::default(), Vec::new());
@@ -214,7 +201,6 @@ impl History {
     }
 
     /// The nodes that are up but not known to have a working proxy, and so might not wake an app.
-    #[doc(hidden)]
     pub fn silent_nodes(&self, state: &ClusterState) -> Vec<NodeId> {
         let samples = self.lock();
         let reports = |id: &NodeId| samples.nodes.get(id).is_some_and(|node| node.has_proxy(samples.clock));

@@ -16,7 +16,6 @@ use std::sync::Arc;
 impl Vault {
     /// The edge configuration of `node` in `state` without certificates, or `None` if neither they nor the
     /// configuration can differ from those in `previous`.
-    #[doc(hidden)]
     pub fn edge_update(
         &self,
         previous: Option<&ClusterState>,
@@ -54,7 +53,6 @@ impl Vault {
     }
 
     /// Decrypts the added certificates.
-    #[doc(hidden)]
     pub fn open_certificates(&self, state: &ClusterState, changes: StoredChanges) -> CertificateChanges {
         let added =
             changes.added.into_iter().filter_map(|(id, key)| Some((id, self.open_certificate(state, &key)?)));

@@ -15,7 +15,6 @@ mod settings;
 mod tests;
 
 pub use node::{BoxTo, NodeKey, Opened};
-#[doc(hidden)]
 pub use reseal::Reseal;
 
 use chacha20poly1305::aead::{Aead, Payload};
@@ -57,13 +56,11 @@ impl Vault {
     }
 
     /// A vault that follows the rotations of `keys`. It decrypts with all of them.
-    #[doc(hidden)]
     pub fn of_server(keys: SharedKeys) -> Self {
         Self(Keys::Rotating(keys))
     }
 
     /// `None` unless it was made by [`Self::of_server`].
-    #[doc(hidden)]
     pub fn server_keys(&self) -> Option<Arc<ServerKeys>> {
         match &self.0 {
             Keys::Fixed(_) => None,
@@ -73,7 +70,6 @@ impl Vault {
 
     /// A vault with only the cluster key that wraps the data key of `state`. All servers agree on that key, even
     /// in the middle of a rotation.
-    #[doc(hidden)]
     pub fn at(&self, state: &ClusterState) -> Self {
         let mut vaults: Vec<Self> = self.cluster_keys().into_iter().map(Self::new).collect();
         let wraps = |vault: &Self| state.data_key().is_some_and(|key| vault.unwraps(state.cluster_id, key));
@@ -82,7 +78,6 @@ impl Vault {
     }
 
     /// A key that all servers can compute, and that reveals nothing about the cluster key. A rotation changes it.
-    #[doc(hidden)]
     pub fn derive_key(&self, purpose: &'static str) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key(purpose, &self.cluster_keys()[0].0))
     }

@@ -59,7 +59,6 @@ impl NodeKey {
     }
 
     /// Opens a box from [`BoxTo::seal_edge`].
-    #[doc(hidden)]
     pub fn open_edge(
         &self,
         cluster: u128,
@@ -71,7 +70,6 @@ impl NodeKey {
     }
 
     /// Opens a box from [`BoxTo::seal_certificates`].
-    #[doc(hidden)]
     pub fn open_certificates(
         &self,
         cluster: u128,
@@ -114,12 +112,10 @@ impl BoxTo {
         self.encrypt("secrets", &plain)
     }
 
-    #[doc(hidden)]
     pub fn seal_edge(&self, config: &EdgeConfig) -> Result<v1::SealedSecrets, Error> {
         self.encrypt("edge", &config.to_json())
     }
 
-    #[doc(hidden)]
     pub fn seal_certificates(&self, changes: &CertificateChanges) -> Result<v1::SealedSecrets, Error> {
         self.encrypt("certificates", &changes.to_json())
     }

@@ -21,7 +21,6 @@ pub struct Reseal {
 
 impl Vault {
     /// Moves a batch of secrets, or else of settings, to the state's current data key.
-    #[doc(hidden)]
     pub fn plan_reseal(&self, state: &ClusterState) -> Reseal {
         let Some(key) = state.data_key() else { return Reseal::default() };
         let (mut unreadable, mut bytes) = (None, 0);

@@ -19,7 +19,6 @@ impl Vault {
     }
 
     /// Like [`Self::open_setting`], but also in a rehearsal. The secret must only be stored again.
-    #[doc(hidden)]
     pub fn open_setting_to_reseal(&self, state: &ClusterState, key: &str) -> Result<SecretValue, Error> {
         let missing = || Error::Missing(key.to_owned(), state.setting_version(key));
         let sealed = state.setting(key).and_then(|setting| setting.secret.as_ref()).ok_or_else(missing)?;
@@ -30,7 +29,6 @@ impl Vault {
     }
 
     /// Encrypts the secret of `write`, if it has one, under the state's current data key.
-    #[doc(hidden)]
     pub fn seal_setting(&self, state: &ClusterState, write: &SettingWrite) -> Result<SettingChange, Error> {
         let seal = |secret: &SecretValue| -> Result<Sealed, Error> {
             let data_key = state.data_key().ok_or_else(|| Error::Missing("data key".into(), 0))?;

@@ -13,7 +13,6 @@ mod checkout;
 mod fetch;
 mod gate;
 pub mod hook;
-#[doc(hidden)]
 pub mod keys;
 mod lfs;
 mod linked;
@@ -22,36 +21,26 @@ mod receive;
 mod relay;
 mod remote;
 mod source;
-#[doc(hidden)]
 pub mod ssh;
 mod tree;
 
-#[doc(hidden)]
 pub use fetch::{DeployOptions, Fetched};
-#[doc(hidden)]
 pub use gate::{Gate, Push};
-#[doc(hidden)]
 pub use linked::LinkPolicy;
-#[doc(hidden)]
 pub use receive::Mode;
 pub use receive::Receiver;
-#[doc(hidden)]
 pub use relay::Destinations;
-#[doc(hidden)]
 pub use remote::Remote;
-#[doc(hidden)]
 pub use source::Source;
 
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 
 /// Open on every node while at least one SSH key is registered.
-#[doc(hidden)]
 pub const SSH_PORT: u16 = 7422;
 
 /// The reason that a push was refused, in words for the person who pushed.
 #[derive(Debug, thiserror::Error)]
-#[doc(hidden)]
 pub enum Error {
     #[error("git is not installed on this server: install it there, or use `nodectl deploy`")]
     GitMissing,
@@ -67,7 +56,6 @@ pub enum Error {
 
 /// The app of a push, and the directory of the repository that holds its source.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Destination {
     pub app: AppKey,
     /// Empty for the repository's root.
@@ -75,7 +63,6 @@ pub struct Destination {
 }
 
 /// Parses the path of a remote's URL: `/[TENANT/]APP.git[/SUBDIRECTORY]`.
-#[doc(hidden)]
 pub fn destination_of(path: &str, default_tenant: &TenantName) -> Result<Destination, Error> {
     let (repository, subdirectory) = path.split_once(".git/").unwrap_or((path, ""));
     if subdirectory.contains(char::is_control) || subdirectory.split('/').any(|name| name == "..") {
@@ -87,7 +74,6 @@ pub fn destination_of(path: &str, default_tenant: &TenantName) -> Result<Destina
 }
 
 /// A directory of a repository as a user writes it, without the slashes around it. Empty for the root.
-#[doc(hidden)]
 pub fn subdirectory_of(text: &str) -> Result<String, Error> {
     let names: Vec<&str> = text.trim().split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     if text.contains(char::is_control) || names.contains(&"..") {
@@ -97,7 +83,6 @@ pub fn subdirectory_of(text: &str) -> Result<String, Error> {
 }
 
 /// The arguments with which `nodectl deploy` has the app remember a repository that this server fetched.
-#[doc(hidden)]
 pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
     vec![
         format!("--source-url={url}"),
@@ -151,7 +136,6 @@ fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
 
 /// The directory of an app's repository. With the time in it, a later tenant of the same name
 /// inherits none.
-#[doc(hidden)]
 pub fn directory_name(state: &ClusterState, key: &AppKey) -> String {
     if key.tenant.is_default() {
         return key.app.to_string();

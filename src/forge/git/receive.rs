@@ -76,12 +76,10 @@ pub struct Repository {
 }
 
 impl Receiver {
-    #[doc(hidden)]
     pub fn new(dir: PathBuf) -> Arc<Self> {
         Arc::new(Self { dir, gate: Mutex::default(), busy: Mutex::default() })
     }
 
-    #[doc(hidden)]
     pub fn set_gate(&self, gate: Option<Arc<dyn Gate>>) {
         *self.gate.lock().expect("no panic while it is locked") = gate;
     }
@@ -91,7 +89,6 @@ impl Receiver {
     }
 
     /// Locks an app's repository and prepares it for a push.
-    #[doc(hidden)]
     pub async fn open(self: &Arc<Self>, app: &AppKey, directory: &str) -> Result<Repository, Error> {
         let repository = self.lock(directory).ok_or_else(|| Error::Busy(app.app.clone()))?;
         // A client would omit the ancestors of an advertised commit, which a shallow push did not bring.
@@ -111,7 +108,6 @@ impl Receiver {
     }
 
     /// Deletes the repositories of apps that do not exist.
-    #[doc(hidden)]
     pub async fn prune(self: &Arc<Self>, state: &ClusterState) -> io::Result<()> {
         let Ok(mut entries) = tokio::fs::read_dir(&self.dir).await else { return Ok(()) };
         let used: BTreeSet<String> = state.apps.keys().map(|key| directory_name(state, key)).collect();

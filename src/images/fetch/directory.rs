@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 impl Store {
     /// As [`Store::fetch`], with the blobs in `directory`.
-    #[doc(hidden)]
     pub fn fetch_from_directory(&self, image: &Digest, directory: &Path) -> Result<Fetched, Error> {
         let blobs: Arc<dyn Peer> = Arc::new(BlobDirectory(directory.to_owned()));
         self.fetch(image, &[blobs], &Limits::default(), &|_| {})

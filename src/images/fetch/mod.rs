@@ -104,7 +104,6 @@ impl Store {
     }
 
     /// Pins a single blob, after fetching it from `peers` if it is not here.
-    #[doc(hidden)]
     pub fn fetch_blob(&self, digest: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Pin, Error> {
         let pin = self.pin_blob(digest);
         if self.has_blob(digest) {
@@ -125,13 +124,11 @@ impl Store {
     }
 
     /// This machine's image of the manifest or index `root`, from documents here or on `peers`.
-    #[doc(hidden)]
     pub fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
         self.select_image_for(&Platform::of_this_machine(), root, peers)
     }
 
     /// As [`Store::select_image`], for `machine`.
-    #[doc(hidden)]
     pub fn select_image_for(
         &self,
         machine: &Platform,

@@ -35,7 +35,6 @@ impl Store {
 
     /// As [`Store::assemble`]. `lowest` is the known result of the first writer, which is not called if the store
     /// still has that layer.
-    #[doc(hidden)]
     pub fn assemble_reusing(
         &self,
         subject: &str,

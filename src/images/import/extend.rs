@@ -21,7 +21,6 @@ pub struct NewLayer<'a> {
 
 impl Store {
     /// Creates an image. `configuration` lacks only `rootfs`; the caller keeps `base` pinned.
-    #[doc(hidden)]
     pub fn extend(
         &self,
         base: &[Layer],

@@ -112,7 +112,6 @@ impl Store {
 
     /// As [`Store::import`], but the source must supply every layer outside `reuse`. `subject` names
     /// the source in errors.
-    #[doc(hidden)]
     pub fn import_reusing(
         &self,
         subject: &str,
@@ -125,7 +124,6 @@ impl Store {
     }
 
     /// As [`Store::import_reusing`], for the images that `machine` can run.
-    #[doc(hidden)]
     pub fn import_for(
         &self,
         machine: &Platform,

@@ -38,7 +38,6 @@ impl Store {
     /// Checks that the blobs of a pushed image have the diff ids that its configuration claims.
     /// [`Store::fetch`] does not, for a layer that is unpacked already. New layers are unpacked in the
     /// same pass, so that the fetch need not read them again.
-    #[doc(hidden)]
     pub fn verify_layers(&self, image: &Image, reuse: &Reuse, peers: &[Arc<dyn Peer>]) -> Result<(), Error> {
         let reusable = self.reusable_layers(reuse);
         self.fetch_layers(image, peers, &|layer| !reusable.contains(layer))

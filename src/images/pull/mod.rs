@@ -75,7 +75,6 @@ pub struct Options {
 }
 
 /// A pulled image, and the index that lists it if there is one.
-#[doc(hidden)]
 pub struct Pulled {
     pub image: Imported,
     pub index: Option<Digest>,
@@ -99,7 +98,6 @@ pub enum Error {
 
 impl Store {
     /// Pulls and unpacks this machine's variant of `name`. A failure leaves nothing behind.
-    #[doc(hidden)]
     pub fn pull(
         &self,
         name: &ImageName,
@@ -114,7 +112,6 @@ impl Store {
     }
 
     /// As [`Store::pull`], for the first of `machines` that the image supports.
-    #[doc(hidden)]
     pub fn pull_for(
         &self,
         machines: &[Platform],

@@ -10,7 +10,6 @@ mod error;
 pub mod manifest;
 pub mod retention;
 pub mod route;
-#[doc(hidden)]
 pub mod usage;
 
 pub use digest::OciDigest;

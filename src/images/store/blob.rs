@@ -21,7 +21,6 @@ pub struct BlobWriter {
 }
 
 impl Store {
-    #[doc(hidden)]
     pub fn create_blob(&self) -> Result<BlobWriter, Error> {
         let path = self.temporary_path("upload");
         let file = File::create_new(&path)
@@ -37,7 +36,6 @@ impl Store {
     }
 
     /// The blob's file, unverified: for readers that check the digest themselves.
-    #[doc(hidden)]
     pub fn open_blob(&self, digest: &Digest) -> io::Result<File> {
         File::open(self.blob_path(digest))
     }

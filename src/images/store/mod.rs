@@ -287,7 +287,6 @@ impl Store {
     }
 
     /// Reads and verifies a document blob.
-    #[doc(hidden)]
     pub fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, Error> {
         let damaged = |reason: String| Error::Damaged { what: format!("blob {digest}"), reason };
         let file = File::open(self.blob_path(digest)).map_err(|error| match error.kind() {
@@ -313,7 +312,6 @@ impl Store {
         }
     }
 
-    #[doc(hidden)]
     pub fn root(&self) -> &Path {
         &self.0.root
     }
@@ -377,7 +375,6 @@ impl Store {
     }
 
     /// A directory on the store's file system that is emptied when the store is opened.
-    #[doc(hidden)]
     pub fn temporary_dir(&self) -> PathBuf {
         self.0.root.join("tmp")
     }

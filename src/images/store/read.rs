@@ -39,7 +39,6 @@ impl Store {
     ///
     /// # Errors
     /// The blob is missing or damaged, or the link cannot be made.
-    #[doc(hidden)]
     pub fn link_blob(&self, digest: &Digest, link: &std::path::Path) -> Result<(), Error> {
         let mut reader = self.read_blob_from(digest, 0)?;
         while !reader.next(256 * 1024)?.is_empty() {}

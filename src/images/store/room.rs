@@ -14,7 +14,6 @@ pub trait Reclaim: Send + Sync {
     fn reclaimable_bytes(&self) -> u64;
 }
 
-#[doc(hidden)]
 impl Store {
     /// Only the first call has an effect.
     pub fn set_reclaimer(&self, reclaimer: Weak<dyn Reclaim>) {

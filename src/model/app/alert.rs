@@ -5,38 +5,23 @@ use crate::syntax::quantity::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-#[doc(hidden)]
 pub const TOO_FEW_REPLICAS: &str = "too-few-replicas";
-#[doc(hidden)]
 pub const CRASH_LOOP: &str = "crash-loop";
-#[doc(hidden)]
 pub const OOM: &str = "oom";
-#[doc(hidden)]
 pub const ERROR_RATIO: &str = "error-ratio";
-#[doc(hidden)]
 pub const DEPLOY_FAILED: &str = "deploy-failed";
-#[doc(hidden)]
 pub const JOB_FAILED: &str = "job-failed";
-#[doc(hidden)]
 pub const JOB_LATE: &str = "job-late";
-#[doc(hidden)]
 pub const BACKUP_FAILED: &str = "backup-failed";
-#[doc(hidden)]
 pub const BACKUP_LATE: &str = "backup-late";
-#[doc(hidden)]
 pub const VOLUME_SHRUNK: &str = "volume-shrunk";
-#[doc(hidden)]
 pub const DRILL_FAILED: &str = "drill-failed";
-#[doc(hidden)]
 pub const UPTEST_FAILED: &str = "uptest-failed";
-#[doc(hidden)]
 pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 /// Disabled together with [`ERROR_RATIO`]. Previews store [`APP_RULES`], so a new entry would redeploy them.
-#[doc(hidden)]
 pub const AUTHENTICATOR_MISSING: &str = "authenticator-missing";
 
 /// The rules that a manifest can disable.
-#[doc(hidden)]
 pub const APP_RULES: [&str; 16] = [
     TOO_FEW_REPLICAS,
     CRASH_LOOP,
@@ -72,13 +57,11 @@ pub struct AlertSpec {
 }
 
 impl AlertSpec {
-    #[doc(hidden)]
     pub fn error_threshold(&self) -> u32 {
         self.error_basis_points.unwrap_or(500)
     }
 
     /// One minute by default, which outlasts an ordinary restart or move of an instance.
-    #[doc(hidden)]
     pub fn delay(&self) -> Duration {
         self.after.unwrap_or(Duration::from_secs(60))
     }
@@ -99,14 +82,12 @@ impl AlertSpec {
 }
 
 /// Formats hundredths of a percent: `5%`, `0.25%`.
-#[doc(hidden)]
 pub fn percent(basis_points: u32) -> String {
     let number = format!("{}.{:02}", basis_points / 100, basis_points % 100);
     format!("{}%", number.trim_end_matches('0').trim_end_matches('.'))
 }
 
 /// Returns a team's name in lower case, so that manifests and receivers match however it is written.
-#[doc(hidden)]
 pub fn parse_team(text: &str) -> Result<String, String> {
     let team = text.trim().to_lowercase();
     let is_allowed = |c: char| c.is_alphanumeric() || " -_./".contains(c);

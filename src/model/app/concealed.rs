@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 /// Stands for a concealed value.
 pub const CONCEALED: &str = "(now a secret)";
 
-#[doc(hidden)]
 impl AppSpec {
     /// The variables that are secrets for at least one process.
     pub fn secret_variables(&self) -> impl Iterator<Item = String> {
@@ -45,7 +44,6 @@ impl AppSpec {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The variables that are secrets in the app's next release, whatever their source.
     pub fn secret_variables(&self, app: &AppKey) -> BTreeSet<String> {

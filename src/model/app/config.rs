@@ -69,7 +69,6 @@ pub struct ConfigRecord {
     pub key: ConfigKey,
     pub values: BTreeMap<String, String>,
     /// An app's variables whose values are secrets; disjoint from `values`.
-    #[doc(hidden)]
     pub secrets: BTreeMap<String, SecretRef>,
     /// Oldest first; bounded.
     pub history: VecDeque<ConfigChange>,
@@ -139,7 +138,6 @@ impl ConfigRecord {
     ///
     /// # Errors
     /// A user-facing message if the config would be too large.
-    #[doc(hidden)]
     pub fn change(
         &mut self,
         at: Timestamp,
@@ -256,7 +254,6 @@ pub enum Origin {
 
 impl Origin {
     /// The source as a part of a sentence. `Display` gives the released value of the API's `origin` fields.
-    #[doc(hidden)]
     pub fn describe(&self) -> String {
         match self {
             Origin::Set(set) => format!("the config set {set}"),

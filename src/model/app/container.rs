@@ -19,27 +19,19 @@ pub struct ContainerOptions {
     pub init: bool,
     /// The health check is the image's HEALTHCHECK, and changes with the image.
     pub image_health: bool,
-    #[doc(hidden)]
     pub files: Vec<FileMount>,
     /// `None` is `APP-PROCESS-SLOT`.
-    #[doc(hidden)]
     pub hostname: Option<String>,
     /// Entries for /etc/hosts.
-    #[doc(hidden)]
     pub extra_hosts: Vec<(String, IpAddr)>,
-    #[doc(hidden)]
     pub restart: Restart,
     /// The paths whose files need not outlast the container; `/` stands for all.
-    #[doc(hidden)]
     pub disposable: Vec<String>,
     /// From a UDP port of the instance's node to the port in the container.
-    #[doc(hidden)]
     pub public_udp: BTreeMap<u16, u16>,
     /// The part of the memory limit that placement counts; `None` is all of it.
-    #[doc(hidden)]
     pub memory_reservation_bytes: Option<u64>,
     /// `None` unless the limit has its default value, and in releases from before feature level 5.
-    #[doc(hidden)]
     pub memory_origin: Option<super::memory::Origin>,
 }
 

@@ -88,7 +88,6 @@ pub fn program(app: &AppKey) -> String {
     if app.tenant.is_default() { "nodectl".into() } else { format!("nodectl --tenant {}", app.tenant) }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Every complete copy under the volume's name, the newest first.
     pub fn copies_of(&self, key: &VolumeKey, now: Timestamp) -> Vec<VolumeCopy> {

@@ -165,7 +165,6 @@ impl DrillRecord {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The app's instances that have volumes, whether they run or not, ordered by process and slot.
     pub fn drill_targets(&self, app: &App) -> Vec<DrillTarget> {

@@ -131,7 +131,6 @@ impl Metadata {
     }
 
     /// Empty if it is unknown, or if an edit has replaced the commit's image.
-    #[doc(hidden)]
     pub fn commit_subject(&self) -> &str {
         match &self.source {
             Some(source) if !self.edits.iter().any(Edit::is_image) => &source.commit_subject,
@@ -145,7 +144,6 @@ impl Metadata {
     }
 }
 
-#[doc(hidden)]
 impl Release {
     /// The release that read these variables from the config. A secret of any later one replaces a plain value.
     pub fn variables_of(&self) -> ReleaseNumber {
@@ -153,7 +151,6 @@ impl Release {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The release that a change builds on: the one being deployed, else the serving one. After a failed first
     /// deploy it is the release that failed.
@@ -170,7 +167,6 @@ impl ClusterState {
     }
 
     /// The release that is being deployed, else the serving one, else a held one that has failed.
-    #[doc(hidden)]
     pub fn active_release(&self, app: &App) -> Option<&Arc<Release>> {
         let deploying = app.target.filter(|_| app.deployment.is_some());
         deploying.or(app.serving).or(app.target).and_then(|number| self.release(&app.key, number))

@@ -83,13 +83,11 @@ impl fmt::Display for FileMount {
 
 impl AppSpec {
     /// The `files` of all processes and jobs.
-    #[doc(hidden)]
     pub fn file_mounts(&self) -> impl Iterator<Item = &FileMount> {
         self.all_processes().flat_map(|process| &process.container.files)
     }
 
     /// The entries that the stored image must have, each with one of its mounts.
-    #[doc(hidden)]
     pub fn file_entries(&self) -> BTreeMap<String, &FileMount> {
         self.file_mounts().map(|file| (file.entry_name(), file)).collect()
     }

@@ -97,7 +97,6 @@ fn forwards_unchanged(rule: &Rule, port: u16) -> bool {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn front_page(&self, key: &AppKey, spec: &AppSpec, process: &ProcessName) -> Option<FrontPage> {
         FrontPage::with_domain(key, spec, process, self.domain_rules(key, spec))
     }

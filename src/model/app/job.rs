@@ -1,10 +1,7 @@
 //! A scheduled job, as its manifest defines it. The records of its runs are in `model::task::job`.
 
-#[doc(hidden)]
 pub mod preview;
-#[doc(hidden)]
 pub mod schedule;
-#[doc(hidden)]
 pub mod upstream;
 
 use super::placement::Extent;
@@ -15,7 +12,6 @@ use std::time::Duration;
 use upstream::Upstream;
 
 /// The name of a job's cleanup among its actions.
-#[doc(hidden)]
 pub const CLEANUP: &str = "cleanup";
 const CLEANUP_TIMEOUT: Duration = Duration::from_hours(1);
 
@@ -43,10 +39,8 @@ pub struct JobSpec {
     /// The container settings and placement rules of all actions.
     pub process: ProcessSpec,
     /// Jobs that must succeed for a due time first. Without a schedule, the first supplies the due times.
-    #[doc(hidden)]
     pub after: Vec<Upstream>,
     /// Runs after the actions, whatever their outcome. Its timeout covers all attempts.
-    #[doc(hidden)]
     pub cleanup: Option<JobAction>,
 }
 
@@ -78,21 +72,17 @@ pub enum CatchUp {
 }
 
 impl Overlap {
-    #[doc(hidden)]
     pub const NAMES: [(&str, Self); 3] =
         [("skip", Self::Skip), ("queue", Self::Queue), ("allow", Self::Allow)];
 
-    #[doc(hidden)]
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
     }
 }
 
 impl CatchUp {
-    #[doc(hidden)]
     pub const NAMES: [(&str, Self); 3] = [("once", Self::Once), ("all", Self::All), ("none", Self::None)];
 
-    #[doc(hidden)]
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
     }
@@ -100,7 +90,6 @@ impl CatchUp {
 
 impl AppSpec {
     /// The container settings of the processes and of the jobs.
-    #[doc(hidden)]
     pub fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
         self.processes.values().chain(self.jobs.iter().map(|job| &job.process))
     }
@@ -108,7 +97,6 @@ impl AppSpec {
 
 impl JobSpec {
     /// A job without a schedule or actions, and with the default policies.
-    #[doc(hidden)]
     pub fn new(name: ProcessName) -> Self {
         Self {
             name,
@@ -129,12 +117,10 @@ impl JobSpec {
     }
 
     /// The actions, followed by the cleanup.
-    #[doc(hidden)]
     pub fn all_actions(&self) -> impl Iterator<Item = &JobAction> {
         self.actions.iter().chain(&self.cleanup)
     }
 
-    #[doc(hidden)]
     pub fn cleanup_timeout(&self) -> Duration {
         self.cleanup.as_ref().and_then(|cleanup| cleanup.timeout).unwrap_or(CLEANUP_TIMEOUT)
     }
@@ -144,7 +130,6 @@ impl JobSpec {
         if self.catch_up == CatchUp::All || !self.after.is_empty() { Overlap::Queue } else { Overlap::Skip }
     }
 
-    #[doc(hidden)]
     pub fn is_everywhere(&self) -> bool {
         self.process.placement.extent == Extent::Everywhere
     }

@@ -22,7 +22,6 @@ pub struct Membership {
     pub names: Vec<String>,
 }
 
-#[doc(hidden)]
 impl AppSpec {
     pub fn project_name(&self) -> Option<&AppName> {
         self.network.project.as_ref().map(|project| &project.name)
@@ -35,7 +34,6 @@ impl AppSpec {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The app's membership, also if its only deploy failed.
     pub fn membership_of(&self, app: &App) -> Option<&Membership> {

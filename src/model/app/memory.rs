@@ -19,7 +19,6 @@ pub enum Origin {
     Default,
 }
 
-#[doc(hidden)]
 impl ProcessSpec {
     /// The reservation of a process that states no memory.
     pub fn default_reservation_bytes(&self) -> Option<u64> {

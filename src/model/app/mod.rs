@@ -2,56 +2,38 @@
 //! and placed by the scheduler.
 
 pub mod alert;
-#[doc(hidden)]
 pub mod backup;
 pub mod canary;
-#[doc(hidden)]
 pub mod concealed;
 pub mod config;
 mod container;
-#[doc(hidden)]
 pub mod copies;
 pub mod describe;
-#[doc(hidden)]
 pub mod drill;
-#[doc(hidden)]
 pub mod edit;
-#[doc(hidden)]
 pub mod files;
-#[doc(hidden)]
 pub mod front_page;
 pub mod job;
-#[doc(hidden)]
 pub mod layer_files;
-#[doc(hidden)]
 pub mod membership;
-#[doc(hidden)]
 pub mod memory;
 pub mod network;
-#[doc(hidden)]
 pub mod precedence;
-#[doc(hidden)]
 pub mod prepare;
-#[doc(hidden)]
 pub mod restart;
 mod scheduling;
 pub mod secret;
 mod shared_volumes;
-#[doc(hidden)]
 pub mod standby;
-#[doc(hidden)]
 pub mod trash;
 pub mod uptest;
-#[doc(hidden)]
 pub mod variants;
 pub mod volume;
 
 pub use container::{ContainerOptions, ProbeTarget};
 pub use scheduling::autoscale;
 pub use scheduling::placement;
-#[doc(hidden)]
 pub use scheduling::priority;
-#[doc(hidden)]
 pub use scheduling::schedule;
 
 use super::ids::{AppKey, AppName, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
@@ -91,7 +73,6 @@ pub struct App {
     /// The counts of autoscaled processes. `scale` wins over these too.
     pub autoscaled: BTreeMap<ProcessName, autoscale::Autoscaled>,
     /// The names of the periods in its scaling schedules that are open now.
-    #[doc(hidden)]
     pub open_periods: BTreeSet<String>,
     /// Raised by `restart`: instances of a lower generation are replaced, one by one.
     pub generation: u64,
@@ -102,7 +83,6 @@ pub struct App {
     /// Set while traffic is split between releases, by a deployment's trial stage or by `traffic`.
     pub split: Option<Split>,
     /// For each release whose edits were made below feature level 4: their keys.
-    #[doc(hidden)]
     pub edits: BTreeMap<ReleaseNumber, edit::EditedKeys>,
 }
 
@@ -157,27 +137,20 @@ pub struct AppSpec {
     pub tcp: Vec<TcpSpec>,
     pub jobs: Vec<job::JobSpec>,
     /// The image's manifest for each platform that it runs on. Empty before feature level 3.
-    #[doc(hidden)]
     pub images: BTreeMap<String, Digest>,
     /// The image that holds the content of the processes' `files`; `None` if they have none.
-    #[doc(hidden)]
     pub stored_files: Option<Digest>,
     /// Set if the image was built on a stack.
-    #[doc(hidden)]
     pub provenance: Option<Arc<crate::stack::Provenance>>,
     pub alerts: Option<alert::AlertSpec>,
     pub network: network::NetworkSpec,
     /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.
-    #[doc(hidden)]
     pub takes_routes_from: Vec<AppName>,
     /// Only in a deploy command, never in a release: set if the spec is derived from a release.
-    #[doc(hidden)]
     pub basis: Option<edit::Basis>,
     /// Only in a deploy command, never in a release: the baselines of its deployment.
-    #[doc(hidden)]
     pub baselines: front_page::Baselines,
     /// Empty before feature level 4.
-    #[doc(hidden)]
     pub metadata: Arc<edit::Metadata>,
 }
 
@@ -219,7 +192,6 @@ pub struct ProcessSpec {
     pub placement: Placement,
     pub mounts: Vec<Mount>,
     /// By volume name; only for volumes with a `backup` key.
-    #[doc(hidden)]
     pub backups: BTreeMap<String, backup::BackupSpec>,
     /// The process's own variables whose values are secrets.
     pub secrets: BTreeMap<String, SecretRef>,
@@ -230,10 +202,8 @@ pub struct ProcessSpec {
     pub container: ContainerOptions,
     pub uptests: Option<uptest::UptestSpec>,
     pub autoscale: Option<autoscale::AutoscaleSpec>,
-    #[doc(hidden)]
     pub schedule: Vec<schedule::Window>,
     /// `None` is [`priority::NORMAL`], or [`priority::LOW`] for a job.
-    #[doc(hidden)]
     pub priority: Option<u32>,
 }
 
@@ -284,7 +254,6 @@ impl ProcessSpec {
 
     /// The default limit of a one-off command. A command reserves all of its limit, for which a node may have no
     /// room if the process itself reserves less.
-    #[doc(hidden)]
     pub fn command_memory_bytes(&self) -> u64 {
         self.need().memory_bytes.max(512 << 20).min(self.memory_bytes)
     }
@@ -322,10 +291,8 @@ pub struct Health {
     /// How long a started instance may take until its first success.
     pub grace: Duration,
     /// The wait before each check until the first success. `None` checks at once, and often.
-    #[doc(hidden)]
     pub start_interval: Option<Duration>,
     /// The manifest has `tcp = true`, which turns off the requests of the default check.
-    #[doc(hidden)]
     pub only_connects: bool,
 }
 
@@ -351,7 +318,6 @@ impl Health {
 
     /// How long a started instance may take until its first success. Stored releases have the default of `grace`,
     /// so changing that would redeploy every app.
-    #[doc(hidden)]
     pub fn start_time_limit(&self) -> Duration {
         let has_default_limit = self.check == Check::Tcp && self.grace == Self::default().grace;
         if has_default_limit { Self::DEFAULT_LISTEN_TIME } else { self.grace }
@@ -374,7 +340,6 @@ pub struct StopPolicy {
     pub signal: Option<i32>,
     /// From the signal to SIGKILL.
     pub grace: Duration,
-    #[doc(hidden)]
     pub pre_stop: Option<PreStop>,
 }
 
@@ -386,7 +351,6 @@ impl Default for StopPolicy {
 
 /// A command that runs in the container after its requests have drained, and before the stop signal.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[doc(hidden)]
 pub struct PreStop {
     pub command: Vec<String>,
     pub timeout: Duration,
@@ -415,7 +379,6 @@ pub struct TcpSpec {
     /// Also served at this port of every node, to anyone.
     pub public_port: Option<u16>,
     /// The port in the container; `None` is the process's own. If it is set, so is `port`.
-    #[doc(hidden)]
     pub target_port: Option<u16>,
 }
 
@@ -430,7 +393,6 @@ pub struct DeployPolicy {
     /// without the key has the same hash as in 0.2.
     pub watch: Option<Duration>,
     /// The release command first runs against forks of the app's databases.
-    #[doc(hidden)]
     pub rehearse: bool,
     /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
@@ -525,12 +487,9 @@ pub struct Deployment {
     /// Of a rollback: the number of the config change that restored the app's variables.
     pub config_change: Option<u64>,
     /// The variables whose change started it. A failed rollout undoes that change.
-    #[doc(hidden)]
     pub changed_variables: BTreeSet<String>,
-    #[doc(hidden)]
     pub baselines: front_page::Baselines,
     /// A problem that has not failed it, or empty.
-    #[doc(hidden)]
     pub warning: String,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,

@@ -11,23 +11,17 @@ pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
     /// The manifest's environment, which selects approvals and their values. Set only if the app has requested
     /// one of its dependencies.
-    #[doc(hidden)]
     pub environment: Option<String>,
-    #[doc(hidden)]
     pub project: Option<Membership>,
     /// The manifest's `databases`.
-    #[doc(hidden)]
     pub databases: Vec<DatabaseUse>,
     /// The release's databases by variable: those of the manifest and of `db attach`. Set with the config.
-    #[doc(hidden)]
     pub attached: BTreeMap<String, AppName>,
     /// Only apps that list this one in `depends_on` may connect to it.
     pub declared_callers_only: bool,
     /// Set for a preview: within the cluster, it may connect only to itself and its dependencies.
-    #[doc(hidden)]
     pub is_isolated: bool,
     /// `public = false`: the app gets no host under `localhost` or the cluster domain.
-    #[doc(hidden)]
     pub is_private: bool,
     /// The CIDR groups that the app may connect to outside the cluster; `None` is no limit.
     pub egress: Option<BTreeSet<String>>,
@@ -46,13 +40,11 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    #[doc(hidden)]
     pub fn key(&self, own: &TenantName) -> AppKey {
         AppKey { tenant: self.tenant.as_ref().unwrap_or(own).clone(), app: self.app.clone() }
     }
 
     /// The start of the names of its variables: `DB_`, `BILLING_API_`.
-    #[doc(hidden)]
     pub fn variable_prefix(&self) -> String {
         format!("{self}_").to_ascii_uppercase().replace(['-', '/'], "_")
     }

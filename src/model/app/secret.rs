@@ -58,7 +58,6 @@ impl SecretFile {
 }
 
 /// The key of the setting that lists the stored secrets which the app's manifest gives to its build.
-#[doc(hidden)]
 pub fn build_secrets_key(app: &AppKey) -> String {
     format!("build-secrets/{}/{}", app.tenant, app.app)
 }
@@ -67,11 +66,9 @@ pub fn build_secrets_key(app: &AppKey) -> String {
 pub const SECRETS_DIR: &str = "/run/secrets";
 
 /// Starts the names of those secret files that replace an uploaded file which holds only their [`placeholder`].
-#[doc(hidden)]
 pub const MOUNTED_PREFIX: &str = "nodectl-mounted-";
 
 /// Stands for a secret's value, as a whole argument or a whole file. The node replaces it.
-#[doc(hidden)]
 pub fn placeholder(name: &str) -> String {
     format!("${{secret:{name}}}")
 }
@@ -173,7 +170,6 @@ impl AppSpec {
     }
 
     /// Mutable references to every secret that the spec names.
-    #[doc(hidden)]
     pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
         let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
         let own = self.processes.values_mut().chain(jobs).flat_map(|process| {

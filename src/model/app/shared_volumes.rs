@@ -11,7 +11,6 @@ use crate::ids::{AppKey, AppName, NodeId};
 use crate::state::ClusterState;
 use std::collections::BTreeSet;
 
-#[doc(hidden)]
 impl ProcessSpec {
     /// Whether it mounts a named volume, shared or not.
     pub fn has_volumes(&self) -> bool {
@@ -40,7 +39,6 @@ impl ProcessSpec {
     }
 }
 
-#[doc(hidden)]
 impl AppSpec {
     /// The shared volumes of all its processes, as the spec of `app`.
     pub fn shared_volumes(&self, app: &AppKey) -> BTreeSet<VolumeKey> {
@@ -48,7 +46,6 @@ impl AppSpec {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Sets the owner of each shared volume in `spec`.
     ///

@@ -159,7 +159,6 @@ impl Standby {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Skips unreadable records, whose copies are then neither promoted nor deleted.
     pub fn volume_standbys(&self) -> impl Iterator<Item = Standby> {

@@ -66,7 +66,6 @@ impl DeletedVolume {
     }
 
     /// Whether it had been created before that time, and was not yet in the trash.
-    #[doc(hidden)]
     pub fn was_live_at(&self, at_ms: u64) -> bool {
         self.record.created_at.unix_ms < at_ms && at_ms <= self.deleted_at.unix_ms
     }

@@ -19,14 +19,12 @@ use std::time::Duration;
 
 pub(crate) const KEY_PREFIX: &str = "uptest/";
 /// The start of the message of an attempt that was ended by a failed uptest.
-#[doc(hidden)]
 pub const FAILURE_PREFIX: &str = "uptest ";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(3600);
 /// Allows for the creation of the test container.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bounds the duration of a run and the size of its record.
-#[doc(hidden)]
 pub const TESTS_MAX: usize = 50;
 /// A setting holds 64 KiB, and JSON may double the size of text without control characters.
 const RECORDED_TEXT_BYTES_MAX: usize = 16 << 10;
@@ -48,7 +46,6 @@ impl UptestSpec {
     }
 
     /// The longest time that all tests of one instance can take.
-    #[doc(hidden)]
     pub fn run_timeout(&self) -> Duration {
         self.timeout.saturating_mul(TESTS_MAX as u32).saturating_add(SETUP_TIMEOUT)
     }
@@ -76,7 +73,6 @@ pub struct UptestResult {
 
 impl UptestResult {
     /// `uptest login exited with status 1`, if it failed.
-    #[doc(hidden)]
     pub fn summary(&self) -> Option<String> {
         let kind = if self.name.starts_with('/') { "directory " } else { "" };
         Some(format!("{FAILURE_PREFIX}{kind}{} {}", self.name, self.failure.as_ref()?))
@@ -86,7 +82,6 @@ impl UptestResult {
 /// The tests of one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct UptestRun {
     pub finished_at_ms: u64,
     pub results: Vec<UptestResult>,
@@ -118,7 +113,6 @@ impl UptestRun {
 
 /// A test that failed in the latest run against an instance that is still wanted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct UptestFailure {
     pub app: AppKey,
     /// Such as `shop/web.1`.
@@ -129,7 +123,6 @@ pub struct UptestFailure {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn uptest_failures(&self) -> Vec<UptestFailure> {
         let mut failures = Vec::new();
         for (id, record) in self.settings_under(KEY_PREFIX) {
@@ -151,18 +144,15 @@ impl ClusterState {
         failures
     }
 
-    #[doc(hidden)]
     pub fn uptests_of(&self, instance: &Instance) -> Option<&UptestSpec> {
         self.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)?.uptests.as_ref()
     }
 
-    #[doc(hidden)]
     pub fn latest_uptest_run(&self, instance: InstanceId) -> Option<UptestRun> {
         self.readable(&UPTEST, &key(instance))
     }
 
     /// The serving instances whose interval has passed since their last run, most overdue last.
-    #[doc(hidden)]
     pub fn due_uptests(&self, now: Timestamp) -> Vec<InstanceId> {
         let has_uptests = |app: &&Arc<App>| {
             let mut processes = self.current_releases(app).flat_map(|r| r.spec.processes.values());
@@ -178,7 +168,6 @@ impl ClusterState {
 
     /// The change that stores a run, and its event. A periodic run that passes again has no event,
     /// since large apps would displace all others.
-    #[doc(hidden)]
     pub fn plan_uptest_record(
         &self,
         instance: &Instance,
@@ -205,7 +194,6 @@ impl ClusterState {
     }
 
     /// The changes that drop the records of stopped instances.
-    #[doc(hidden)]
     pub fn plan_uptest_cleanup(&self) -> Vec<SettingChange> {
         let stale = self.settings_under(KEY_PREFIX).filter(|(id, _)| self.tested_instance(id).is_none());
         stale.map(|(id, _)| SettingChange::remove(format!("{KEY_PREFIX}{id}"))).collect()

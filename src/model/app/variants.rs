@@ -103,7 +103,6 @@ impl Release {
     }
 
     /// Its image, the variants of that image, and its stored files.
-    #[doc(hidden)]
     pub fn runtime_images(&self) -> impl Iterator<Item = &Digest> {
         let variants = self.spec.images.values().filter(|image| **image != self.image);
         std::iter::once(&self.image).chain(variants).chain(&self.spec.stored_files)

@@ -8,7 +8,6 @@ use crate::time::Timestamp;
 use std::fmt;
 
 /// The slot in the key of a shared volume.
-#[doc(hidden)]
 pub const SHARED_SLOT: u32 = 1;
 
 /// Something that is mounted into the instances of a process.
@@ -29,7 +28,6 @@ pub enum Source {
         size_bytes: Option<u64>,
     },
     /// A persistent directory that all slots, and all processes that ask for it, mount together.
-    #[doc(hidden)]
     Shared {
         name: String,
         /// The app in the volume's key; `None` is this app. A deploy fills it in.
@@ -51,7 +49,6 @@ impl Mount {
     }
 }
 
-#[doc(hidden)]
 impl Mount {
     /// The volume's name, if the mount is a persistent volume, shared or not.
     pub fn volume_name(&self) -> Option<&str> {
@@ -91,7 +88,6 @@ impl Mount {
 
 /// Whether copies of a volume keep this extended attribute. The others, such as `security.selinux` and
 /// `trusted.*`, belong to the host, and no container can set them.
-#[doc(hidden)]
 pub fn is_copied_attribute(name: &[u8]) -> bool {
     name.starts_with(b"user.")
         || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
@@ -120,11 +116,9 @@ pub struct VolumeRecord {
     pub created_at: Timestamp,
     pub modified: u64,
     /// The earlier names of its app, oldest first, each with the record's `modified` under that name.
-    #[doc(hidden)]
     pub former_apps: Vec<(AppName, u64)>,
 }
 
-#[doc(hidden)]
 impl VolumeRecord {
     /// The record as it was before each rename of its app, oldest first. Its node may still have it so.
     pub fn former_records(&self) -> impl Iterator<Item = VolumeRecord> {
@@ -151,7 +145,6 @@ impl VolumeRecord {
 
 /// Part of the start failure of an instance whose volume is missing. Servers derive the `volume-missing`
 /// condition from it, which therefore needs no feature level. Keep the wording.
-#[doc(hidden)]
 pub fn missing_message(key: &VolumeKey) -> String {
     format!("volume {key} is missing from its node's disk")
 }

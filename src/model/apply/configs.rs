@@ -38,7 +38,6 @@ pub struct Configured {
     pub spec: AppSpec,
     pub overrides: Vec<Override>,
     /// About variables that a dependency publishes and the release lacks.
-    #[doc(hidden)]
     pub warnings: Vec<String>,
     /// The configs read, each with the log index of its last change; 0 for an absent one.
     pub reads: BTreeMap<ConfigKey, u64>,

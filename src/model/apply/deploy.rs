@@ -240,7 +240,6 @@ impl ClusterState {
     }
 
     /// [`Self::served_before`], followed by the releases that served before that one.
-    #[doc(hidden)]
     pub fn rollback_targets(&self, key: &AppKey) -> Vec<ReleaseNumber> {
         let Some(app) = self.apps.get(key) else { return Vec::new() };
         let serving = app.serving;

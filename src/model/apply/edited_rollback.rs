@@ -14,7 +14,6 @@ impl ClusterState {
     ///
     /// # Errors
     /// An edit names a config set or a secret that does not exist.
-    #[doc(hidden)]
     pub fn configure_like(&self, old: &Release, spec: &AppSpec) -> Result<AppSpec, Missing> {
         let (key, old) = (&old.app, &*old.spec);
         let has_same_sources = spec.manifest_env() == old.manifest_env()

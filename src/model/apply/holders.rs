@@ -74,7 +74,6 @@ impl ClusterState {
 
     /// The images that only old releases refer to: those before each app's last five that are not in use
     /// and not the default of `rollback`.
-    #[doc(hidden)]
     pub fn expendable_images(&self) -> BTreeSet<Digest> {
         let mut kept = self.images_in_recent_use();
         kept.extend(self.images.values().flat_map(|image| image.all_images()).cloned());
@@ -107,7 +106,6 @@ impl ClusterState {
     }
 
     /// The images that the node must not delete even when it is low on disk space.
-    #[doc(hidden)]
     pub fn images_to_keep_under_pressure(&self, node: NodeId) -> BTreeSet<Digest> {
         &self.images_to_keep_on(node) - &self.expendable_images()
     }

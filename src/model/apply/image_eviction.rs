@@ -20,7 +20,6 @@ const AWAITS_DEPLOY_FOR: Duration = Duration::from_secs(30 * 60);
 /// Followed by the digest of a new image whose app was removed, and which therefore awaits no deploy.
 const REMOVED: &str = "scheduler/removed-image/";
 
-#[doc(hidden)]
 impl ClusterState {
     /// The images that only old releases and cache names refer to, the least recently deployed first. Images
     /// without a release come last, because builds may use them as their base.

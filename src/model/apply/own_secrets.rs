@@ -20,7 +20,6 @@ const HASH_DIGITS: usize = 8;
 impl SecretName {
     /// The name under which an app's variable is stored: `shop-stripe-key-1f2e3d4c`. The hash keeps it apart
     /// from the secrets of other apps and from names that users choose.
-    #[doc(hidden)]
     pub fn of_variable(app: &AppName, variable: &str) -> Self {
         let words = variable.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let mut prefix = words.fold(app.to_string(), |prefix, word| format!("{prefix}-{word}"));
@@ -34,7 +33,6 @@ impl SecretName {
 
 impl ClusterState {
     /// The app whose config has the secret, and the variable.
-    #[doc(hidden)]
     pub fn owner_of_secret(&self, id: &SecretId) -> Option<(AppKey, &str)> {
         self.configs.values().filter(|record| record.key.tenant == id.tenant).find_map(|record| {
             let (variable, _) = record.secrets.iter().find(|(_, secret)| secret.name == id.name)?;
@@ -44,7 +42,6 @@ impl ClusterState {
 
     /// The secret that stores the app's variable. A renamed app keeps its secrets, so a later app with the old name
     /// must not derive theirs.
-    #[doc(hidden)]
     pub fn secret_for_variable(&self, app: &AppKey, variable: &str) -> SecretId {
         let id = |name: SecretName| SecretId { tenant: app.tenant.clone(), name };
         if let Some(secret) = self.config(&ConfigKey::of_app(app)).and_then(|it| it.secrets.get(variable)) {

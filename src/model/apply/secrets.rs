@@ -267,7 +267,6 @@ impl ClusterState {
     }
 
     /// Every encrypted value in the state: secret versions and settings.
-    #[doc(hidden)]
     pub fn sealed_values(&self) -> impl Iterator<Item = &Sealed> {
         let versions = self.secrets.values().flat_map(|secret| secret.versions.values());
         let settings = self.settings.values().filter_map(|setting| setting.secret.as_ref());

@@ -25,7 +25,6 @@ impl Deployment {
     }
 
     /// Begins a stage. Each stage gets the full deadline, so a late promotion leaves time for the rollout.
-    #[doc(hidden)]
     pub fn enter(&mut self, app: &mut App, spec: &AppSpec, stage: Stage, at: Timestamp) {
         self.stage = stage;
         self.stage_since = at;

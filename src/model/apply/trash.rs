@@ -37,26 +37,22 @@ pub(crate) enum Disposal {
 
 impl ClusterState {
     /// Whether removing the volume moves it to the trash.
-    #[doc(hidden)]
     pub fn can_trash(&self, record: &VolumeRecord) -> bool {
         self.feature_level >= LEVEL_3 && self.nodes.contains_key(&record.node)
     }
 
     /// Whether replaced volumes outlast disk pressure, and the standbys of lost ones go to the trash.
-    #[doc(hidden)]
     pub fn protects_replaced_data(&self) -> bool {
         self.feature_level >= LEVEL_6
     }
 
     /// The volumes that can still be undeleted, by key and then oldest first.
-    #[doc(hidden)]
     pub fn deleted_volumes(&self, now: Timestamp) -> impl Iterator<Item = &Arc<DeletedVolume>> {
         self.trash.values().filter(move |deleted| self.is_retained(deleted, now))
     }
 
     /// # Errors
     /// The trash has no such volume.
-    #[doc(hidden)]
     pub fn find_deleted(
         &self,
         selection: &Selection,
@@ -80,7 +76,6 @@ impl ClusterState {
     ///
     /// # Errors
     /// The trash has no such volume, or the name is that of a container's files.
-    #[doc(hidden)]
     pub fn newest_deleted(
         &self,
         selection: &Selection,

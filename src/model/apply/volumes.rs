@@ -33,7 +33,6 @@ impl ClusterState {
     }
 
     /// The volumes whose data a node must keep: the live ones, then those in the trash.
-    #[doc(hidden)]
     pub fn volumes_kept_on(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
         let live = self.volumes.values().map(|record| &**record);
         let deleted = self.trash.values().map(|deleted| &deleted.record);
@@ -48,7 +47,6 @@ impl ClusterState {
     }
 
     /// The instances that use the volume and have not stopped, those of its own app first.
-    #[doc(hidden)]
     pub fn users_of(&self, key: &VolumeKey) -> Vec<&Arc<Instance>> {
         let record = self.volumes.get(key).filter(|_| key.slot == SHARED_SLOT);
         let nearby = record.into_iter().flat_map(|record| self.instances_on(record.node));
@@ -61,13 +59,11 @@ impl ClusterState {
     }
 
     /// The instance's process in its release.
-    #[doc(hidden)]
     pub fn spec_of(&self, instance: &Instance) -> Option<&ProcessSpec> {
         self.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)
     }
 
     /// The names of the volumes that the instance has for itself.
-    #[doc(hidden)]
     pub fn volume_names<'a>(&'a self, instance: &Instance) -> impl Iterator<Item = &'a str> + use<'a> {
         self.spec_of(instance).into_iter().flat_map(ProcessSpec::volumes)
     }
@@ -75,7 +71,6 @@ impl ClusterState {
     /// Whether `instance` may have mounted a volume that `process` needs in `slot`. A volume has one writer
     /// unless both share it, so the slot cannot be placed until then. After a rename, the instance is of another
     /// process of the same app.
-    #[doc(hidden)]
     pub fn holds_volume_of(
         &self,
         instance: &Instance,
@@ -269,7 +264,6 @@ impl ClusterState {
     }
 
     /// The volumes that `app rm --volumes` deletes. A shared volume goes with its last user, whoever owns it.
-    #[doc(hidden)]
     pub fn volumes_removed_with(&self, app: &AppKey) -> Vec<Arc<VolumeRecord>> {
         self.app(app).map(|app| self.volumes_going_with(app)).unwrap_or_default()
     }

@@ -23,7 +23,6 @@ const DEFAULT_WATCH: Duration = Duration::from_secs(60);
 
 impl Deployment {
     /// Whether it is done, and its watch has not ended at `now`.
-    #[doc(hidden)]
     pub fn is_watched(&self, now: Timestamp) -> bool {
         self.status == DeploymentStatus::Done && self.finished_at.is_some_and(|at| now.since(at) < self.watch)
     }
@@ -50,7 +49,6 @@ impl ClusterState {
 
     /// The deployment of the serving release, if it has a watch, which may have ended. `None` while
     /// something else decides which release runs: another deployment, a held release or a traffic split.
-    #[doc(hidden)]
     pub fn watched_deployment(&self, key: &AppKey) -> Option<&Arc<Deployment>> {
         let app = self.app(key)?;
         if app.deployment.is_some() || app.split.is_some() || app.stopped || app.target != app.serving {
@@ -64,7 +62,6 @@ impl ClusterState {
 
     /// The first later deployment that keeps the watch of `deployment` from running to its end. One that failed in
     /// time only suspended it.
-    #[doc(hidden)]
     pub fn watch_interrupted_by(&self, deployment: &Deployment) -> Option<ReleaseNumber> {
         let end = deployment.finished_at?.saturating_add(deployment.watch);
         let interrupts = |later: &&Arc<Deployment>| {
@@ -96,7 +93,6 @@ impl ClusterState {
 
     /// The app as a revert of `deployment` would leave it. `None` if the previous release cannot run any
     /// more, for instance because its host or its share of the quota has gone to another app.
-    #[doc(hidden)]
     pub fn reverted_app(&self, deployment: &Deployment) -> Option<App> {
         let mut app = self.living_app(&deployment.app).ok()?;
         let previous = self.check_release(&app, deployment.previous?).ok()?;

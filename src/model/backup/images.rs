@@ -18,7 +18,6 @@ const STORED: &str = "backup/image/";
 const BASE_IMAGES_BYTES_MAX: u64 = 2_000_000_000;
 
 /// The base images that a backup of the cluster takes and leaves out.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct BaseImages {
     pub included: BTreeSet<Digest>,
@@ -26,7 +25,6 @@ pub struct BaseImages {
     pub omitted: Vec<String>,
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The images of projects' backups that the nodes must keep: the store lacks them, or an operation uses them.
     pub fn images_kept_for_backups(&self) -> BTreeSet<Digest> {

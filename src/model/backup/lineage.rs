@@ -104,7 +104,6 @@ impl ClusterState {
     }
 
     /// Without the lineage, the backups from before a restore look foreign, and lose their protection.
-    #[doc(hidden)]
     pub fn is_lineage_readable(&self) -> bool {
         self.read(&BACKUP_LINEAGE, LINEAGE_KEY).is_ok()
     }

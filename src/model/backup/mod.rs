@@ -13,10 +13,8 @@
 
 mod images;
 mod lineage;
-#[doc(hidden)]
 pub mod project;
 mod repository;
-#[doc(hidden)]
 pub mod source;
 mod store;
 

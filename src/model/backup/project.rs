@@ -86,7 +86,6 @@ pub fn path(project: &AppKey, id: &str) -> String {
     format!("{}/{}/{id}", project.tenant, project.app)
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The newest first.
     pub fn project_backups(&self, project: &AppKey) -> Vec<ProjectBackup> {
@@ -131,7 +130,6 @@ impl ClusterState {
         expired.flat_map(|(path, _)| self.project_backup_removal(path)).collect()
     }
 
-    #[doc(hidden)]
     pub fn project_backup_images(&self) -> BTreeSet<Digest> {
         let backups = self.settings_under(INDEX).filter_map(|(_, it)| it.readable(&IMAGE_USE));
         backups.flat_map(|backup| backup.digests).filter_map(|digest| Digest::new(&digest).ok()).collect()

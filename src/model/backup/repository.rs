@@ -218,7 +218,6 @@ impl ClusterState {
 
     /// The older backup that a restore prefers if `backup` is torn. An empty volume, or an earlier volume of the
     /// same name, is no substitute.
-    #[doc(hidden)]
     pub fn substitute_for_torn(
         &self,
         store: &Store,

@@ -23,7 +23,6 @@ pub fn set_restored(subject: &str, at_ms: u64) -> SettingChange {
 
 impl ClusterState {
     /// The time of a rehearsal's data. Without a record, as after a restore from a file, it is that of the state.
-    #[doc(hidden)]
     pub fn restored_at_ms(&self, subject: &str) -> u64 {
         let recorded =
             self.setting(&format!("{RESTORED}{subject}")).and_then(|it| it.value.parse::<u64>().ok());

@@ -26,7 +26,6 @@ pub struct Store {
     pub path_style: Option<bool>,
     pub ca_pem: String,
     /// A readable copy of [`Credentials::uses_machine_role`], which [`Store::write`] makes.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uses_machine_role: bool,
     /// The text of the marker in the store. A cluster that is restored from the store replaces both.
@@ -182,13 +181,11 @@ pub struct Credentials {
     pub secret_access_key: String,
     pub session_token: String,
     /// There are no keys: each node asks its machine's instance metadata service for them.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uses_machine_role: bool,
 }
 
 impl Credentials {
-    #[doc(hidden)]
     pub fn of_machine_role() -> Self {
         Self {
             access_key_id: String::new(),

@@ -49,7 +49,6 @@ pub struct GoneReport {
 }
 
 impl Node {
-    #[doc(hidden)]
     pub fn is_gone(&self) -> bool {
         self.status == NodeStatus::Down && self.health.absence == Some(Absence::Gone)
     }
@@ -63,7 +62,6 @@ impl Node {
 impl ProcessSpec {
     /// Whether its instances are replaced as soon as their node is gone: a second copy does no harm, and the
     /// manifest sets no delay.
-    #[doc(hidden)]
     pub fn is_replaced_when_gone(&self) -> bool {
         let has_host_path = self.mounts.iter().any(|mount| matches!(mount.source, Source::Host { .. }));
         !self.stops_first() && !has_host_path && !self.once && !self.placement.sets_reschedule()
@@ -72,7 +70,6 @@ impl ProcessSpec {
 
 impl ClusterState {
     /// Whether the servers should try to connect to `node`, because the result could shorten a wait.
-    #[doc(hidden)]
     pub fn needs_absence_probe(&self, node: &Node, now: Timestamp) -> bool {
         self.feature_level >= LEVEL_3
             && node.down_since.is_some_and(|since| now.since(since) < RESCHEDULE_DELAY)
@@ -83,7 +80,6 @@ impl ClusterState {
     }
 
     /// Whether a stop of `node` has to be recorded, so that it is not taken for a loss.
-    #[doc(hidden)]
     pub fn needs_stop_record(&self, node: NodeId) -> bool {
         self.feature_level >= LEVEL_3
             && self.nodes.len() > 1
@@ -92,7 +88,6 @@ impl ClusterState {
     }
 
     /// A report that `node` is gone, if a majority of all servers failed to connect to it and none succeeded.
-    #[doc(hidden)]
     pub fn judge_absence(&self, node: &Node, contacts: &BTreeMap<NodeId, Contact>) -> Option<GoneReport> {
         if contacts.values().any(|contact| *contact == Contact::Accepted) {
             return None;

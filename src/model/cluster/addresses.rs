@@ -45,7 +45,6 @@ pub fn is_private_endpoint(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip()))
 }
 
-#[doc(hidden)]
 impl Node {
     /// See [`public_ips`].
     pub fn public_ips(&self) -> Vec<IpAddr> {
@@ -88,7 +87,6 @@ impl Node {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The API addresses for clients: those of servers that are up first, and among them the fallbacks last.
     pub fn login_addresses(&self) -> Vec<String> {

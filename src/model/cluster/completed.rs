@@ -7,7 +7,6 @@ use crate::ids::AppKey;
 
 impl ClusterState {
     /// Whether the app is a task that has succeeded. Stopping and starting it would run it again.
-    #[doc(hidden)]
     pub fn has_completed(&self, app: &AppKey) -> bool {
         let mut instances = self.instances_of(app).peekable();
         instances.peek().is_some() && instances.all(|it| it.observed.has_completed())

@@ -23,17 +23,13 @@ use std::fmt;
 pub type Findings = BTreeMap<Kind, String>;
 
 /// Precedes the names of volumes at the end of a finding of disk pressure. They may be of any tenant.
-#[doc(hidden)]
 pub const LARGEST_VOLUMES: &str = "; its largest volumes: ";
 /// Precedes the names of instances with large writable layers, in the same finding.
-#[doc(hidden)]
 pub const LARGEST_LAYERS: &str = "; its largest writable layers: ";
 /// Precedes the instances that a node has stopped at its disk floor.
-#[doc(hidden)]
 pub const WRITERS: &str = "; the cause: ";
 
 /// The position from which a message about a disk names the apps of any tenant.
-#[doc(hidden)]
 pub fn disk_users_start(message: &str) -> Option<usize> {
     [LARGEST_VOLUMES, LARGEST_LAYERS, WRITERS].iter().filter_map(|separator| message.find(separator)).min()
 }
@@ -55,13 +51,10 @@ pub enum Kind {
     VolumeStranded,
     VolumeMissing,
     AddressUnavailable,
-    #[doc(hidden)]
     DiskFull,
-    #[doc(hidden)]
     DiskFloor,
     LinkBlocked,
     NodeFlapping,
-    #[doc(hidden)]
     ServerBehind,
     AddressChanged,
     PortUnavailable,
@@ -101,7 +94,6 @@ impl Kind {
         Kind::ClockSkew,
     ];
 
-    #[doc(hidden)]
     pub fn all() -> impl Iterator<Item = Kind> {
         Kind::ALL.into_iter().chain([
             Kind::VolumeMissing,
@@ -261,7 +253,6 @@ impl Kind {
     }
 
     /// Whether every server of a cluster at `feature_level` can read a finding of this kind in the log.
-    #[doc(hidden)]
     pub fn is_stored_at(self, feature_level: u32) -> bool {
         match self {
             Kind::ContainerNetwork => feature_level >= LEVEL_3,
@@ -273,7 +264,6 @@ impl Kind {
     }
 
     /// Whether the kind reports a lack of disk space.
-    #[doc(hidden)]
     pub fn is_about_disk(self) -> bool {
         matches!(self, Kind::DiskPressure | Kind::DiskFull | Kind::DiskFloor)
     }
@@ -327,7 +317,6 @@ impl Condition {
         )
     }
 
-    #[doc(hidden)]
     pub fn of_node(kind: Kind, node: &Node, finding: &str) -> Self {
         Self {
             kind,
@@ -370,7 +359,6 @@ impl ClusterState {
     }
 
     /// The conditions except those of outside services, the worst first.
-    #[doc(hidden)]
     pub fn own_conditions(&self, now: Timestamp) -> Vec<Condition> {
         let mut all = Vec::new();
         for node in self.nodes.values().filter(|node| !self.awaits_disposal(node)) {
@@ -443,7 +431,6 @@ impl ClusterState {
     }
 
     /// Images whose recorded holders are all down, and that no live node runs.
-    #[doc(hidden)]
     pub fn unavailable_images(&self) -> BTreeSet<Digest> {
         let is_up = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
         let unheld = self.holders.iter().filter(|(_, nodes)| !nodes.iter().any(is_up));

@@ -14,7 +14,6 @@ const NODES_KEPT: usize = 3;
 
 impl ClusterState {
     /// Oldest first. Empty after a successful deployment.
-    #[doc(hidden)]
     pub fn nodes_of_failed_deploys(&self, app: &AppKey) -> Vec<NodeId> {
         self.readable(&DEPLOY_FAILURES, &key(app)).unwrap_or_default()
     }

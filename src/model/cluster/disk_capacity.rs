@@ -16,7 +16,6 @@ const TOLERANCE_DIVISOR: u64 = 20;
 
 impl ClusterState {
     /// The command that records a node's report of its disk capacity, if one is needed and allowed.
-    #[doc(hidden)]
     pub fn plan_disk_capacity(&self, node: NodeId, bytes: u64) -> Option<Maintenance> {
         let stored_bytes = self.nodes.get(&node)?.capacity.disk_bytes;
         let has_changed = stored_bytes.abs_diff(bytes) > stored_bytes / TOLERANCE_DIVISOR;

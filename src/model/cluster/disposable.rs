@@ -25,7 +25,6 @@ pub fn has_label(labels: &BTreeMap<String, String>) -> bool {
     labels.get(LABEL).is_some_and(|value| value == "true")
 }
 
-#[doc(hidden)]
 impl Node {
     pub fn is_disposable(&self) -> bool {
         self.raft_id.is_none() && has_label(&self.labels)
@@ -46,7 +45,6 @@ impl Node {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Whether the node is down, and the cluster will remove it without anyone's help.
     pub fn awaits_disposal(&self, node: &Node) -> bool {

@@ -21,7 +21,6 @@ pub struct Endpoints {
     pub addresses: BTreeSet<Ipv4Addr>,
     /// The proxy's HTTP, HTTPS and TCP listeners. 0.0.0.0 stands for every address.
     pub listeners: BTreeSet<SocketAddrV4>,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ipv6_addresses: BTreeSet<Ipv6Addr>,
     /// `None` in routing tables, below feature level 6, and on a standalone node.
@@ -33,7 +32,6 @@ pub struct Endpoints {
 
 impl Endpoints {
     /// The part that a cluster at this feature level stores.
-    #[doc(hidden)]
     pub fn stored_at(mut self, level: u32) -> Self {
         if level < super::features::LEVEL_5 {
             self.ipv6_addresses.clear();

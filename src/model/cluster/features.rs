@@ -15,23 +15,18 @@ use crate::state::ClusterState;
 pub const LEVEL_2: u32 = 2;
 
 /// The commands and fields added in version 0.3.
-#[doc(hidden)]
 pub const LEVEL_3: u32 = 3;
 
 /// The commands and fields added in version 0.4.
-#[doc(hidden)]
 pub const LEVEL_4: u32 = 4;
 
 /// The commands and fields added in version 0.5.
-#[doc(hidden)]
 pub const LEVEL_5: u32 = 5;
 
 /// The commands and fields added in version 0.6.
-#[doc(hidden)]
 pub const LEVEL_6: u32 = 6;
 
 /// The commands and fields added in version 0.7.
-#[doc(hidden)]
 pub const LEVEL_7: u32 = 7;
 
 /// The highest level that this binary supports.
@@ -57,7 +52,6 @@ fn required_version(level: u32) -> String {
 impl ClusterState {
     /// The level to raise the cluster to, if every node supports a higher one. Nodes that are down
     /// count too, because they replay the log when they return.
-    #[doc(hidden)]
     pub fn next_feature_level(&self) -> Option<u32> {
         if self.feature_level >= NEWEST {
             return None;
@@ -70,7 +64,6 @@ impl ClusterState {
     ///
     /// # Errors
     /// Names the nodes to upgrade.
-    #[doc(hidden)]
     pub fn require_level(&self, level: u32, feature: &str) -> Result<(), Rejection> {
         if self.feature_level >= level {
             return Ok(());

@@ -44,7 +44,6 @@ const ROUTINE_SETTINGS: [&str; 24] = [
 impl ClusterState {
     /// A short hash of the state. It leaves out routine records, automatic scaling, the roles of database
     /// members, the audit log, and the parts that a restore discards: nodes, instances, logins and the trash.
-    #[doc(hidden)]
     pub fn recovery_fingerprint(&self) -> String {
         let mut text = format!("{:?} {}\n", self.recovery_key, self.data_key);
         for app in self.apps.values() {
@@ -87,7 +86,6 @@ impl ClusterState {
 
     /// Whether a database's password or settings have changed since the state had `fingerprint`. Its data reaches
     /// the store within seconds, so the state must follow as soon as no operation is changing the database.
-    #[doc(hidden)]
     pub fn has_urgent_change(&self, fingerprint: &str) -> bool {
         let is_changing = |key| self.operation_on_app(key).is_some_and(|operation| operation.is_advancing());
         !fingerprint.ends_with(&self.database_fingerprint()) && !self.databases.keys().any(is_changing)

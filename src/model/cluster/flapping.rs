@@ -12,7 +12,6 @@ const OUTAGES: usize = 3;
 const WINDOW: Duration = Duration::from_secs(10 * 60);
 
 impl Node {
-    #[doc(hidden)]
     pub fn is_flapping(&self, now: Timestamp) -> bool {
         self.health.outages.iter().filter(|began| now.since(**began) < WINDOW).count() >= OUTAGES
     }

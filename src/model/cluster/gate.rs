@@ -39,7 +39,6 @@ pub fn set_rehearsal<S>(is_rehearsal: bool) -> SettingChange<S> {
     if is_rehearsal { SettingChange::set(REHEARSAL_KEY, "") } else { SettingChange::remove(REHEARSAL_KEY) }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn is_rehearsal(&self) -> bool {
         self.settings.contains_key(REHEARSAL_KEY)

@@ -28,7 +28,6 @@ pub struct Handover {
     pub is_final: bool,
 }
 
-#[doc(hidden)]
 impl Node {
     pub fn is_handing_over(&self) -> bool {
         self.health.handover.is_some()

@@ -30,19 +30,16 @@ pub struct Holder {
 }
 
 impl Node {
-    #[doc(hidden)]
     pub fn is_held_by(&self, session: Session) -> bool {
         self.health.holder.is_some_and(|holder| holder.session == session)
     }
 
     /// Whether a new session may take the identity: its holder is down or has released it.
-    #[doc(hidden)]
     pub fn is_claimable(&self, released: Option<Session>) -> bool {
         self.status == NodeStatus::Down
             || self.health.holder.is_none_or(|holder| Some(holder.session) == released)
     }
 
-    #[doc(hidden)]
     pub fn has_recent_duplicate(&self, now: Timestamp) -> bool {
         self.health.duplicate_refused_at.is_some_and(|at| now.since(at) < DUPLICATE_REPORTED_FOR)
     }

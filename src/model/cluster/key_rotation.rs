@@ -74,7 +74,6 @@ pub struct KeyRotation {
 impl KeyRotation {
     /// Whether a token or certificate from that time is of a CA that the lineage lacks once this rotation is done.
     /// Its holder can then no longer authenticate the servers.
-    #[doc(hidden)]
     pub fn outdates(&self, issued_at_ms: u64) -> bool {
         let pending = usize::from(matches!(self.phase, Phase::Trust | Phase::Reissue));
         self.replaced_at_ms.get(FORMER_AUTHORITIES_MAX - pending).is_some_and(|at_ms| issued_at_ms < *at_ms)
@@ -150,17 +149,14 @@ pub enum Step {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn key_rotation(&self) -> Option<KeyRotation> {
         self.readable(&KEY_ROTATION, RECORD)
     }
 
-    #[doc(hidden)]
     pub fn read_key_rotation(&self) -> Result<Option<KeyRotation>, Unreadable> {
         self.read(&KEY_ROTATION, RECORD)
     }
 
-    #[doc(hidden)]
     pub fn key_rotation_step(&self, facts: &LeaderFacts) -> Step {
         let Some(rotation) = self.key_rotation() else { return Step::Idle };
         let pending = self.nodes.values().filter(|node| !facts.confirmed.contains(&node.id));

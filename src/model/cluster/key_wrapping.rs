@@ -50,7 +50,6 @@ impl ClusterState {
     ///
     /// # Errors
     /// It would become a server, and store the cluster key that another server protects.
-    #[doc(hidden)]
     pub fn role_for_plain_keys(&self, token: &str, role: RequestedRole) -> Result<RequestedRole, Rejection> {
         if !self.has_wrapping_server() {
             return Ok(role);

@@ -1,51 +1,36 @@
 //! Cluster health and upkeep: node conditions, the holder of a node's identity, and the commands
 //! that change them. Start with [`Maintenance`].
 
-#[doc(hidden)]
 pub mod absence;
-#[doc(hidden)]
 pub mod addresses;
 mod completed;
 pub mod condition;
 mod deciding_records;
 mod deploy_failures;
 mod disk_capacity;
-#[doc(hidden)]
 pub mod disposable;
-#[doc(hidden)]
 pub mod endpoints;
-#[doc(hidden)]
 pub mod features;
 mod fingerprint;
 mod flapping;
-#[doc(hidden)]
 pub mod gate;
-#[doc(hidden)]
 pub mod handover;
 mod identity;
-#[doc(hidden)]
 pub mod key_rotation;
 mod key_wrapping;
 pub mod members;
 pub mod node;
-#[doc(hidden)]
 pub mod own_leave;
 mod ownership;
 pub mod quarantine;
-#[doc(hidden)]
 pub mod records;
 mod relocate;
-#[doc(hidden)]
 pub mod requests;
 mod rewind;
-#[doc(hidden)]
 pub mod servers;
-#[doc(hidden)]
 pub mod services;
 pub mod settings;
-#[doc(hidden)]
 pub mod subnets;
-#[doc(hidden)]
 pub mod trial;
 
 pub use identity::{Holder, Session};
@@ -68,24 +53,18 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHealth {
     pub findings: Findings,
-    #[doc(hidden)]
     pub endpoints: Endpoints,
     /// The node's private keys are on its disk only in wrapped form.
-    #[doc(hidden)]
     pub wraps_keys: bool,
     /// The node joined as a worker although its token allowed a server, so it may be promoted.
-    #[doc(hidden)]
     pub joined_as_standby: bool,
     /// The machine that holds a worker's identity; `None` on servers and before the first claim.
     pub holder: Option<Holder>,
     /// The last time that a second machine with this identity was refused.
     pub duplicate_refused_at: Option<Timestamp>,
-    #[doc(hidden)]
     pub absence: Option<Absence>,
-    #[doc(hidden)]
     pub handover: Option<handover::Handover>,
     /// When its latest unplanned outages began, oldest first.
-    #[doc(hidden)]
     pub outages: Vec<Timestamp>,
 }
 
@@ -93,52 +72,78 @@ pub struct NodeHealth {
 pub enum Maintenance {
     /// Makes `session` the holder of a worker's identity. `released` is an earlier session that is
     /// known to have stopped its containers.
-    ClaimIdentity { node: NodeId, session: Session, released: Option<Session> },
+    ClaimIdentity {
+        node: NodeId,
+        session: Session,
+        released: Option<Session>,
+    },
     /// Records that a second machine with this identity was refused.
-    RefuseDuplicate { node: NodeId },
+    RefuseDuplicate {
+        node: NodeId,
+    },
     /// Records that the node is about to stop on purpose.
-    #[doc(hidden)]
-    RecordStop { node: NodeId },
-    #[doc(hidden)]
+    RecordStop {
+        node: NodeId,
+    },
     DeclareGone(GoneReport),
     /// Records that the node is about to stop, and which instances move first. `None` calls the stop off.
-    #[doc(hidden)]
-    SetHandover { node: NodeId, handover: Option<handover::Handover> },
+    SetHandover {
+        node: NodeId,
+        handover: Option<handover::Handover>,
+    },
     /// Removes a disposable worker that is down, or has announced its leave.
-    #[doc(hidden)]
-    DisposeOf { node: NodeId },
+    DisposeOf {
+        node: NodeId,
+    },
     /// Replaces one observer's findings about a node.
-    SetFindings { node: NodeId, observer: Observer, findings: Findings },
+    SetFindings {
+        node: NodeId,
+        observer: Observer,
+        findings: Findings,
+    },
     /// Replaces the addresses and public ports that a node reports.
-    #[doc(hidden)]
-    SetEndpoints { node: NodeId, endpoints: Endpoints },
+    SetEndpoints {
+        node: NodeId,
+        endpoints: Endpoints,
+    },
     /// Replaces the disk space that sized volumes may reserve on a node.
-    #[doc(hidden)]
-    SetDiskCapacity { node: NodeId, bytes: u64 },
+    SetDiskCapacity {
+        node: NodeId,
+        bytes: u64,
+    },
     /// Replaces the ranges from which nodes get their container subnets.
-    #[doc(hidden)]
-    SetSubnetPools { pools: Vec<String>, may_renumber: bool },
+    SetSubnetPools {
+        pools: Vec<String>,
+        may_renumber: bool,
+    },
     /// Removes the names under which these images were pulled or cached. Other names stay.
-    #[doc(hidden)]
     ForgetImages(Vec<Digest>),
     /// Records whether a node wraps its keys with a key service.
-    #[doc(hidden)]
-    SetKeysWrapped { node: NodeId, is_wrapped: bool },
-    #[doc(hidden)]
-    PromoteStandby { node: NodeId },
-    #[doc(hidden)]
+    SetKeysWrapped {
+        node: NodeId,
+        is_wrapped: bool,
+    },
+    PromoteStandby {
+        node: NodeId,
+    },
     ChangeKeys(key_rotation::KeyChange),
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
-    MoveInstance { instance: InstanceId, to: NodeId },
+    MoveInstance {
+        instance: InstanceId,
+        to: NodeId,
+    },
     /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
     /// are the versions that the caller read before copying, 0 for an absent one.
-    BindVolume { record: VolumeRecord, app_modified: u64 },
+    BindVolume {
+        record: VolumeRecord,
+        app_modified: u64,
+    },
     /// Purges, undeletes or resets volumes.
-    #[doc(hidden)]
     ChangeVolumes(VolumeChange),
     /// Sets cluster time back from `from` to the time of the command.
-    #[doc(hidden)]
-    RewindTime { from: Timestamp },
+    RewindTime {
+        from: Timestamp,
+    },
 }
 
 impl ClusterState {

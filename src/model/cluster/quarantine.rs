@@ -59,13 +59,11 @@ pub struct Suspects {
 
 impl Suspects {
     /// Whether the node should get only the instances, tasks, builds and volumes that fit nowhere else.
-    #[doc(hidden)]
     pub fn is_unfit(&self, node: NodeId) -> bool {
         self.quarantined.contains_key(&node) || self.under_pressure.contains_key(&node)
     }
 
     /// The nodes that are avoided for a lack of disk space or memory, with their condition.
-    #[doc(hidden)]
     pub fn under_pressure(&self) -> &BTreeMap<NodeId, Kind> {
         &self.under_pressure
     }
@@ -82,14 +80,12 @@ impl Suspects {
         unfit.map(|node| (*node, false)).chain(own.map(|(node, _)| (node, true))).collect()
     }
 
-    #[doc(hidden)]
     pub fn failed_release(&self, process: &ProcessKey, release: ReleaseNumber) -> BTreeSet<NodeId> {
         let own = self.failures().filter(|(_, f)| f.process == *process && f.release == release.0);
         own.map(|(node, _)| node).collect()
     }
 
     /// Each process with a node that it failed on, and until when it avoids that node.
-    #[doc(hidden)]
     pub fn avoidances(&self) -> BTreeMap<(&ProcessKey, NodeId), Timestamp> {
         self.failures().map(|(node, failure)| ((&failure.process, node), failure.expires_at())).collect()
     }

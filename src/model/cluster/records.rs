@@ -29,7 +29,6 @@ use std::collections::BTreeSet;
 
 /// Declares the records of a crate, and `KEPT`. The keys are a prefix that ends in `/`, or one whole key.
 /// `where` selects among the keys of a prefix, by their rest.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! records {
     (
@@ -186,13 +185,11 @@ impl Keys {
 
 impl Setting {
     /// The value, unless it is unreadable. Only for callers to which skipping a record is safe.
-    #[doc(hidden)]
     pub fn readable<T>(&self, record: &Record<T>) -> Option<T> {
         (record.parse)(&self.value).ok()
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The record at `key`; `None` if it is absent.
     ///

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 impl Instance {
     /// Whether this is the successor of a moved instance.
-    #[doc(hidden)]
     pub fn is_rebalancing(&self, old: &Instance) -> bool {
         old.superseded && self.slot == old.slot && self.cause.reason.starts_with(REBALANCED)
     }
@@ -57,7 +56,6 @@ impl ClusterState {
     }
 
     /// Checks that no instance can be writing to the volume.
-    #[doc(hidden)]
     pub fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
         self.check_no_task_mounts(&record.key)?;
         let users = self.users_of(&record.key);
@@ -73,7 +71,6 @@ impl ClusterState {
     }
 
     /// The log index of the last change to an app that mounts the volume.
-    #[doc(hidden)]
     pub fn users_modified(&self, key: &VolumeKey) -> u64 {
         let own = self.app(&key.app).map_or(0, |app| app.modified);
         self.sharers_of(key).iter().map(|app| app.modified).fold(own, u64::max)

@@ -24,7 +24,6 @@ pub fn key(caller: &str, request: &str) -> String {
 
 impl ClusterState {
     /// The removals that keep the records within their limits, after a request of `caller`.
-    #[doc(hidden)]
     pub fn plan_request_expiry(&self, caller: &str, now: Timestamp) -> Vec<SettingChange> {
         let mut records: Vec<(&str, &Setting)> = self.settings_under(PREFIX).collect();
         records.sort_unstable_by_key(|(_, record)| std::cmp::Reverse((record.updated_at, record.version)));

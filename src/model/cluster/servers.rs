@@ -36,7 +36,6 @@ pub fn voters_wanted(servers: usize) -> usize {
 
 /// The number of voters for servers in these zones. With zones a, a, a, b and c, five voters would lose their
 /// quorum with zone a, and three survive any zone.
-#[doc(hidden)]
 pub fn voters_wanted_in(zones: &[&Zone]) -> usize {
     let has_three_zones = zones.iter().collect::<BTreeSet<_>>().len() >= 3;
     if has_three_zones && !five_survive_a_zone(zones.iter().copied()) {
@@ -55,7 +54,6 @@ pub fn five_survive_a_zone<'a>(zones: impl IntoIterator<Item = &'a Zone>) -> boo
     counts.into_values().map(|count| count.min(VOTERS_PER_ZONE_MAX)).sum::<usize>() >= SERVERS_WANTED
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Whether another server in `zone` would let the cluster survive more failures.
     pub fn needs_server_in(&self, zone: &Zone, now: Timestamp) -> bool {

@@ -158,7 +158,6 @@ impl Service {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Every configured service. Builds and commit statuses are listed only while they fail.
     pub fn outside_services(&self) -> Vec<(Service, Health)> {

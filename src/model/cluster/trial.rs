@@ -11,7 +11,6 @@ use crate::command::{Action, Rejection};
 use crate::state::ClusterState;
 
 pub const NOTICE: &str = "Trial mode: static sites only, without isolation or limits.";
-#[doc(hidden)]
 pub const HOST_NOTICE: &str =
     "Nothing is isolated: the app runs as the node's user, with that user's files and network.";
 pub const REMEDY: &str = "to run containers, start a new node with sudo (in Docker, with --privileged)";
@@ -31,7 +30,6 @@ const KEY: &str = "cluster/trial";
 #[error("trial mode runs no containers, and does not support {0}: {remedy}", remedy = REMEDY)]
 pub struct Unsupported(pub &'static str);
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn is_trial(&self) -> bool {
         self.settings.contains_key(KEY)

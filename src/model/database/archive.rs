@@ -112,7 +112,6 @@ impl Database {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The archive that the database writes to, or would if backups were on.
     pub fn database_archive(&self, database: &Database) -> Option<Archive> {

@@ -25,7 +25,6 @@ pub struct DatabaseUse {
     pub variable: Option<String>,
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The databases that a release of `app` gets, by variable.
     ///

@@ -136,7 +136,6 @@ impl ClusterState {
     }
 
     /// Checks that a database with this origin can take the name.
-    #[doc(hidden)]
     pub fn check_new_database(&self, key: &AppKey, origin: &Origin) -> Result<(), Rejection> {
         let has_volumes = self.volumes_of(key).next().is_some();
         let problem = match self.app(key) {

@@ -10,7 +10,6 @@ use crate::command::{Action, Rejection};
 use crate::ids::AppKey;
 use crate::state::ClusterState;
 
-#[doc(hidden)]
 impl ClusterState {
     pub(crate) fn check_spares_databases(&self, action: &Action) -> Result<(), Rejection> {
         if self.databases.is_empty() {

@@ -7,7 +7,6 @@ use crate::command::Rejection;
 pub const NEEDS_COPY: &str = "It needs a copy in a new database";
 
 /// The variable of a database's server that holds the digest of its image.
-#[doc(hidden)]
 pub const DIGEST_VARIABLE: &str = "NODECTL_IMAGE_DIGEST";
 
 /// The build of an engine in an image.
@@ -52,7 +51,6 @@ impl Version {
     }
 
     /// Reads `18.1-1.pgdg13+2`, `17.6`, `18rc1` or `9.0.0`.
-    #[doc(hidden)]
     pub fn parse(text: &str) -> Option<Self> {
         let leading = |text: &str| text.split(|c: char| !c.is_ascii_digit()).next()?.parse::<u32>().ok();
         let number = text.split('-').next().filter(|number| number.len() <= 32)?;
@@ -96,7 +94,6 @@ impl Version {
     }
 
     /// The base system, such as `Debian 13`. Data and backups store this text, so it must not change.
-    #[doc(hidden)]
     pub fn system(&self) -> String {
         self.debian.map_or("another system than Debian".to_owned(), |release| format!("Debian {release}"))
     }

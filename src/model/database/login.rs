@@ -85,7 +85,6 @@ impl Database {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The role that apps get in place of [`APP_USER`] while its password changes.
     pub fn temporary_user(&self, database: &Database) -> Option<&str> {

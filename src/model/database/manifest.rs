@@ -70,7 +70,6 @@ impl Size {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The spec of [`app_spec`] with its secrets pinned. No config is merged into it.
     ///
@@ -88,7 +87,6 @@ impl ClusterState {
 impl ProcessSpec {
     /// Whether it has the shape of a managed database's server. A worker knows only the spec. A manifest can imitate
     /// the shape, but only by reserving all the memory that the process can use.
-    #[doc(hidden)]
     pub fn is_database_server(&self) -> bool {
         let is_postgres = self.container.entrypoint.iter().flatten().any(|word| word == layout::PROGRAM);
         let is_valkey = self.secret_files.iter().any(|secret| secret.file == VALKEY_CONFIG_FILE);

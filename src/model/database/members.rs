@@ -37,7 +37,6 @@ impl Outlook {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The database of an app whose instances have roles.
     pub fn postgres(&self, key: &AppKey) -> Option<&Arc<Database>> {
@@ -51,7 +50,6 @@ impl ClusterState {
     }
 
     /// The number of members that its owner chose, also while it has yet to return to them.
-    #[doc(hidden)]
     pub fn intended_members(&self, database: &Database) -> u32 {
         self.members_to_regrow(database).unwrap_or(database.wanted_members())
     }

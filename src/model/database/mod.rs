@@ -221,7 +221,6 @@ impl fmt::Display for Engine {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn database(&self, key: &AppKey) -> Option<&Arc<Database>> {
         self.databases.get(key)

@@ -232,7 +232,6 @@ impl Parameters {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// `None` if the record is unreadable, which must not count as having no settings.
     pub fn database_parameters(&self, database: &Database) -> Option<Parameters> {

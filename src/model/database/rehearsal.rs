@@ -39,7 +39,6 @@ pub fn fork_name(deployment: &Deployment, number: usize) -> AppName {
     AppName::new(&format!("rehearsal-{}-{}", deployment.id.0, number + 1)).expect("a short DNS label")
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn rehearsal(&self, deployment: &Deployment) -> Option<Rehearsal> {
         self.readable(&DATABASE_REHEARSAL, &format!("{PREFIX}{}", deployment.id.0))

@@ -18,7 +18,6 @@ use std::ops::RangeInclusive;
 
 const MEMBERS_WHILE_MOVING: u32 = 2;
 
-#[doc(hidden)]
 impl Database {
     /// The slots of its members.
     pub fn slots(&self) -> RangeInclusive<u32> {
@@ -57,7 +56,6 @@ impl Database {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The number of unused slots before an app's first instance. Only a database can have any.
     pub fn skipped_slots(&self, app: &AppKey) -> u32 {

@@ -15,14 +15,12 @@ use std::sync::Arc;
 impl ClusterState {
     /// The spec of `release` with today's attachments and passwords. `None` if that changes nothing, or if its
     /// manifest names a database that is gone.
-    #[doc(hidden)]
     pub fn with_present_databases(&self, release: &Release) -> Option<AppSpec> {
         self.with_databases(release, self.resolve_databases(&release.app, &release.spec).ok()?, true)
     }
 
     /// The release as a container gets it now: without a replaced password or a detached database. `None` if that is
     /// the stored release. A new variable waits for a rollout, which can be reverted if it breaks the app.
-    #[doc(hidden)]
     pub fn release_to_start(&self, release: &Release) -> Option<Release> {
         if self.feature_level < LEVEL_5 || self.databases.is_empty() || release.spec.all_secrets().is_empty()
         {

@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 impl ClusterState {
     /// Members on nodes that are down do not count: a restore must work after their loss.
-    #[doc(hidden)]
     pub fn has_database_stopped(&self, key: &AppKey) -> bool {
         let mut nodes = self.instances_of(key).filter_map(|instance| self.nodes.get(&instance.node));
         self.app(key).is_some_and(|app| app.stopped) && nodes.all(|node| node.status != NodeStatus::Up)

@@ -102,7 +102,6 @@ pub fn shortages(
     all.filter(is_current).collect()
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The shortages that the leader has recorded.
     pub fn database_shortages(&self, database: &Database) -> BTreeSet<Shortage> {

@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl ClusterState {
     /// The entries of `depends_on` that `app` cannot use, each with the cause and the fix.
-    #[doc(hidden)]
     pub fn unresolved_dependencies<'a>(
         &self,
         app: &AppKey,
@@ -37,7 +36,6 @@ impl ClusterState {
     }
 
     /// Refuses a new release that has an unresolved dependency or database, or an unknown egress group.
-    #[doc(hidden)]
     pub fn check_dependencies(&self, app: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         if let Some((_, problem)) = self.unresolved_dependencies(app, spec).into_iter().next() {
             return Err(Rejection::Conflict(problem));
@@ -62,7 +60,6 @@ impl ClusterState {
     }
 
     /// A note that names the dependents whose variables `spec` would make outdated.
-    #[doc(hidden)]
     pub fn note_outdated_dependents(&self, key: &AppKey, spec: &AppSpec) -> Option<String> {
         let app = self.app(key)?;
         let current = self.offering_spec(app)?;
@@ -163,7 +160,6 @@ impl ClusterState {
     }
 
     /// A secret that the manifest of `spec` names, and that no retained release of the app names.
-    #[doc(hidden)]
     pub fn newly_named_secret(&self, app: &AppKey, spec: &AppSpec) -> Option<SecretName> {
         named_secrets(spec).difference(&self.secrets_named_by(app)).next().cloned()
     }

@@ -99,7 +99,6 @@ impl RequestKey {
 
 pub type Requests = Vec<(RequestKey, Request)>;
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn dependency_request(&self, key: &RequestKey) -> Option<Request> {
         self.readable(&DEPENDENCY_REQUEST, &key.setting())

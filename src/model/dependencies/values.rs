@@ -45,7 +45,6 @@ pub enum Delivery {
 
 impl SecretName {
     /// Whether the name is reserved for the value of an approval.
-    #[doc(hidden)]
     pub fn is_dependency_value(&self) -> bool {
         let digits = self.as_str().strip_prefix(NAME_PREFIX).unwrap_or_default();
         digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -68,7 +67,6 @@ impl RequestKey {
     }
 }
 
-#[doc(hidden)]
 impl AppSpec {
     /// The spec without its values, and the suffix that stands for them in a release's hash. `None` if it has no
     /// values. `apply` cannot encode a spec, but can replace the suffix.
@@ -113,7 +111,6 @@ impl Release {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn value_delivery(&self, key: &AppKey) -> Delivery {
         let Some(app) = self.app(key).filter(|app| app.serving.is_some() && !app.removing) else {
             return Delivery::NotDeployed;

@@ -103,7 +103,6 @@ impl Provider {
 
 impl ClusterState {
     /// The provider, with its default zone filled in, and without the domains of removed tenants.
-    #[doc(hidden)]
     pub fn dns_provider(&self) -> Option<Provider> {
         let setting = self.setting(PROVIDER)?;
         let mut provider: Provider = setting.readable(&DNS_PROVIDER)?;
@@ -118,7 +117,6 @@ impl ClusterState {
         Some(provider)
     }
 
-    #[doc(hidden)]
     pub fn notify_webhook(&self) -> Option<Webhook> {
         self.readable(&DNS_WEBHOOK, NOTIFY)
     }

@@ -23,7 +23,6 @@ pub struct Names {
 
 impl ClusterState {
     /// The names that get A and AAAA records.
-    #[doc(hidden)]
     pub fn dns_names(&self, provider: &Provider) -> Names {
         if !provider.keeps_addresses {
             return Names::default();
@@ -71,7 +70,6 @@ impl ClusterState {
     }
 
     /// Whether the provider may prove control of `host` to a CA.
-    #[doc(hidden)]
     pub fn may_validate_by_dns(&self, host: &str) -> bool {
         self.dns_provider().is_some_and(|provider| self.dns_hosts(&provider).iter().any(|(_, it)| it == host))
     }

@@ -69,19 +69,16 @@ pub fn name_key(name: &str) -> String {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn dns_records(&self) -> impl Iterator<Item = (&str, NameRecord)> {
         self.settings_under(NAMES).filter_map(|(name, setting)| Some((name, setting.readable(&DNS_NAME)?)))
     }
 
     /// Each with the value of its TXT record.
-    #[doc(hidden)]
     pub fn dns_challenges(&self) -> impl Iterator<Item = (&str, ChallengeRecord)> {
         self.settings_under(CHALLENGES)
             .filter_map(|(value, setting)| Some((value, setting.readable(&DNS_CHALLENGE)?)))
     }
 
-    #[doc(hidden)]
     pub fn notify_delivery(&self) -> Delivery {
         self.readable(&DNS_DELIVERY, DELIVERY).unwrap_or_default()
     }

@@ -151,14 +151,11 @@ pub struct OrderRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority_error: Option<String>,
     /// Belongs to the order at `url`, and means nothing without it.
-    #[doc(hidden)]
     pub progress: OrderProgress,
-    #[doc(hidden)]
     pub name: NameProgress,
 }
 
 /// The facts that decide whether an order waits for its name to reach the cluster.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameProgress {
@@ -173,7 +170,6 @@ pub struct NameProgress {
 }
 
 /// The place that a name leads to, as the leader sees it.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameLocation {
     pub target: NameTarget,
@@ -181,7 +177,6 @@ pub struct NameLocation {
     pub other_addresses: BTreeSet<IpAddr>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NameTarget {
@@ -198,7 +193,6 @@ impl NameLocation {
 }
 
 /// The facts that decide how long an open order is kept.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrderProgress {

@@ -36,13 +36,11 @@ impl DashboardAddress {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn dashboard_address(&self) -> Option<DashboardAddress> {
         IngressOption::DashboardHost.get(self).map(DashboardAddress::parse)
     }
 
     /// The dashboard's host, with the source of its certificate.
-    #[doc(hidden)]
     pub fn dashboard_tls_host(&self) -> Option<(String, TlsMode)> {
         let is_manual = IngressOption::DashboardTls.get(self) == Some("manual");
         Some((self.dashboard_address()?.host, if is_manual { TlsMode::Manual } else { TlsMode::Auto }))

@@ -79,7 +79,6 @@ pub(super) fn domain_differs(old: &ClusterState, new: &ClusterState) -> bool {
 impl ClusterState {
     /// The app's host under the cluster domain with its certificate source, if there is a domain and the app
     /// serves HTTP.
-    #[doc(hidden)]
     pub fn domain_host(&self, app: &AppKey, spec: &AppSpec) -> Option<(String, TlsMode)> {
         let domain = IngressOption::Domain.get(self)?;
         public_process(spec)?;
@@ -100,7 +99,6 @@ impl ClusterState {
     }
 
     /// The hosts for which an app asks for HTTPS, apart from on-demand names.
-    #[doc(hidden)]
     pub fn tls_hosts(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<(String, TlsMode)> {
         let routes = spec.routes.iter().filter(|route| route.options.ask.is_none());
         let written = routes.filter_map(|route| Some((route.host.clone()?, route.options.tls)));
@@ -108,7 +106,6 @@ impl ClusterState {
     }
 
     /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed, and the dashboard.
-    #[doc(hidden)]
     pub fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
         let specs = self.live_specs();
         let of_apps = specs.iter().flat_map(|(app, spec)| self.tls_hosts(app, spec));
@@ -116,7 +113,6 @@ impl ClusterState {
     }
 
     /// [`Self::all_tls_hosts`] of one tenant.
-    #[doc(hidden)]
     pub fn tls_hosts_of(&self, tenant: &TenantName) -> BTreeSet<(String, TlsMode)> {
         let all = self.live_specs();
         let specs = all.iter().filter(|(app, _)| app.tenant == *tenant);
@@ -124,7 +120,6 @@ impl ClusterState {
     }
 
     /// The hosts and wildcards that want certificates through ACME, apart from on-demand names.
-    #[doc(hidden)]
     pub fn acme_hosts(&self) -> BTreeSet<String> {
         let provider = self.dns_provider();
         let specs = self.live_specs();
@@ -138,7 +133,6 @@ impl ClusterState {
     }
 
     /// [`Self::acme_hosts`] of one app or outside service.
-    #[doc(hidden)]
     pub fn acme_hosts_of(&self, key: &AppKey) -> BTreeSet<String> {
         if let Some(service) = self.declared_service(key) {
             return self.acme_hosts_for(key, &service.spec());
@@ -149,14 +143,12 @@ impl ClusterState {
     }
 
     /// [`Self::acme_hosts`] of one release.
-    #[doc(hidden)]
     pub fn acme_hosts_for(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<String> {
         self.app_acme_hosts(self.dns_provider().as_ref(), app, spec)
     }
 
     /// `hosts` without those that a wildcard among them covers. While the wildcard's orders keep failing,
     /// each host gets its own certificate, so that a broken DNS provider takes no site down.
-    #[doc(hidden)]
     pub fn hosts_to_order(&self, hosts: &BTreeSet<String>) -> BTreeSet<String> {
         let is_failing = |wildcard: &String| {
             self.acme_order(wildcard)
@@ -195,19 +187,16 @@ impl ClusterState {
     }
 
     /// The certificate that ACME issued for `host`, with the CA's advice on its renewal.
-    #[doc(hidden)]
     pub fn acme_certificate(&self, host: &str) -> Option<Certificate> {
         let certificate: Certificate = self.readable(&CERTIFICATE, &acme_key(host))?;
         Some(Certificate { advice: certificates::advice(self, host), ..certificate })
     }
 
-    #[doc(hidden)]
     pub fn acme_order(&self, host: &str) -> Option<OrderRecord> {
         self.readable(&ACME_ORDER, &order_key(host))
     }
 
     /// The public TCP ports of the release that the routing table has for `key`.
-    #[doc(hidden)]
     pub fn public_ports(&self, key: &AppKey) -> BTreeMap<u16, TcpTarget> {
         let app = self.apps.get(key).filter(|app| !app.removing);
         let release = app.and_then(|app| self.release(key, app.serving.or(app.target)?));
@@ -249,7 +238,6 @@ impl ClusterState {
     }
 
     /// Refuses a cluster domain that would give an app a host that another app routes.
-    #[doc(hidden)]
     pub fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
         self.check_reservations(domain)?;
         self.live_specs().iter().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))

@@ -51,13 +51,11 @@ pub fn take_allowance(full_at_ms: u64, rate: u64, now_ms: u64) -> Option<u64> {
 
 impl ClusterState {
     /// The app that has `host` as an on-demand name.
-    #[doc(hidden)]
     pub fn on_demand_app(&self, host: &str) -> Option<AppKey> {
         let issued = || self.readable(&CERTIFICATE, &acme_key(host))?.app;
         self.acme_order(host).and_then(|order| order.app).or_else(issued)
     }
 
-    #[doc(hidden)]
     pub fn has_on_demand_route(&self, key: &AppKey) -> bool {
         let app = self.apps.get(key).filter(|app| !app.removing);
         let mut releases = app.into_iter().flat_map(|app| self.current_releases(app));
@@ -65,7 +63,6 @@ impl ClusterState {
     }
 
     /// The apps to ask about `host`, which comes from any client on the internet.
-    #[doc(hidden)]
     pub fn on_demand_candidates(&self, host: &str) -> Vec<Candidate> {
         let is_valid = check_host(host).is_ok_and(|normal| normal == host) && host.contains('.');
         let is_dashboard = self.dashboard_address().is_some_and(|address| address.host == host);

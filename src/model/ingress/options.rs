@@ -57,7 +57,6 @@ impl IngressOption {
     ];
 
     /// [`Self::ALL`], whose length is released, and the later options.
-    #[doc(hidden)]
     pub fn all() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().chain([Self::ApiAddresses])
     }

@@ -57,13 +57,11 @@ pub fn parse_addresses(label: &str) -> Result<Vec<IpAddr>, String> {
 
 impl Node {
     /// The IP address at which the other nodes reach it.
-    #[doc(hidden)]
     pub fn cluster_ip(&self) -> Option<IpAddr> {
         self.addresses.iter().find_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip()))
     }
 
     /// Whether clients may ever be sent to it.
-    #[doc(hidden)]
     pub fn is_public(&self) -> bool {
         let label = self.labels.get(ADDRESS_LABEL);
         !self.witness && !label.is_some_and(|label| label.trim().eq_ignore_ascii_case(NO_ADDRESS))
@@ -72,25 +70,21 @@ impl Node {
 
 impl ClusterState {
     /// Whether the node has announced that its proxy is about to stop.
-    #[doc(hidden)]
     pub fn is_leaving(&self, node: NodeId) -> bool {
         self.setting(&leaving_key(node)).is_some()
             || self.nodes.get(&node).is_some_and(|it| it.is_handing_over())
     }
 
     /// Whether anything has to hear of a planned stop.
-    #[doc(hidden)]
     pub fn follows_serving_nodes(&self) -> bool {
         !self.is_rehearsal() && (self.setting(PROVIDER).is_some() || self.setting(NOTIFY).is_some())
     }
 
-    #[doc(hidden)]
     pub fn takes_clients(&self, node: &Node) -> bool {
         node.status == NodeStatus::Up && !node.witness && !node.draining && !self.is_leaving(node.id)
     }
 
     /// The nodes for a load balancer. Empty if none is up, and then the last choice should stay.
-    #[doc(hidden)]
     pub fn serving_nodes(&self) -> Vec<&Node> {
         self.serving_among(Node::is_public)
     }
@@ -98,7 +92,6 @@ impl ClusterState {
     /// The addresses at which visitors reach each node: its public ones, else its cluster address.
     /// A private cluster address is left out if other nodes have global addresses. An address that was only detected
     /// does not displace those in published records, which may be right for clients on the private network.
-    #[doc(hidden)]
     pub fn public_addresses(&self) -> BTreeMap<NodeId, Vec<IpAddr>> {
         let of = |node: &Node| {
             let mut addresses = node.public_ips();
@@ -126,7 +119,6 @@ impl ClusterState {
     }
 
     /// The addresses for DNS. Empty as in [`Self::serving_nodes`].
-    #[doc(hidden)]
     pub fn serving_addresses(&self) -> BTreeSet<IpAddr> {
         let addresses = self.public_addresses();
         let mut nodes = self.serving_among(|node| addresses.contains_key(&node.id));
@@ -134,7 +126,6 @@ impl ClusterState {
         nodes.iter().take(PUBLISHED_NODES_MAX).flat_map(|node| addresses[&node.id].iter().copied()).collect()
     }
 
-    #[doc(hidden)]
     pub fn departure(&self, node: NodeId, now_ms: u64) -> Departure {
         let mut departure = Departure::default();
 

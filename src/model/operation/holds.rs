@@ -30,7 +30,6 @@ impl Actor {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Checks an action before it is proposed.
     ///

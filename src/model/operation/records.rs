@@ -63,7 +63,6 @@ impl Operation {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn active_operations(&self) -> impl Iterator<Item = Operation> {
         self.operations_under(ACTIVE)

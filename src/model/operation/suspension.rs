@@ -51,7 +51,6 @@ impl Place {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The action with which the operation with this id suspends or resumes an app. Below level 6, it is a plain
     /// stop or start.

@@ -122,7 +122,6 @@ impl Operation {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// Whether a move is in its last round, during which nothing may mount the volume.
     pub fn is_volume_held(&self, key: &VolumeKey) -> bool {

@@ -16,7 +16,6 @@ use crate::tenant::network::allowance_prefix;
 /// In the cluster. Each deploy reads them all.
 const SERVICES_MAX: usize = 200;
 
-#[doc(hidden)]
 impl ClusterState {
     /// The changes that create or replace a service. `found` has the servers of its new addresses.
     ///

@@ -133,7 +133,6 @@ pub fn status_key(key: &AppKey) -> String {
     format!("{STATUSES}{}/{}", key.tenant, key.app)
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn is_declared_service(&self, key: &AppKey) -> bool {
         self.setting(&record_key(key)).is_some()

@@ -91,7 +91,6 @@ impl Changed {
 }
 
 /// The entries that differ between two maps. A replaced value yields both versions.
-#[doc(hidden)]
 pub fn differing<'a, K: Ord, V: PartialEq>(
     old: &'a OrdMap<K, V>,
     new: &'a OrdMap<K, V>,

@@ -2,7 +2,6 @@
 
 pub mod common;
 mod databases;
-#[doc(hidden)]
 pub mod instances;
 pub(crate) mod outside;
 pub(super) mod routing;
@@ -56,25 +55,21 @@ impl Assignments {
         self.instances.iter().flat_map(Assignment::secrets).collect()
     }
 
-    #[doc(hidden)]
     pub fn live_volumes(&self) -> impl Iterator<Item = &Arc<VolumeRecord>> {
         self.volumes.iter().filter(|record| trash::unmark(record).is_none())
     }
 
     /// The node's volumes in the trash, with the records that they had before.
-    #[doc(hidden)]
     pub fn deleted_volumes(&self) -> impl Iterator<Item = VolumeRecord> {
         self.volumes.iter().filter_map(|record| trash::unmark(record))
     }
 
     /// The volumes in the trash that only a person may delete.
-    #[doc(hidden)]
     pub fn protected_volumes(&self) -> impl Iterator<Item = VolumeRecord> {
         self.volumes.iter().filter_map(|record| trash::unmark_protected(record))
     }
 
     /// The volumes in the trash that expire, but that disk pressure may not delete.
-    #[doc(hidden)]
     pub fn replaced_volumes(&self) -> impl Iterator<Item = VolumeRecord> {
         self.volumes.iter().filter_map(|record| trash::unmark_replaced(record))
     }

@@ -20,7 +20,6 @@ pub type Sums = BTreeMap<(AppKey, ReleaseNumber), Counted>;
 
 /// An instance that has sent no response since its last request. The times are on a clock of the proxy's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Unanswered {
     pub requested_at_us: u64,
     /// 0 if this proxy has had no response from it.

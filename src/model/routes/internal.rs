@@ -25,7 +25,6 @@ pub const HTTP_PORT: u16 = 80;
 /// The last label of every name.
 pub const DOMAIN: &str = "internal";
 /// The label below [`DOMAIN`] for names that include a tenant.
-#[doc(hidden)]
 pub const TENANT_ZONE: &str = "tenant";
 
 /// The services at an app's internal address.
@@ -38,10 +37,8 @@ pub struct Internal {
     /// TCP services by port.
     pub tcp: BTreeMap<u16, ProcessName>,
     /// For the ports in `tcp` that do not lead to their process's own port: the port in the container.
-    #[doc(hidden)]
     #[serde(default)]
     pub target_ports: BTreeMap<u16, u16>,
-    #[doc(hidden)]
     #[serde(default)]
     pub project: Option<Arc<ProjectService>>,
     /// The containers that may connect to the address.
@@ -51,11 +48,9 @@ pub struct Internal {
     #[serde(default, with = "ranges_as_text")]
     pub egress: Option<Vec<Ipv4Net>>,
     /// The slots that have a name and an address of their own.
-    #[doc(hidden)]
     #[serde(default)]
     pub slots: NamedSlots,
     /// `None` below feature level 5, where a node may return to a version that would never close a direct path.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct: Option<DirectRules>,
 }
@@ -103,7 +98,6 @@ pub fn parse_host(host: &str) -> Option<(Option<&str>, &str)> {
 }
 
 /// `[PROCESS.]APP.TENANT.tenant.internal`, as (process, app, tenant); not checked against any table.
-#[doc(hidden)]
 pub fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
     let rest = host.strip_suffix(DOMAIN)?.strip_suffix('.')?.strip_suffix(TENANT_ZONE)?.strip_suffix('.')?;
     let (rest, tenant) = rest.rsplit_once('.')?;
@@ -112,7 +106,6 @@ pub fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
 }
 
 /// The name at which containers of any tenant reach an app.
-#[doc(hidden)]
 pub fn qualified_host(key: &AppKey) -> String {
     format!("{}.{}.{TENANT_ZONE}.{DOMAIN}", key.app, key.tenant)
 }

@@ -123,7 +123,6 @@ impl Matcher {
     }
 
     /// As [`Self::is_ambiguous`]. `shares_target` tells whether another rule leads to the same process as this one.
-    #[doc(hidden)]
     pub fn is_ambiguous_among<'a>(
         &self,
         request: &RequestFacts<'_>,

@@ -2,28 +2,19 @@
 //! backends. Also rule matching and table deltas. The proxy sees only these types, never the
 //! cluster state.
 
-#[doc(hidden)]
 pub mod account;
-#[doc(hidden)]
 pub mod assets;
-#[doc(hidden)]
 pub mod clients;
 pub mod counted;
-#[doc(hidden)]
 pub mod direct;
-#[doc(hidden)]
 pub mod forward_auth;
-#[doc(hidden)]
 pub mod instances;
 pub mod internal;
 pub mod matcher;
 pub mod options;
-#[doc(hidden)]
 pub mod outside;
 pub mod path;
-#[doc(hidden)]
 pub mod policy;
-#[doc(hidden)]
 pub mod project;
 
 use super::cluster::endpoints::Endpoints;
@@ -50,7 +41,6 @@ pub struct RoutingTable {
     /// That node's zone; `None` prefers no zone.
     pub zone: Option<Zone>,
     /// The container subnet of `node`.
-    #[doc(hidden)]
     #[serde(default)]
     pub subnet: Allocation,
     /// The other nodes. A node that is not listed is not a cluster member, and its proxy is never contacted.
@@ -68,7 +58,6 @@ pub struct Peer {
     /// `false` if the cluster considers the node down.
     pub up: bool,
     /// For the firewall; the proxy receives only the subnet.
-    #[doc(hidden)]
     #[serde(default)]
     pub endpoints: Endpoints,
 }
@@ -105,11 +94,9 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wake_timeout_ms: Option<u64>,
     /// For a database: only these instances may be backends, and connections to any other are reset.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<Vec<InstanceId>>,
     /// Set for an outside service, which has no `backends`.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outside: Option<Arc<outside::Outside>>,
 }
@@ -148,7 +135,6 @@ pub struct TableDelta {
     pub node: Option<NodeId>,
     pub zone: Option<Zone>,
     /// The container subnet of `node`.
-    #[doc(hidden)]
     #[serde(default)]
     pub subnet: Allocation,
     /// `None`: the peers stay as they are.
@@ -207,7 +193,6 @@ impl RoutingTable {
 
     /// Whether `delta` only replaces entries, as the steps of most deploys do. The rules, the nodes, the outside services,
     /// the sets of apps and processes, and their addresses and ports all stay.
-    #[doc(hidden)]
     pub fn keeps_layout(&self, delta: &TableDelta) -> bool {
         let keeps_service = |(key, new): (&ProcessKey, &Service)| {
             self.services.get(key).is_some_and(|old| old.outside.is_none() && new.outside.is_none())
@@ -228,7 +213,6 @@ impl RoutingTable {
     }
 
     /// Checks that [`Self::apply`] would accept `delta`.
-    #[doc(hidden)]
     pub fn check_delta(&self, delta: &TableDelta) -> Result<(), DeltaRefused> {
         if delta.version <= self.version {
             return Err(DeltaRefused::Stale { held: self.version, offered: delta.version });
@@ -347,7 +331,6 @@ fn check_port(port: &str) -> Option<()> {
         .then_some(())
 }
 
-#[doc(hidden)]
 pub use self::BackendLocation as Place;
 
 #[cfg(test)]

@@ -45,7 +45,6 @@ pub struct RouteOptions {
     pub hsts: Option<String>,
 
     /// The container's port. `None`: that of the process. Needs feature level 5.
-    #[doc(hidden)]
     pub target_port: Option<u16>,
     pub protocol: Protocol,
     /// Time allowed for the response head. `None`: the proxy's default.
@@ -58,10 +57,8 @@ pub struct RouteOptions {
     /// `Some(false)`: each HTTP/1 request gets a new connection to the app. Needs feature level 4.
     pub reuse_connections: Option<bool>,
     /// Receives a request's body before an instance gets the request. Needs feature level 6.
-    #[doc(hidden)]
     pub buffer_requests: bool,
     /// Reads a response's body ahead of a slow client. Needs feature level 6.
-    #[doc(hidden)]
     pub buffer_responses: bool,
     /// Pins each client to one instance with a cookie.
     pub sticky: bool,
@@ -76,11 +73,9 @@ pub struct RouteOptions {
     /// Admits only users of the cluster's identity provider.
     pub sign_in: Option<SignIn>,
     /// Admits only requests that another app approves. Needs feature level 6.
-    #[doc(hidden)]
     pub forward_auth: Option<ForwardAuth>,
     pub maintenance: Option<Maintenance>,
     /// Replaces the proxy's own 502, 503 and 504 pages. Needs feature level 6.
-    #[doc(hidden)]
     pub error_html: Option<String>,
 
     /// `None`: on.
@@ -173,7 +168,6 @@ impl RouteOptions {
         !self.has_same_conditions(&DEFAULT)
     }
 
-    #[doc(hidden)]
     pub fn has_same_conditions(&self, other: &Self) -> bool {
         self.path_suffix == other.path_suffix
             && self.path_regex == other.path_regex
@@ -193,13 +187,11 @@ impl RouteOptions {
     }
 
     /// Allows only an address that no client has, since an empty `allow` admits all.
-    #[doc(hidden)]
     pub fn admit_nobody(&mut self) {
         self.allow = vec!["0.0.0.0/32".to_owned()];
     }
 
     /// Takes over the options with which `other` restricts access.
-    #[doc(hidden)]
     pub fn restrict_like(&mut self, other: &Self) {
         self.basic_auth.clone_from(&other.basic_auth);
         self.allow.clone_from(&other.allow);
@@ -257,7 +249,6 @@ impl RouteOptions {
 
     /// These options with `placeholder` for every value that may be a credential. A condition on a header
     /// or a query parameter is a common way to admit only a CDN or a webhook's sender.
-    #[doc(hidden)]
     pub fn without_credentials(&self, placeholder: &str) -> Self {
         let mut options = self.clone();
         let mut values: Vec<&mut String> = options.request_headers.values_mut().flatten().collect();

@@ -28,7 +28,6 @@ pub struct Caller {
     pub is_isolated: bool,
     pub depends_on: BTreeSet<AppKey>,
     /// The project whose short names the container resolves.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<AppName>,
     /// The instance that the container runs. The runtime fills it in.
@@ -132,13 +131,11 @@ impl CallerPolicy {
 
 impl super::RoutingTable {
     /// Whether any app is outside the default tenant.
-    #[doc(hidden)]
     pub fn has_tenants(&self) -> bool {
         self.internal.keys().any(|app| !app.tenant.is_default())
     }
 
     /// Whether the caller's identity matters for any connection.
-    #[doc(hidden)]
     pub fn has_caller_policy(&self) -> bool {
         self.has_tenants() || self.internal.values().any(|internal| internal.callers.declared_only)
     }

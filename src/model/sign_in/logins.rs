@@ -55,7 +55,6 @@ impl Mapping {
 
 impl Operator {
     /// `None` if the login has expired or has no role.
-    #[doc(hidden)]
     pub fn rights(&self, now: Timestamp) -> Option<Rights> {
         if self.external.as_ref().is_some_and(|external| external.expires_at <= now) {
             return None;
@@ -64,7 +63,6 @@ impl Operator {
     }
 
     /// Whether the user's role in `tenant` comes from a group of the provider.
-    #[doc(hidden)]
     pub fn has_group_role_in(&self, tenant: &TenantName) -> bool {
         self.memberships
             .iter()
@@ -87,7 +85,6 @@ impl Operator {
 
 impl ClusterState {
     /// The login of the user with the issuer and subject of `profile`. Names and addresses identify nobody.
-    #[doc(hidden)]
     pub fn login_of(&self, profile: &Profile) -> Option<&Arc<Operator>> {
         let is_same = |other: &Profile| other.issuer == profile.issuer && other.subject == profile.subject;
         self.operators.values().find(|login| login.external.as_ref().is_some_and(|it| is_same(&it.profile)))

@@ -117,18 +117,15 @@ pub fn parse_group(typed: &str) -> Result<String, String> {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn identity_provider(&self) -> Option<Provider> {
         self.readable(&IDENTITY_PROVIDER, PROVIDER)
     }
 
-    #[doc(hidden)]
     pub fn administrator_groups(&self) -> BTreeSet<String> {
         self.readable(&ADMINISTRATOR_GROUPS, ADMINISTRATORS).unwrap_or_default()
     }
 
     /// The mapped groups of each tenant that has any.
-    #[doc(hidden)]
     pub fn group_roles(&self) -> BTreeMap<TenantName, GroupRoles> {
         let all = self.settings_under(ROLES).filter_map(|(tenant, setting)| {
             Some((TenantName::new(tenant).ok()?, setting.readable(&GROUP_ROLES)?))

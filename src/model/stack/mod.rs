@@ -150,7 +150,6 @@ fn scope_prefix(area: &str, tenant: Option<&TenantName>) -> String {
     tenant.map_or_else(|| format!("{area}cluster/"), |tenant| format!("{area}tenant/{tenant}/"))
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn stack(&self, id: &StackId) -> Option<Stack> {
         self.readable(&STACK, &id.key(RECORDS))

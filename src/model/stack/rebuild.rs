@@ -47,7 +47,6 @@ impl Standing {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The stacks of the release that the app runs, or would run if it were started.
     pub fn stack_standings(&self, app: &App) -> Vec<Standing> {

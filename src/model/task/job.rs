@@ -318,7 +318,6 @@ impl Health {
 
 impl ClusterState {
     /// The jobs that are failing or late, and not paused. Healthy jobs cost nothing.
-    #[doc(hidden)]
     pub fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
         let problems = self.settings_under(HEALTH_PREFIX).filter_map(|(path, record)| {
             let health = record.readable(&JOB_HEALTH).filter(|health| !health.is_muted)?;
@@ -328,7 +327,6 @@ impl ClusterState {
     }
 
     /// The jobs of the release that serves.
-    #[doc(hidden)]
     pub fn jobs_of(&self, app: &AppKey) -> impl Iterator<Item = (JobKey, &JobSpec)> + use<'_> {
         let number = self.app(app).filter(|app| !app.removing).and_then(|app| app.serving);
         let release = number.and_then(|number| self.release(app, number));
@@ -338,13 +336,11 @@ impl ClusterState {
     }
 
     /// The job as the release that serves defines it.
-    #[doc(hidden)]
     pub fn job(&self, key: &JobKey) -> Option<(&Arc<Release>, &JobSpec)> {
         self.job_in_release(key, self.app(&key.app).filter(|app| !app.removing)?.serving?.0)
     }
 
     /// The job with the schedule, time zone and catch-up policy that it takes from `after`, if it has no schedule.
-    #[doc(hidden)]
     pub fn scheduled_job(&self, key: &JobKey) -> Option<Cow<'_, JobSpec>> {
         let (_, job) = self.job(key)?;
         if job.schedule.is_some() || job.after.is_empty() {
@@ -362,7 +358,6 @@ impl ClusterState {
     }
 
     /// The jobs of an app's serving release; none if there is no such app.
-    #[doc(hidden)]
     pub fn serving_jobs(&self, tenant: &TenantName, app: &AppName) -> &[JobSpec] {
         let key = AppKey { tenant: tenant.clone(), app: app.clone() };
         let number = self.app(&key).filter(|app| !app.removing).and_then(|app| app.serving);
@@ -370,7 +365,6 @@ impl ClusterState {
     }
 
     /// As [`Self::serving_jobs`], but of the release that is being deployed, if there is one.
-    #[doc(hidden)]
     pub fn newest_jobs(&self, tenant: &TenantName, app: &AppName) -> &[JobSpec] {
         let key = AppKey { tenant: tenant.clone(), app: app.clone() };
         let Some(app) = self.app(&key).filter(|app| !app.removing) else { return &[] };
@@ -378,33 +372,28 @@ impl ClusterState {
         number.and_then(|number| self.release(&key, number)).map_or(&[][..], |release| &release.spec.jobs[..])
     }
 
-    #[doc(hidden)]
     pub fn job_in_release(&self, key: &JobKey, number: u64) -> Option<(&Arc<Release>, &JobSpec)> {
         let release = self.release(&key.app, ReleaseNumber(number))?;
         Some((release, release.spec.jobs.iter().find(|job| job.name == key.name)?))
     }
 
-    #[doc(hidden)]
     pub fn job_state(&self, key: &JobKey) -> JobState {
         self.readable(&JOB_STATE, &key.setting(STATE_PREFIX)).unwrap_or_default()
     }
 
     /// # Errors
     /// The job's state or one of its active runs is unreadable, so a due time might run twice.
-    #[doc(hidden)]
     pub fn check_job_records(&self, key: &JobKey) -> Result<(), Unreadable> {
         self.read(&JOB_STATE, &key.setting(STATE_PREFIX))?;
         let runs = self.unreadable_records(&[&JOB_RUN.keys], &format!("{}/", key.setting(ACTIVE_PREFIX)));
         runs.into_iter().next().map_or(Ok(()), Err)
     }
 
-    #[doc(hidden)]
     pub fn job_health(&self, key: &JobKey) -> Health {
         self.readable(&JOB_HEALTH, &key.setting(HEALTH_PREFIX)).unwrap_or_default()
     }
 
     /// A job's active or finished runs, oldest first.
-    #[doc(hidden)]
     pub fn job_runs(&self, prefix: &str, key: &JobKey) -> Vec<Run> {
         self.settings_under(&format!("{}/", key.setting(prefix)))
             .filter_map(|(_, record)| record.readable(&JOB_RUN))
@@ -412,13 +401,11 @@ impl ClusterState {
     }
 
     /// The active or finished runs of all jobs.
-    #[doc(hidden)]
     pub fn all_job_runs(&self, prefix: &str) -> impl Iterator<Item = (JobKey, Run)> + use<'_> {
         self.settings_under(prefix)
             .filter_map(|(path, record)| Some((JobKey::parse(path)?, record.readable(&JOB_RUN)?)))
     }
 
-    #[doc(hidden)]
     pub fn job_task(&self, id: &str) -> Option<(JobKey, RunTask)> {
         let records = self.settings_under(ACTIVE_PREFIX).chain(self.settings_under(HISTORY_PREFIX));
         records.filter(|(_, record)| !id.is_empty() && record.value.contains(id)).find_map(

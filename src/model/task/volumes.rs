@@ -38,7 +38,6 @@ impl Task {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The running tasks that mount volumes of the app.
     pub fn tasks_with_volumes(&self, app: &AppKey) -> Vec<Task> {

@@ -16,7 +16,6 @@ use crate::project::public_process;
 
 impl ClusterState {
     /// Refuses `host` for the dashboard if an app or a tenant uses it, with `domain` as the cluster domain.
-    #[doc(hidden)]
     pub fn check_dashboard_host(&self, host: &str, domain: Option<&str>) -> Result<(), Rejection> {
         let taken = |user: String| {
             Rejection::Conflict(format!("the dashboard cannot have the host {host}, because {user} has it"))

@@ -12,7 +12,6 @@ use crate::ingress::on_demand::takes_any_name;
 
 impl ClusterState {
     /// Whether `giver` has a route of `taker` now, and shares none with it once both have these specs.
-    #[doc(hidden)]
     pub fn is_route_handover(&self, giver: (&AppKey, &AppSpec), taker: (&AppKey, &AppSpec)) -> bool {
         let ((giver, giver_spec), (taker, taker_spec)) = (giver, taker);
         let is_possible = self.feature_level >= LEVEL_3 && giver.tenant == taker.tenant && giver != taker;
@@ -23,7 +22,6 @@ impl ClusterState {
     }
 
     /// Like [`Self::is_route_handover`], for a public port that moves within a project.
-    #[doc(hidden)]
     pub fn is_port_handover(&self, giver: (&AppKey, &AppSpec), taker: &AppSpec) -> bool {
         let (giver, giver_spec) = giver;
         let project = |spec: &AppSpec| spec.network.project.as_ref().map(|it| it.name.clone());
@@ -53,7 +51,6 @@ impl ClusterState {
     }
 
     /// Whether the app has public TCP ports and can answer on them. During a handover, such an app gets the connections.
-    #[doc(hidden)]
     pub fn serves_public_ports(&self, key: &AppKey) -> bool {
         self.app(key).is_some_and(|app| app.serving.is_some() && !app.stopped)
             && !self.public_ports(key).is_empty()

@@ -24,13 +24,11 @@ pub const CERTIFICATES_MAX: usize = 500;
 
 impl AppKey {
     /// `shop` in the default tenant, else `shop.billing`. Unique, because names have no dots.
-    #[doc(hidden)]
     pub fn dotted(&self) -> String {
         if self.tenant.is_default() { self.app.to_string() } else { format!("{}.{}", self.app, self.tenant) }
     }
 
     /// The host that the app gets under `domain` without a route.
-    #[doc(hidden)]
     pub fn default_host(&self, domain: &str) -> String {
         format!("{}.{domain}", self.dotted())
     }
@@ -102,7 +100,6 @@ impl ClusterState {
     }
 
     /// The hosts that `tenant` claims, and the default hosts of its apps.
-    #[doc(hidden)]
     pub fn hosts_of(&self, tenant: &TenantName) -> BTreeSet<String> {
         let domain = IngressOption::Domain.get(self);
         let defaults = self.apps_of(tenant).flat_map(|app| default_hosts(&app.key, domain));
@@ -110,7 +107,6 @@ impl ClusterState {
     }
 
     /// Whether a route of `key` for `host` could take requests from another app or a service of its tenant.
-    #[doc(hidden)]
     pub fn is_host_shared(&self, key: &AppKey, host: Option<&str>) -> bool {
         for service in self.declared_services_of(&key.tenant) {
             let is_routed = service.routes.iter().any(|it| host.is_some_and(|host| overlaps(host, &it.host)));

@@ -35,7 +35,6 @@ impl ImageRecord {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     /// The bytes of the tenant's images. With `replaced`, the image that has or had that name is left out.
     pub fn image_usage(&self, tenant: &TenantName, replaced: Option<&str>) -> u64 {

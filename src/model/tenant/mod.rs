@@ -1,7 +1,6 @@
 //! Tenants: who may act in one, what it may use, and who may connect to its apps.
 
 pub mod change;
-#[doc(hidden)]
 pub mod credential;
 mod dashboard_host;
 pub(crate) mod handover;
@@ -52,19 +51,16 @@ static CREATION: Record<Creation> = Record::new(PREFIX);
 
 impl ClusterState {
     /// `None` for a tenant that does not exist, and for the default tenant until it has a quota.
-    #[doc(hidden)]
     pub fn tenant_record(&self, name: &TenantName) -> Result<Option<Tenant>, Unreadable> {
         self.read(&TENANT, &format!("{PREFIX}{name}"))
     }
 
     /// Such a tenant's creation time may be unknown, so that its backups look like those of a removed tenant.
-    #[doc(hidden)]
     pub fn has_unreadable_tenant(&self) -> bool {
         self.require_readable(&TENANT.keys, PREFIX).is_err()
     }
 
     /// The tenant's record, or an empty one. While it is unreadable, the tenant may use nothing more.
-    #[doc(hidden)]
     pub fn tenant(&self, name: &TenantName) -> Tenant {
         match self.tenant_record(name).map_err(|unreadable| self.setting(&unreadable.key)) {
             Ok(record) => record.unwrap_or_default(),
@@ -79,25 +75,21 @@ impl ClusterState {
     }
 
     /// `None` for the default tenant and for one that does not exist.
-    #[doc(hidden)]
     pub fn tenant_created_at(&self, name: &TenantName) -> Option<Timestamp> {
         self.tenant(name).created_at_ms.map(Timestamp::from_unix_ms)
     }
 
-    #[doc(hidden)]
     pub fn tenant_names(&self) -> BTreeSet<TenantName> {
         let recorded = self.settings_under(PREFIX).filter_map(|(name, _)| TenantName::new(name).ok());
         recorded.chain([TenantName::default_tenant()]).collect()
     }
 
     /// The default tenant always exists, with or without a record.
-    #[doc(hidden)]
     pub fn has_tenant(&self, name: &TenantName) -> bool {
         name.is_default() || self.setting(&format!("{PREFIX}{name}")).is_some()
     }
 
     /// The apps of `tenant` in name order, without visiting other tenants.
-    #[doc(hidden)]
     pub fn apps_of<'a>(&'a self, tenant: &TenantName) -> impl Iterator<Item = &'a Arc<App>> + use<'a> {
         let tenant = tenant.clone();
         let from_first = self.apps.range(AppKey { tenant: tenant.clone(), app: AppName::lowest() }..);

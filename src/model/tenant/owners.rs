@@ -20,7 +20,6 @@ enum Durability {
 
 impl ClusterState {
     /// The tenants that `change` would take the last owner from.
-    #[doc(hidden)]
     pub fn tenants_losing_last_owner(&self, change: &TenantChange, now: Timestamp) -> Vec<TenantName> {
         let mut owners = Vec::new();
         // An expired sign-in leaves its memberships in place, but its user may never be admitted again.
@@ -52,7 +51,6 @@ impl ClusterState {
     }
 
     /// Refuses a change that takes the last owner from a tenant.
-    #[doc(hidden)]
     pub fn check_owner_remains(&self, change: &TenantChange, now: Timestamp) -> Result<(), Rejection> {
         match self.tenants_losing_last_owner(change, now).first() {
             None => Ok(()),

@@ -231,7 +231,6 @@ impl ClusterState {
     }
 
     /// Checks that a task fits, on top of the `starting` ones that the state does not have yet.
-    #[doc(hidden)]
     pub fn check_task_quota(
         &self,
         tenant: &TenantName,
@@ -250,7 +249,6 @@ impl ClusterState {
 
     /// The highest count up to `wanted` that the quota allows an autoscaled process. The quota never
     /// lowers the current count.
-    #[doc(hidden)]
     pub fn count_within_quota(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> u32 {
         if self.tenant(&process.app.key.tenant).quota.is_unlimited() || wanted <= process.count() {
             return wanted;
@@ -276,7 +274,6 @@ impl ClusterState {
     }
 
     /// The limit that the quota sets an autoscaled process, and its cause. `None` if it may grow to `wanted`.
-    #[doc(hidden)]
     pub fn explain_quota_limit(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> Option<String> {
         let allowed = Some(self.count_within_quota(process, wanted)).filter(|allowed| *allowed < wanted)?;
         let excess = self.quota_excess_of(process)(allowed + 1)?;

@@ -71,7 +71,6 @@ impl std::iter::Sum for Reservation {
 }
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn tenant_usage(&self, tenant: &TenantName) -> Reservation {
         let apps: Reservation = self.apps_of(tenant).map(|app| self.app_reservation(app)).sum();
         let images = Reservation { image_bytes: self.image_usage(tenant, None), ..Reservation::default() };

@@ -86,14 +86,12 @@ impl Account {
     }
 }
 
-#[doc(hidden)]
 impl Token {
     pub fn account(&self) -> Account {
         self.sponsor.unwrap_or_else(|| Account::derive(&["token", self.id.as_str()]))
     }
 }
 
-#[doc(hidden)]
 impl Operator {
     pub fn account(&self) -> Account {
         match &self.external {
@@ -105,7 +103,6 @@ impl Operator {
     }
 }
 
-#[doc(hidden)]
 impl ClusterState {
     pub fn self_service(&self) -> Policy {
         self.readable(&SELF_SERVICE, POLICY).unwrap_or_default()

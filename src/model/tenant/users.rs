@@ -20,7 +20,6 @@ impl Operator {
 
     /// The name in events and records. Members choose their names freely, so theirs carry the ID:
     /// `ann#1a2b3c4d`.
-    #[doc(hidden)]
     pub fn label(&self) -> String {
         if self.memberships.is_none() && self.external.is_none() {
             return self.name.clone();
@@ -32,14 +31,12 @@ impl Operator {
     }
 
     /// An administrator has no grants.
-    #[doc(hidden)]
     pub fn grant_in(&self, tenant: &TenantName) -> Option<&Grant> {
         let mut grants = self.memberships.iter().flatten().map(|membership| &membership.grant);
         grants.find(|grant| grant.tenant == *tenant)
     }
 
     /// Whether revoking the token takes the login, or one of its memberships, away.
-    #[doc(hidden)]
     pub fn depends_on_token(&self, id: &str) -> bool {
         match &self.memberships {
             Some(memberships) => memberships.iter().any(|membership| membership.token == id),

@@ -66,7 +66,6 @@ impl ClusterState {
     }
 
     /// The volumes of the tenants that have a quota on their size.
-    #[doc(hidden)]
     pub fn volumes_to_measure(&self) -> Vec<&VolumeRecord> {
         let tenants: BTreeSet<&TenantName> = self.volumes.keys().map(|key| &key.app.tenant).collect();
         let limited = tenants.into_iter().filter(|tenant| self.tenant(tenant).quota.volume_bytes.is_some());
@@ -74,7 +73,6 @@ impl ClusterState {
     }
 
     /// The change that records the size of a volume's data, unless the recorded one is close enough.
-    #[doc(hidden)]
     pub fn plan_measurement(&self, record: &VolumeRecord, bytes: u64) -> Option<SettingChange> {
         let known = self.measured_bytes(record);
         let measurement = Measurement { created_at_ms: record.created_at.unix_ms, bytes };
@@ -83,7 +81,6 @@ impl ClusterState {
     }
 
     /// The removals of measurements whose volume or quota is gone.
-    #[doc(hidden)]
     pub fn plan_measurement_removals(&self) -> Vec<SettingChange> {
         let needed: BTreeSet<String> =
             self.volumes_to_measure().into_iter().map(|record| measurement_key(&record.key)).collect();

@@ -48,7 +48,6 @@ const HOST_DIRECTORY: &str = "NODECTL_DEV_HOST_DIRECTORY";
 
 /// The directory of `--no-isolation`, if this process is a node of `dev --nodes`. A user's own `init` or `join`
 /// has another parent.
-#[doc(hidden)]
 pub fn inherited_host_directory() -> Option<String> {
     let directory = std::env::var(HOST_DIRECTORY).ok().filter(|directory| !directory.is_empty())?;
     let parent = std::fs::read(format!("/proc/{}/cmdline", std::os::unix::process::parent_id())).ok()?;

@@ -313,7 +313,6 @@ pub struct Served {
     /// All addresses of the other nodes.
     pub members: BTreeSet<Ipv4Addr>,
     /// The public listeners at those addresses.
-    #[doc(hidden)]
     pub member_listeners: BTreeSet<SocketAddrV4>,
 }
 

@@ -8,7 +8,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::NodeId;
 
-#[doc(hidden)]
 pub fn is_up(state: &ClusterState, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
 }

@@ -284,7 +284,6 @@ impl Accepted {
     }
 
     /// The address of the peer, which is a worker's if that worker relays the connection.
-    #[doc(hidden)]
     pub fn source(&self) -> Option<IpAddr> {
         self.stream.get_ref().0.peer_addr().ok().map(|address| address.ip().to_canonical())
     }

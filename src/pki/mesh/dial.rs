@@ -82,7 +82,6 @@ impl Dialer {
     }
 
     /// Makes later calls use new connections; calls in progress finish on the old ones.
-    #[doc(hidden)]
     pub fn reconnect(&self) {
         self.0.channels.lock().expect("no panic while it is locked").clear();
     }
@@ -139,7 +138,6 @@ impl Dialer {
     }
 
     /// Like [`Dialer::answers`], with the reason for a failure.
-    #[doc(hidden)]
     pub async fn check(&self, node: NodeId) -> io::Result<()> {
         self.dial(node).await.map(drop)
     }

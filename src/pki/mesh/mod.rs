@@ -13,7 +13,6 @@ mod connection_registry;
 mod dial;
 mod handshake_limiter;
 mod keepalive;
-#[doc(hidden)]
 pub mod probe;
 #[cfg(target_os = "linux")]
 mod socket_diag;
@@ -21,17 +20,12 @@ mod tunnel;
 
 pub use accept::Servers;
 pub use accept::{Accepted, Entry, accept};
-#[doc(hidden)]
 pub use accept::{Extras, accept_with};
 pub use caller::Caller;
 pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
-#[doc(hidden)]
 pub use dial::{anonymous_channel, channel_for_login, try_dial_pinned};
-#[doc(hidden)]
 pub use handshake_limiter::HandshakeLimiter;
-#[doc(hidden)]
 pub use tunnel::pass_on;
 
-#[doc(hidden)]
 pub use self::ConnectionRegistry as Lifelines;

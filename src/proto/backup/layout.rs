@@ -8,7 +8,6 @@
 //!   blobs/HEX                   the blobs of the current releases' images
 //! ```
 
-#[doc(hidden)]
 pub const MARKER_FILE: &str = "nodectl-store";
 pub const PASSWORD_FILE: &str = "password.nodectl-backup";
 pub const CLUSTER_REPOSITORY: &str = "cluster";

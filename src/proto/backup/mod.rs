@@ -8,16 +8,12 @@
 //! or truncating them is detected.
 
 #[cfg(target_os = "linux")]
-#[doc(hidden)]
 pub mod archive;
 mod file;
 mod jobs;
 mod key;
-#[doc(hidden)]
 pub mod layout;
-#[doc(hidden)]
 pub mod pipe;
-#[doc(hidden)]
 pub mod sections;
 #[cfg(test)]
 mod tests;

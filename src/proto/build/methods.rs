@@ -30,7 +30,6 @@ fn service_macro(descriptors: &FileDescriptorSet) -> String {
 
     format!(
         "/// Calls the macro `callback` with the name and the server type of each service.
-         #[doc(hidden)]
          #[macro_export]
          macro_rules! for_each_service {{ ($callback:ident) => {{ {calls} }} }}\n"
     )

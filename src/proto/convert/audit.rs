@@ -94,7 +94,6 @@ impl TryFrom<v1::AuditLink> for Link {
 }
 
 impl v1::AuditHead {
-    #[doc(hidden)]
     pub fn new(tenant: Option<&TenantName>, head: &Head) -> Self {
         Self {
             tenant: tenant.map(ToString::to_string),
@@ -106,7 +105,6 @@ impl v1::AuditHead {
     }
 
     /// The arguments of [`Self::new`].
-    #[doc(hidden)]
     pub fn to_parts(&self) -> Result<(Option<TenantName>, Head), Error> {
         let head = Head {
             sequence: self.sequence,

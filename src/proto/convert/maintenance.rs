@@ -193,7 +193,6 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
 }
 
 /// Empty endpoints are absent, so that they encode as at feature level 2.
-#[doc(hidden)]
 pub fn endpoints_to_wire(endpoints: &Endpoints) -> Option<v1::NodeEndpoints> {
     (*endpoints != Endpoints::default()).then(|| v1::NodeEndpoints {
         addresses: endpoints.addresses.iter().map(ToString::to_string).collect(),
@@ -204,7 +203,6 @@ pub fn endpoints_to_wire(endpoints: &Endpoints) -> Option<v1::NodeEndpoints> {
     })
 }
 
-#[doc(hidden)]
 pub fn endpoints_from_wire(wire: Option<v1::NodeEndpoints>) -> Result<Endpoints, Error> {
     let v1::NodeEndpoints { addresses, listeners, ipv6_addresses, networks, subnet } =
         wire.unwrap_or_default();

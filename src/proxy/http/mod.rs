@@ -15,6 +15,5 @@ pub(super) mod pages;
 pub(super) mod received;
 pub(super) mod signals;
 pub(super) mod spelling;
-#[doc(hidden)] // public for the fuzz target
 pub(super) mod tunnel;
 pub(super) mod window;

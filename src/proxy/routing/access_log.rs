@@ -129,13 +129,11 @@ impl AccessQuery {
 
 impl AccessPage {
     /// An empty page that ends now. Later entries are left to the next page, since workers are read in turn.
-    #[doc(hidden)]
     pub fn new(request: u64) -> Self {
         Self { request, entries: Vec::new(), until_unix_nanos: now_unix_nanos() }
     }
 
     /// Merges one worker's entries, and keeps the newest that fit.
-    #[doc(hidden)]
     pub fn add(&mut self, entries: Vec<AccessEntry>) {
         self.entries.extend(entries.into_iter().filter(|entry| entry.at_unix_nanos <= self.until_unix_nanos));
         self.entries.sort_by_key(|entry| entry.at_unix_nanos);

@@ -370,7 +370,6 @@ impl Handle {
     }
 
     /// Like [`Handle::view`], with one reference count instead of one for each table.
-    #[doc(hidden)]
     pub fn shared_view(&self) -> Arc<View> {
         self.inner.hub.shared_view()
     }
@@ -404,7 +403,6 @@ impl Handle {
 
     /// The target of a voter change that stopped half way, in a joint configuration. Until
     /// [`Handle::set_voters`] finishes it, the cluster needs a majority of the old voters as well.
-    #[doc(hidden)]
     pub fn unfinished_voters(&self) -> Option<BTreeSet<u64>> {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
@@ -427,14 +425,12 @@ impl Handle {
     }
 
     /// Starts a snapshot of the applied state. [`Metrics::snapshot_index`] shows when it is stored.
-    #[doc(hidden)]
     pub async fn start_snapshot(&self) {
         let _ = self.inner.raft.trigger().snapshot().await;
     }
 
     /// Asks the voter `to` to stand for election at once. Unlike [`Handle::hand_over`], this leader goes on
     /// sending appends, so it learns the outcome although it can receive no request, and recovers if `to` fails.
-    #[doc(hidden)]
     pub async fn request_takeover(&self, to: u64) {
         let member = self.members().remove(&to);
         let Some(channel) = self.dialer().zip(member).and_then(|(dialer, to)| network::channel(dialer, &to))

@@ -19,7 +19,6 @@ const CUT_OFF_HEARTBEATS: u32 = 4;
 
 impl Handle {
     /// On the leader, the servers that have not acknowledged it lately. `None` if the others are no quorum.
-    #[doc(hidden)]
     pub fn cut_off_servers(&self) -> Option<Vec<NodeId>> {
         let metrics = self.metrics();
         let limit = self.inner.setting.heartbeat_interval * CUT_OFF_HEARTBEATS;
@@ -68,7 +67,6 @@ impl Handle {
     }
 
     /// The unreachable voters, if too few are left for a quorum right now.
-    #[doc(hidden)]
     pub async fn lost_quorum(&self) -> Option<Vec<u64>> {
         let (dialer, election) = (self.dialer()?, self.inner.setting.election);
         // A confirmed read proves a quorum more cheaply than dialling every voter.

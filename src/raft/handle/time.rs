@@ -25,7 +25,6 @@ impl Handle {
 
     /// Makes this server, if it comes to lead before the first [`Handle::set_time`], wait briefly for that call
     /// before it writes. After an outage of all servers, its commands would carry the time at which that began.
-    #[doc(hidden)]
     pub fn expect_time(&self) {
         self.inner.awaits_time.send_replace(self.inner.time_known_at.get().is_none());
     }
@@ -62,7 +61,6 @@ impl Handle {
     }
 
     /// The time that the servers' clocks agree on; `None` until they have reported.
-    #[doc(hidden)]
     pub fn clock_time(&self) -> Option<Timestamp> {
         let agreed = *self.inner.agreed.lock().expect("no panic while it is locked");
         // A report from before a rewind carries the old time, by which the moved fences would have ended.
@@ -77,7 +75,6 @@ impl Handle {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    #[doc(hidden)]
     pub async fn rewind_time(&self) -> Result<Duration, ProposeError> {
         let from = self.now();
         // Commands that follow the rewind in the log must not carry the old time, which would undo it.

@@ -9,9 +9,7 @@
 pub(super) mod cpu_weights;
 pub(super) mod device_filter;
 mod freezer;
-#[doc(hidden)]
 pub mod memory;
-#[doc(hidden)]
 pub mod protection;
 pub(super) mod v1;
 
@@ -389,10 +387,8 @@ fn value_of(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-#[doc(hidden)]
 pub use self::CgroupPath as Place;
 
-#[doc(hidden)]
 pub use self::CgroupHandle as Door;
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use std::{fs, io};
 /// In the container's run directory. The next node process does not thaw a container that has it.
 pub(crate) const HOLD_MARKER: &str = "held";
 
-#[doc(hidden)]
 impl Container {
     /// Freezes its processes until the result is dropped, but for no longer than `limit`. Pauses of one
     /// container must not overlap.

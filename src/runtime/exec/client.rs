@@ -64,7 +64,6 @@ pub struct ExecSession {
 impl ExecSession {
     /// Executes the command; returns when it runs, or with the reason why it doesn't.
     /// `network`: the pid and start time of a container whose network it joins.
-    #[doc(hidden)]
     pub async fn open(
         exe: &SealedExe,
         dir: &Path,

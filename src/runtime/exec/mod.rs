@@ -8,7 +8,6 @@
 
 mod builtin;
 pub mod client;
-#[doc(hidden)]
 pub mod command;
 pub(crate) mod enter;
 pub mod helper;
@@ -75,7 +74,6 @@ pub(crate) enum Say {
 
 /// Why a command can't be executed, with the status that a shell would end with.
 #[derive(Clone, PartialEq, prost::Message)]
-#[doc(hidden)]
 pub struct Refused {
     #[prost(int32, tag = "1")]
     pub status: i32,

@@ -41,7 +41,6 @@ impl SealedExe {
     ///
     /// # Errors
     /// The host does not allow the mount, or the file could change while it runs.
-    #[doc(hidden)]
     pub fn mount_of_self() -> io::Result<Self> {
         exe_mount::check_stable(Path::new(RUNNING))?;
         Self::mount_of(Path::new(RUNNING))
@@ -51,7 +50,6 @@ impl SealedExe {
     ///
     /// # Errors
     /// The file is another program, or cannot be mounted or executed where it is.
-    #[doc(hidden)]
     pub fn mount_of_twin(binary: &Path) -> io::Result<Self> {
         exe_mount::check_file_system(binary)?;
         let mounted = exe_mount::open(binary)?;
@@ -65,7 +63,6 @@ impl SealedExe {
     ///
     /// # Errors
     /// The host does not allow the mount.
-    #[doc(hidden)]
     pub fn mount_of(binary: &Path) -> io::Result<Self> {
         Self::holding(exe_mount::open(binary)?)
     }
@@ -185,7 +182,6 @@ const INSTALLED: &str = "NODECTL_INSTALLED_BINARY";
 const NEEDS_COPY: &str = "NODECTL_BINARY_NEEDS_COPY";
 
 /// The file that this process was started from.
-#[doc(hidden)]
 pub fn installed_binary() -> io::Result<PathBuf> {
     std::env::var_os(INSTALLED).map_or_else(std::env::current_exe, |path| Ok(path.into()))
 }

@@ -6,9 +6,7 @@ pub mod exe;
 mod exe_mount;
 pub mod ids;
 pub(super) mod nameservers;
-#[doc(hidden)]
 pub mod preflight;
 pub(super) mod sys;
 
-#[doc(hidden)]
 pub use sys::raise_file_limit;

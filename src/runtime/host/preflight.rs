@@ -9,12 +9,10 @@ use std::path::Path;
 /// The capabilities that a node needs and Docker withholds by default, with their bits (capabilities(7)).
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_SYS_ADMIN", 21), ("CAP_NET_ADMIN", 12)];
 
-#[doc(hidden)]
 pub const PRIVILEGES_FIX: &str = "start a Docker or Podman container with --privileged, give an LXC container \
     security.privileged and security.nesting, or remove CapabilityBoundingSet from a systemd unit";
 
 /// Root cannot create containers here.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}: {}", PRIVILEGES_FIX)]
 pub struct Unprivileged {
@@ -22,7 +20,6 @@ pub struct Unprivileged {
 }
 
 /// Checks that this process, which runs as root, is not confined as in an ordinary container.
-#[doc(hidden)]
 pub fn check_privileges() -> Result<(), Unprivileged> {
     let effective = rustix::thread::capabilities(None).map_or(u64::MAX, |sets| sets.effective.bits());
     let missing: Vec<&str> = CAPABILITIES

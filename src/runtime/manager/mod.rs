@@ -135,18 +135,15 @@ impl Runtime {
     }
 
     /// Caps the memory of all containers together, and protects that of the node and the proxy.
-    #[doc(hidden)]
     pub fn protect_memory(&self) {
         cgroup::protection::apply(&self.inner.base, true);
     }
 
     /// Whether the host, or the containers' common cap, leaves little memory.
-    #[doc(hidden)]
     pub fn is_low_on_memory(&self, was_low: bool) -> bool {
         cgroup::protection::is_under_pressure(&self.inner.base, was_low)
     }
 
-    #[doc(hidden)]
     pub fn turns(&self) -> cpu_weights::Turns {
         cpu_weights::Turns(self.inner.base.clone())
     }
@@ -164,13 +161,11 @@ impl Runtime {
     }
 
     /// Like [`start`](Self::start), but the container never has a network interface besides loopback.
-    #[doc(hidden)]
     pub async fn start_offline(&self, launch: Launch) -> Result<Container, Error> {
         self.start_with(launch, Connection::Offline(None)).await
     }
 
     /// Like [`start_offline`](Self::start_offline), but on a private network if `port` is given.
-    #[doc(hidden)]
     pub async fn start_private(
         &self,
         launch: Launch,

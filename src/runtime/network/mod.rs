@@ -20,10 +20,8 @@ mod coexistence;
 mod container;
 mod direct;
 mod firewall;
-#[doc(hidden)]
 pub mod floating;
 mod host;
-#[doc(hidden)]
 pub mod private;
 mod records;
 mod shared;
@@ -32,7 +30,6 @@ mod sys;
 mod uninstall;
 
 use addressing::{cluster, layout, reservations, subnet};
-#[doc(hidden)]
 pub use container::incoming;
 pub(crate) use container::{docker_resolver, loopback};
 use container::{inside, ipv6, on_link};
@@ -53,26 +50,17 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-#[doc(hidden)]
 pub use cluster::SubnetConflict;
 pub use coexistence::foreign::Warning;
-#[doc(hidden)]
 pub use coexistence::inbound::{IpVersion, Origin, closed_port_advice};
-#[doc(hidden)]
 pub use coexistence::inspect::{HostProblems, inspect_host};
-#[doc(hidden)]
 pub use direct::{Namespaces, probe_direct_path};
-#[doc(hidden)]
 pub use egress::EgressLimits;
 use host::Host;
-#[doc(hidden)]
 pub use inside::Namespace;
 use records::{Records, is_key};
-#[doc(hidden)]
 pub use rules::{METADATA, is_container_bridge};
-#[doc(hidden)]
 pub use source_filter::SourceFilter;
-#[doc(hidden)]
 pub use uninstall::remove_host_network;
 
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +106,6 @@ fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// The MTU that a new container gets; `None` if the host has no uplink.
-#[doc(hidden)]
 pub fn container_mtu() -> io::Result<Option<u32>> {
     links::container_mtu(&mut netlink::Socket::route()?)
 }
@@ -169,7 +156,6 @@ pub struct Addressing {
 }
 
 /// Checks that this host could give its containers the subnet.
-#[doc(hidden)]
 pub fn check_subnet(text: &str) -> Result<(), Error> {
     let in_use = netlink::Socket::route().and_then(|mut socket| links::networks_in_use(&mut socket));
     let in_use: Vec<_> = in_use
@@ -272,7 +258,6 @@ impl Network {
     }
 
     /// As [`Network::open`], with a choice of the source filter.
-    #[doc(hidden)]
     pub async fn open_with(config: Config, filter: SourceFilter) -> Result<Network, Error> {
         let shared = blocking(move || Shared::open(&config, filter)).await?;
         Ok(Network { shared: Arc::new(shared) })
@@ -298,7 +283,6 @@ impl Network {
     }
 
     /// As [`Network::attach_namespace`]. An `owner` gets the address that it had before, unless that is in use.
-    #[doc(hidden)]
     pub async fn attach_for(
         &self,
         key: &str,
@@ -366,7 +350,6 @@ impl Network {
     }
 
     /// The problems that [`Network::keep`] currently cannot fix.
-    #[doc(hidden)]
     pub fn problems(&self) -> Vec<String> {
         self.shared.problems().clone()
     }
@@ -376,39 +359,33 @@ impl Network {
     ///
     /// # Errors
     /// The kernel is too old, or the previous node process's socket is held but cannot be taken over.
-    #[doc(hidden)]
     pub async fn protect_from_flush(&self) -> Result<(), Error> {
         self.with(|shared| shared.host.protect_from_flush(&shared.records)).await
     }
 
     /// The socket for a shim to hold; `None` without [`Network::protect_from_flush`].
-    #[doc(hidden)]
     pub fn isolation_socket(&self) -> Option<OwnedFd> {
         self.shared.host.isolation_socket()
     }
 
     /// The addresses at which other machines may reach this host.
-    #[doc(hidden)]
     pub async fn host_addresses(&self) -> Result<BTreeSet<Ipv4Addr>, Error> {
         let list = || links::host_addresses(&mut netlink::Socket::route()?);
         blocking(move || list().map_err(kernel("list the host's addresses"))).await
     }
 
     /// As [`Network::host_addresses`].
-    #[doc(hidden)]
     pub async fn host_ipv6_addresses(&self) -> Result<BTreeSet<Ipv6Addr>, Error> {
         let list = || links::host_ipv6_addresses(&mut netlink::Socket::route()?);
         blocking(move || list().map_err(kernel("list the host's IPv6 addresses"))).await
     }
 
     /// Sets this node's public TCP listeners, which containers may reach. 0.0.0.0 stands for every address.
-    #[doc(hidden)]
     pub async fn set_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_listeners(listeners))).await
     }
 
     /// Sets the other nodes' public TCP listeners, which containers may reach.
-    #[doc(hidden)]
     pub async fn set_member_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_member_listeners(listeners))).await
     }
@@ -444,7 +421,6 @@ impl Network {
     ///
     /// # Errors
     /// The kernel refuses the update; the previous limits stay.
-    #[doc(hidden)]
     pub async fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
         self.with(move |shared| {
             shared.write_set(|host| host.set_egress(limits.clone()))?;
@@ -459,13 +435,11 @@ impl Network {
     ///
     /// # Errors
     /// The kernel refuses a part. The affected containers use the proxy until a call succeeds.
-    #[doc(hidden)]
     pub async fn set_paths(&self, paths: Arc<Paths>, namespaces: Namespaces) -> Result<(), Error> {
         self.with(move |shared| shared.set_paths(&paths, &namespaces)).await
     }
 
     /// The limits that were set last, also by a previous node process.
-    #[doc(hidden)]
     pub fn saved_egress(&self) -> EgressLimits {
         self.shared.records.egress()
     }

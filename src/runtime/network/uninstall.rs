@@ -13,7 +13,6 @@ use std::path::Path;
 ///
 /// # Errors
 /// The tag is invalid, or the kernel or iptables refuses a removal.
-#[doc(hidden)]
 pub fn remove_host_network(tag: &str, run_dir: &Path) -> Result<(), Error> {
     host::check_tag(tag)?;
     host::remove_all(tag, &Records::existing(run_dir))

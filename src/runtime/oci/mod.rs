@@ -50,7 +50,6 @@ pub use config::judge;
 
 /// Why something was not done.
 #[derive(Debug, thiserror::Error)]
-#[doc(hidden)]
 pub enum Error {
     /// podman knows a container to be gone by these words.
     #[error("container {0} does not exist")]

@@ -55,13 +55,11 @@ impl TryFrom<String> for Program {
 
 impl Program {
     /// Instructions as (code, jump if true, jump if false, constant).
-    #[doc(hidden)]
     pub fn new(instructions: Vec<(u16, u8, u8, u32)>) -> Self {
         Self(instructions)
     }
 
     #[cfg(test)]
-    #[doc(hidden)]
     pub fn instructions(&self) -> &[(u16, u8, u8, u32)] {
         &self.0
     }

@@ -39,7 +39,6 @@ use std::process::ExitCode;
 pub(crate) const ORDER: &str = "order";
 /// The cgroup of all shims, a sibling of the containers' cgroups (v2).
 pub(crate) const GROUP: &str = "shims";
-#[doc(hidden)]
 pub const SOCKET: &str = "socket";
 pub(crate) const EXIT_RECORD: &str = "exit";
 pub(crate) const SHIM_LOG: &str = "shim.log";

@@ -45,7 +45,6 @@ struct Origin {
     at_ms: u64,
 }
 
-#[doc(hidden)]
 impl Volumes {
     /// Begins the ledger, unless it exists. `acted_index` is the last log index that this node acted on.
     ///

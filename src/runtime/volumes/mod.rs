@@ -19,9 +19,7 @@ mod space;
 mod staging;
 mod trash;
 
-#[doc(hidden)]
 pub use {inodes::is_low_on_inodes, space::is_full};
-#[doc(hidden)]
 pub use {ledger::Presence, space::DiskSpace, staging::Incoming, staging::Scratch, trash::TrashEntry};
 
 use crate::rootfs::mounts::{CONTENT, SHARED};
@@ -99,7 +97,6 @@ pub struct Usage {
 
 impl Usage {
     /// Measures a volume's content.
-    #[doc(hidden)]
     pub fn of(content: &Path) -> Self {
         let mut usage = Usage::default();
         measure(content, &mut usage);
@@ -129,13 +126,11 @@ impl Volumes {
         }
     }
 
-    #[doc(hidden)]
     pub fn data_dir(&self) -> &Path {
         self.root.parent().expect("it was joined to the data directory")
     }
 
     /// The directory of all volumes, which may be a disk of its own. It exists once a volume does.
-    #[doc(hidden)]
     pub fn directory(&self) -> &Path {
         &self.root
     }
@@ -172,7 +167,6 @@ impl Volumes {
     }
 
     /// Whether several containers may mount the volume.
-    #[doc(hidden)]
     pub fn is_shared(&self, key: &VolumeKey) -> bool {
         self.folder(key).join(SHARED).exists()
     }
@@ -181,7 +175,6 @@ impl Volumes {
     ///
     /// # Errors
     /// Disk I/O fails.
-    #[doc(hidden)]
     pub fn set_shared(&self, key: &VolumeKey, is_shared: bool) -> io::Result<()> {
         let marker = self.folder(key).join(SHARED);
         match (self.is_shared(key), is_shared) {

@@ -12,7 +12,6 @@ const SCRATCH: &str = ".scratch";
 /// Keeps one drill from removing the shared directory while another creates its own in it.
 static SHARED_DIRECTORY: Mutex<()> = Mutex::new(());
 
-#[doc(hidden)]
 impl Volumes {
     /// Creates the directory to mount for a scratch volume, unless it exists.
     pub fn scratch_folder(&self, drill: u32, name: &str) -> io::Result<PathBuf> {

@@ -56,18 +56,15 @@ impl DiskSpace {
 impl Volumes {
     /// Whether the pressure has outlasted the deletion of everything else that the node may delete. Always true
     /// without a disk budget.
-    #[doc(hidden)]
     pub fn may_empty_trash(&self) -> bool {
         self.may_empty_trash.load(Ordering::Relaxed)
     }
 
-    #[doc(hidden)]
     pub fn allow_emptying_trash(&self, is_allowed: bool) {
         self.may_empty_trash.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Whether the file system that holds the volumes is under pressure.
-    #[doc(hidden)]
     pub fn is_low_on_space(&self, was_low: bool) -> bool {
         DiskSpace::of(&self.root).is_ok_and(|space| space.is_low(was_low))
             || super::is_low_on_inodes(&self.root, was_low)

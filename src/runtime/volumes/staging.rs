@@ -58,14 +58,12 @@ impl Volumes {
     }
 
     /// The directory of the complete copy for `record`.
-    #[doc(hidden)]
     pub fn staged(&self, record: &VolumeRecord) -> PathBuf {
         self.staging_area(&record.key).join(record.created_at.unix_ms.to_string())
     }
 
     /// The space that an import or a move must leave free. It must not cause disk pressure, but may take half of
     /// the free space of a disk that is already close to it.
-    #[doc(hidden)]
     pub fn transfer_reserve(&self) -> io::Result<Reserve> {
         let directory = if self.root.exists() { self.root.as_path() } else { self.data_dir() };
         let space = DiskSpace::of(directory)?;
@@ -73,19 +71,16 @@ impl Volumes {
     }
 
     /// Makes [`Volumes::is_receiving`] true until the result is dropped.
-    #[doc(hidden)]
     pub fn begin_receiving(&self) -> impl Send + use<> {
         Arc::downgrade(&self.receivers)
     }
 
     /// Whether a copy is arriving. Complete copies may be waiting to be committed together with it.
-    #[doc(hidden)]
     pub fn is_receiving(&self) -> bool {
         Arc::weak_count(&self.receivers) > 0
     }
 
     /// Has `fill` write the content for `record` into an empty directory, and makes it durable.
-    #[doc(hidden)]
     pub fn stage(&self, record: &VolumeRecord, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         let partial = self.staged(record).with_extension(PARTIAL);
         let (area, staging_lock) = self.open_staging_area(&record.key)?;
@@ -99,7 +94,6 @@ impl Volumes {
 
     /// Like [`Volumes::stage`], but the directory has the files of an earlier attempt with the same `source`. It
     /// stays after a failure, unless that is [`io::ErrorKind::InvalidData`] or the disk is short of space.
-    #[doc(hidden)]
     pub fn stage_resumable(
         &self,
         record: &VolumeRecord,
@@ -130,7 +124,6 @@ impl Volumes {
     }
 
     /// Creates the partial copy for `record`, or opens the one that an interrupted round has left.
-    #[doc(hidden)]
     pub fn open_incoming(&self, record: &VolumeRecord) -> io::Result<Incoming> {
         let path = self.staged(record).with_extension(RESUMABLE);
         let (area, _staging_lock) = self.open_staging_area(&record.key)?;
@@ -141,13 +134,11 @@ impl Volumes {
     }
 
     /// Makes the copy the durable, staged content of `record`.
-    #[doc(hidden)]
     pub fn seal_incoming(&self, incoming: Incoming, record: &VolumeRecord) -> io::Result<()> {
         self.complete(&incoming.area, &incoming.path, record)
     }
 
     /// Makes a directory on the volumes' file system the durable, staged content of `record`. Can be repeated.
-    #[doc(hidden)]
     pub fn stage_directory(&self, directory: &Path, record: &VolumeRecord) -> io::Result<()> {
         record.former_records().try_for_each(|former| self.move_staged(&former, record))?;
         let (area, _staging_lock) = self.open_staging_area(&record.key)?;
@@ -155,13 +146,11 @@ impl Volumes {
     }
 
     /// Deletes the copy, sealed or not. The cluster must never commit `record`.
-    #[doc(hidden)]
     pub fn discard_incoming(&self, record: &VolumeRecord) -> io::Result<()> {
         self.sweep_staged(&[self.staged(record), self.staged(record).with_extension(RESUMABLE)]).map(drop)
     }
 
     /// Deletes the staged copy, and any part of a backup that a failed attempt has left for the volume.
-    #[doc(hidden)]
     pub fn discard_staged(&self, record: &VolumeRecord) -> io::Result<()> {
         let area = self.staging_area(&record.key);
         let names = folders(&area)?;
@@ -195,7 +184,6 @@ impl Volumes {
     }
 
     /// Creates a private directory on the volumes' file system. To the sweep it is a partial copy.
-    #[doc(hidden)]
     pub fn create_scratch(&self) -> io::Result<Scratch> {
         let area = self.root.join(STAGED).join(SCRATCH);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(STAGED))?;
@@ -210,7 +198,6 @@ impl Volumes {
 
     /// Deletes partial copies that have no writer, and the complete ones in `abandoned`, which the cluster
     /// must never commit. Returns the other complete copies.
-    #[doc(hidden)]
     pub fn sweep_staged(&self, abandoned: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
         let root = self.root.join(STAGED);
         if !root.exists() {
@@ -238,7 +225,6 @@ impl Volumes {
         Ok(complete)
     }
 
-    #[doc(hidden)]
     pub fn is_staged(&self, record: &VolumeRecord) -> bool {
         self.staged(record).exists()
     }
@@ -268,7 +254,6 @@ impl Volumes {
     }
 
     /// Opens the volume's content, installed or not; `None` if it was never mounted.
-    #[doc(hidden)]
     pub fn open_content(&self, record: &VolumeRecord) -> io::Result<Option<File>> {
         let open = |path: PathBuf| match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

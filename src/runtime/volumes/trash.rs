@@ -22,7 +22,6 @@ const PROTECTED: &str = "-protected";
 
 /// A volume that is retained in the trash.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct TrashEntry {
     pub claim: Claim,
     pub held_since: Timestamp,
@@ -51,7 +50,6 @@ impl Volumes {
     ///
     /// # Errors
     /// Disk I/O fails.
-    #[doc(hidden)]
     pub fn set_aside_protected(&self, key: &VolumeKey, now: Timestamp) -> io::Result<()> {
         self.move_to_trash(key, HELD, PROTECTED, now)
     }
@@ -94,7 +92,6 @@ impl Volumes {
     }
 }
 
-#[doc(hidden)]
 impl Volumes {
     /// The retained volumes that have a readable ownership record, oldest first.
     ///

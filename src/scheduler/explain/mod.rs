@@ -5,7 +5,6 @@ mod display;
 mod history;
 mod scheduling;
 
-#[doc(hidden)]
 pub use scheduling::scheduling;
 
 use super::context::Context;
@@ -66,7 +65,6 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
 }
 
 /// The successors without a place, for whose sake outdated instances of the app keep running.
-#[doc(hidden)]
 pub fn postponed(state: &ClusterState, app: &AppKey) -> Vec<Unplaced> {
     let ctx = Context::new(state, state.now);
     let goals = state.app(app).map(|app| Goal::all_of(state, app)).unwrap_or_default();

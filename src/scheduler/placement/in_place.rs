@@ -13,7 +13,6 @@ pub const RECREATE_ADVICE: &str =
 
 impl Refusal {
     /// Whether an instance of `release` would fit once the process's instances of other releases have stopped.
-    #[doc(hidden)]
     pub fn fits_in_place(
         &self,
         state: &ClusterState,

@@ -73,7 +73,6 @@ pub struct ScalingDecision {
 
 /// The recent load of a process, summed over its ready instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Load {
     pub ready: u32,
     /// Ready instances whose CPU and memory are known.
@@ -95,7 +94,6 @@ pub struct Load {
 
 /// The outcome of comparing a [`Load`] with a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Demand {
     /// The most that any metric needs, without `min` and `max`.
     pub instances: u32,
@@ -109,7 +107,6 @@ pub struct Demand {
 
 /// An autoscaled process, with the spec of the release that serves.
 #[derive(Clone, Copy)]
-#[doc(hidden)]
 pub struct AutoscaledProcess<'a> {
     pub app: &'a App,
     pub name: &'a ProcessName,
@@ -179,7 +176,6 @@ impl fmt::Display for AutoscaleSpec {
 
 impl ClusterState {
     /// The app's autoscaled processes. A new policy applies once its deployment is done.
-    #[doc(hidden)]
     pub fn autoscaled_processes<'a>(&'a self, app: &'a App) -> impl Iterator<Item = AutoscaledProcess<'a>> {
         let release = app.serving.or(app.target).and_then(|number| self.release(&app.key, number));
         let processes = release.into_iter().flat_map(|release| &release.spec.processes);
@@ -188,13 +184,11 @@ impl ClusterState {
         })
     }
 
-    #[doc(hidden)]
     pub fn autoscaled_process(&self, key: &ProcessKey) -> Option<AutoscaledProcess<'_>> {
         self.autoscaled_processes(self.app(&key.app)?).find(|process| *process.name == key.process)
     }
 
     /// The decision that starts a process for a waiting request; `None` unless it is asleep.
-    #[doc(hidden)]
     pub fn plan_wake(&self, key: &ProcessKey) -> Option<ScalingDecision> {
         self.autoscaled_process(key).filter(AutoscaledProcess::is_asleep)?;
         Some(ScalingDecision { process: key.clone(), from: 0, to: 1, reason: "a request is waiting".into() })

@@ -2,7 +2,5 @@
 
 pub mod autoscale;
 pub mod placement;
-#[doc(hidden)]
 pub mod priority;
-#[doc(hidden)]
 pub mod schedule;

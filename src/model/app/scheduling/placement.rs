@@ -51,15 +51,12 @@ pub struct Placement {
     /// How long a node may be down before its instances are replaced.
     pub reschedule: Duration,
     /// The manifest sets `reschedule` to the default value, which then holds for a node that is gone too.
-    #[doc(hidden)]
     pub pins_default_reschedule: bool,
-    #[doc(hidden)]
     pub standby: Option<crate::app::standby::StandbySpec>,
 }
 
 impl Placement {
     /// Whether the manifest sets `reschedule`.
-    #[doc(hidden)]
     pub fn sets_reschedule(&self) -> bool {
         self.reschedule != RESCHEDULE_DELAY || self.pins_default_reschedule
     }

@@ -106,7 +106,6 @@ impl Preemption {
 
 impl ClusterState {
     /// The highest priority that counts against other tenants.
-    #[doc(hidden)]
     pub fn priority_limit(&self, tenant: &TenantName) -> u32 {
         match self.read(&PRIORITY_LIMIT, &format!("{LIMITS}{tenant}")) {
             Ok(Some(limit)) => limit,
@@ -117,19 +116,16 @@ impl ClusterState {
         }
     }
 
-    #[doc(hidden)]
     pub fn rank<'a>(&self, tenant: &'a TenantName, priority: u32) -> Rank<'a> {
         Rank { limited: priority.min(self.priority_limit(tenant)), priority, tenant }
     }
 
-    #[doc(hidden)]
     pub fn process_rank<'a>(&self, app: &'a AppKey, spec: &ProcessSpec) -> Rank<'a> {
         self.rank(&app.tenant, spec.priority.unwrap_or(NORMAL))
     }
 
     /// Whether instances of the process may be victims. Those with data on their node could not move, and a
     /// release command is never repeated.
-    #[doc(hidden)]
     pub fn is_preemptible(&self, app: &AppKey, spec: &ProcessSpec) -> bool {
         let has_data = spec.mounts.iter().any(|mount| !matches!(mount.source, Source::Tmpfs { .. }));
         !has_data
@@ -139,7 +135,6 @@ impl ClusterState {
     }
 
     /// The preemptions of the last day, each with its time.
-    #[doc(hidden)]
     pub fn preemptions(&self, now: Timestamp) -> impl Iterator<Item = (Timestamp, Preemption)> + use<'_> {
         let records = self.settings_under(PREEMPTIONS).map(|(_, record)| record);
         let recent = records.filter(move |record| now.since(record.updated_at) < RECORD_LIFETIME);
@@ -147,7 +142,6 @@ impl ClusterState {
     }
 
     /// The preemptions that the state `earlier` does not have.
-    #[doc(hidden)]
     pub fn preemptions_since(&self, earlier: &ClusterState) -> Vec<Preemption> {
         let added = self
             .settings_under(PREEMPTIONS)

@@ -117,13 +117,11 @@ impl Days {
 
 impl App {
     /// The window that applies now: of those that are open, the last in the list.
-    #[doc(hidden)]
     pub fn open_window<'a>(&self, spec: &'a ProcessSpec) -> Option<&'a Window> {
         spec.schedule.iter().rfind(|window| self.open_periods.contains(&window.period.to_string()))
     }
 
     /// The limits that apply now, unless `scale` overrides them.
-    #[doc(hidden)]
     pub fn limits(&self, spec: &ProcessSpec) -> Limits {
         spec.limits_in(self.open_window(spec))
     }
@@ -131,7 +129,6 @@ impl App {
 
 impl ProcessSpec {
     /// A limit that the window does not set is the usual one, moved as far as the other requires.
-    #[doc(hidden)]
     pub fn limits_in(&self, window: Option<&Window>) -> Limits {
         let (min, max) = self.autoscale.as_ref().map_or((self.count, self.count), |it| (it.min, it.max));
         let (own_min, own_max) = window.map_or((None, None), |window| (window.min, window.max));
@@ -142,7 +139,6 @@ impl ProcessSpec {
     }
 
     /// The highest count that the schedule alone brings about; 0 without one.
-    #[doc(hidden)]
     pub fn scheduled_peak(&self) -> u32 {
         let peak = self.schedule.iter().map(|window| self.limits_in(Some(window)).min).max();
         peak.map_or(0, |peak| peak.max(self.limits_in(None).min))

@@ -67,13 +67,11 @@ pub struct Token {
     /// How long each membership that the token gives lasts. `None`: no expiry.
     pub login_lifetime: Option<Duration>,
     /// The account of the member who created it. `None` for an administrator's token.
-    #[doc(hidden)]
     pub sponsor: Option<Account>,
 }
 
 impl Token {
     /// Whether a node can join with this token at `now`.
-    #[doc(hidden)]
     pub fn may_join(&self, now: Timestamp) -> bool {
         matches!(self.kind, TokenKind::Server | TokenKind::Worker)
             && self.expires_at.is_none_or(|at| now < at)
@@ -99,15 +97,11 @@ pub struct Operator {
     /// `None` for an administrator.
     pub memberships: Option<Vec<Membership>>,
     /// Set for a user of the identity provider.
-    #[doc(hidden)]
     pub external: Option<External>,
     /// The browser sessions that the user has ended. A session is known by the time at which it expires.
-    #[doc(hidden)]
     pub ended_sessions: Vec<u64>,
     /// That of its token, which it may outlast.
-    #[doc(hidden)]
     pub sponsor: Option<Account>,
-    #[doc(hidden)]
     pub key: Option<super::key_rotation::LoginKey>,
 }
 
@@ -335,7 +329,6 @@ impl ClusterState {
         self.last_raft_id.max(of_nodes.unwrap_or(0))
     }
 
-    #[doc(hidden)]
     pub fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
         let base: String = taken.as_str().chars().take(34).collect();
         (2..10_000)
@@ -542,5 +535,4 @@ impl ClusterState {
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use self::RequestedRole as Wish;

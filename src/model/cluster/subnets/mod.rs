@@ -149,7 +149,6 @@ pub fn summarize(mut networks: BTreeSet<Ipv4Net>) -> BTreeSet<Ipv4Net> {
 
 impl ClusterState {
     /// The operator's pools; `None` if [`DEFAULT_POOLS`] apply.
-    #[doc(hidden)]
     pub fn subnet_pools(&self) -> Option<Vec<Ipv4Net>> {
         Some(parse_networks(&self.setting(POOLS)?.value).collect())
     }

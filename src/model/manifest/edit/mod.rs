@@ -4,7 +4,6 @@
 mod domains;
 mod keyed;
 pub mod merge;
-#[doc(hidden)]
 pub mod patch;
 mod path;
 

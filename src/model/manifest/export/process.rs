@@ -180,7 +180,6 @@ fn uptests(spec: &UptestSpec) -> Table {
 }
 
 /// The value of `volumes` on one line, for `app set`: the process's mounts, and then `added` in the short form.
-#[doc(hidden)]
 pub fn volumes_with(process: &ProcessSpec, added: &[String]) -> String {
     let present = process.mounts.iter().map(|it| Value::from(mount(it, process)));
     Value::List(present.chain(added.iter().map(|text| Value::from(text.as_str()))).collect()).to_string()

@@ -43,7 +43,6 @@ pub struct SourceBuild {
     pub stack: Option<String>,
     pub run_image: Option<String>,
     /// Paths in the context that a deploy does not report as unused.
-    #[doc(hidden)]
     pub unused: Vec<String>,
     pub args: BTreeMap<String, String>,
     /// Names of cluster secrets by id.

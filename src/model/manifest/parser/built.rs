@@ -11,12 +11,10 @@ use std::collections::BTreeMap;
 pub const PROCESSES_LABEL: &str = "nodectl.processes";
 pub const REVISION_LABEL: &str = "nodectl.revision";
 /// The hash of the source, the settings and the variables that an image was built from.
-#[doc(hidden)]
 pub const INPUTS_LABEL: &str = "nodectl.inputs";
 pub(crate) const REVISION_VARIABLE: &str = "NODECTL_REVISION";
 /// Marks a process whose command came from the image, so that the next image replaces it, and so that
 /// its stop signal goes to all of the container's processes.
-#[doc(hidden)]
 pub const PROCFILE_VARIABLE: &str = "NODECTL_PROCFILE";
 
 /// The source revision of a release; empty if unknown.
@@ -28,7 +26,6 @@ type Commands = BTreeMap<String, Vec<String>>;
 
 impl Resolved {
     /// Adds the image's processes and revision. Commands in the manifest take precedence.
-    #[doc(hidden)]
     pub fn with_labels(mut self, labels: &BTreeMap<String, String>) -> Result<Self, String> {
         let commands =
             labels.get(PROCESSES_LABEL).map(|json| serde_json::from_str::<Commands>(json)).transpose();

@@ -156,7 +156,6 @@ fn overlay<'i>(document: &DeTable<'i>, overrides: &DeTable<'i>) -> DeTable<'i> {
 }
 
 /// Tables merge key by key. Any other value replaces the old one, lists included.
-#[doc(hidden)]
 pub fn merge<'i>(base: &mut DeTable<'i>, overrides: &DeTable<'i>) {
     for (key, value) in overrides {
         if let DeValue::Table(inner) = value.get_ref()

@@ -12,7 +12,6 @@
 mod alert;
 mod backup;
 mod build;
-#[doc(hidden)]
 pub mod built;
 mod cache;
 mod config;
@@ -36,26 +35,19 @@ mod scheduling;
 mod secrets;
 mod shell;
 pub(super) mod signal;
-#[doc(hidden)]
 pub mod site;
 mod standby;
 pub(super) mod volumes;
 
-#[doc(hidden)]
 pub use build::SourceBuild;
 pub(crate) use container::describe as describe_container;
-#[doc(hidden)]
 pub use environment::{Environments, environments, flatten, merge as merge_tables};
-#[doc(hidden)]
 pub use overrides::Overrides;
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
-#[doc(hidden)]
 pub use resolve::{volume_warnings, with_new_image};
-#[doc(hidden)]
 pub use rollout::pipeline::{Destination, parse_pipeline};
-#[doc(hidden)]
 pub use shell::command_line_words;
 pub(crate) use shell::shell_words;
 
@@ -82,7 +74,6 @@ pub struct Manifest {
     /// `None` if the image is built or specified separately.
     pub image: Option<String>,
     pub build: Option<Static>,
-    #[doc(hidden)]
     pub source_build: Option<SourceBuild>,
     pub spec: AppSpec,
     /// The defaults that were applied: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
@@ -168,7 +159,6 @@ pub(super) const TOP_KEYS: Keys = Keys {
 };
 
 /// The key lists that are joined from parts, for the test that compares keys with the manual.
-#[doc(hidden)]
 pub const JOINED_KEY_LISTS: [&[&str]; 2] = [process::PROCESS_KEYS.known, job::JOB_KEYS.known];
 
 /// Reads a manifest. `file_name` is for messages only.
@@ -180,7 +170,6 @@ pub fn parse(file_name: &str, text: &str) -> Result<Manifest, Vec<ManifestError>
 }
 
 /// Reads a manifest with the overrides of an environment. The other environments are checked too.
-#[doc(hidden)]
 pub fn parse_environment(
     file_name: &str,
     text: &str,
@@ -191,7 +180,6 @@ pub fn parse_environment(
 }
 
 /// Reads a manifest in all its environments, at the cost of reading it in one.
-#[doc(hidden)]
 pub fn parse_environments(file_name: &str, text: &str) -> Result<Environments, Vec<ManifestError>> {
     parse_document(file_name, text, None)
 }

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 
 impl AppSpec {
     /// The endpoints in the routes' `forward_auth`, for an app of `tenant`.
-    #[doc(hidden)]
     pub fn authenticators(&self, tenant: &TenantName) -> Vec<Endpoint> {
         let auths = self.routes.iter().filter_map(|route| route.options.forward_auth.as_ref());
         auths.filter_map(|auth| Endpoint::parse(&auth.url, tenant).ok()).collect()
@@ -22,7 +21,6 @@ impl AppSpec {
 impl ClusterState {
     /// A sentence for each authenticator of `spec` that cannot approve the requests of `app`. Those among the
     /// `pending` apps of its tenant are about to be deployed.
-    #[doc(hidden)]
     pub fn authenticator_problems(
         &self,
         app: &AppKey,

@@ -21,7 +21,6 @@ const RANGES_MAX: usize = 256;
 const TENANT_RANGES_MAX: usize = 1024;
 
 impl ClusterState {
-    #[doc(hidden)]
     pub fn plan_allow(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
         if source.tenant == callee.tenant {
             return Err(Rejection::Invalid(format!(
@@ -39,7 +38,6 @@ impl ClusterState {
         Ok(SettingChange::set(key, ""))
     }
 
-    #[doc(hidden)]
     pub fn plan_revoke(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
         let key = allowance_key(callee, source);
         if self.setting(&key).is_none() {
@@ -52,7 +50,6 @@ impl ClusterState {
         Ok(SettingChange::remove(key))
     }
 
-    #[doc(hidden)]
     pub fn plan_network_options(
         &self,
         tenant: &TenantName,
@@ -72,7 +69,6 @@ impl ClusterState {
         Ok(change.if_version(version))
     }
 
-    #[doc(hidden)]
     pub fn plan_set_group(
         &self,
         tenant: &TenantName,
@@ -101,7 +97,6 @@ impl ClusterState {
         Ok(SettingChange::set(group_key(tenant, name), ranges.join(" ")))
     }
 
-    #[doc(hidden)]
     pub fn plan_remove_group(&self, tenant: &TenantName, name: &str) -> Result<SettingChange, Rejection> {
         self.cidr_group(tenant, name).ok_or_else(|| no_group(name))?;
         if self.network_options(tenant).egress.is_some_and(|limit| limit.contains(name)) {
@@ -121,13 +116,11 @@ impl ClusterState {
         Ok(SettingChange::remove(group_key(tenant, name)))
     }
 
-    #[doc(hidden)]
     pub fn cidr_group_names(&self, tenant: &TenantName) -> Vec<String> {
         self.settings_under(&format!("{PREFIX}{tenant}/group/")).map(|(name, _)| name.to_owned()).collect()
     }
 
     /// The apps with a release that names the group and may be running.
-    #[doc(hidden)]
     pub fn cidr_group_users(&self, tenant: &TenantName, name: &str) -> Vec<String> {
         let uses = |app: &App| {
             let mut lists =

@@ -12,7 +12,6 @@ use crate::routes::policy::Refusal;
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
-    #[doc(hidden)]
     pub fn explain_connection(&self, app: &App, callee: &AppKey) -> (bool, Vec<String>) {
         let (caller, empty) = (&app.key, NetworkSpec::default());
         let name = relative_name(callee, &caller.tenant);
@@ -48,7 +47,6 @@ impl ClusterState {
     }
 
     /// Describes the app's denied or missing dependencies and its egress limit. Empty for most apps.
-    #[doc(hidden)]
     pub fn explain_network(&self, app: &App) -> Vec<String> {
         let mut lines = Vec::new();
         if let Some(release) = self.current_releases(app).next() {

@@ -112,7 +112,6 @@ impl ClusterState {
     }
 
     /// Checks that the egress groups of `spec` exist and are within the tenant's limit.
-    #[doc(hidden)]
     pub fn check_egress(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
         self.check_groups_exist(tenant, spec)?;
         let limit = self.network_options(tenant).egress;
@@ -145,7 +144,6 @@ impl ClusterState {
     }
 
     /// While the record is unreadable, only declared callers and no egress are allowed.
-    #[doc(hidden)]
     pub fn network_options(&self, tenant: &TenantName) -> TenantOptions {
         match self.read(&NETWORK_OPTIONS, &options_key(tenant)) {
             Err(_) if self.restricts_unreadable() => {
@@ -156,27 +154,23 @@ impl ClusterState {
     }
 
     /// The allowances for the apps of `tenant`, in name order.
-    #[doc(hidden)]
     pub fn allowances(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
         let records = self.settings_under(&format!("{PREFIX}{tenant}/allow/"));
         records.filter_map(|(key, _)| parse_allowance(key)).collect()
     }
 
     /// The callers whose requests for the apps of `tenant` are approved, in name order.
-    #[doc(hidden)]
     pub fn approved_callers(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
         let records = self.settings_under(&format!("{PREFIX}{tenant}/approved/"));
         records.filter_map(|(key, _)| parse_allowance(key)).collect()
     }
 
     /// Whether `nodectl network allow` lets `caller` connect, which needs no approved request.
-    #[doc(hidden)]
     pub fn has_allowance(&self, caller: &AppKey, callee: &AppKey) -> bool {
         let of_tenant = format!("{}{}", allowance_prefix(callee), caller.tenant);
         self.setting(&of_tenant).or_else(|| self.setting(&format!("{of_tenant}/{}", caller.app))).is_some()
     }
 
-    #[doc(hidden)]
     pub fn cidr_group(&self, tenant: &TenantName, name: &str) -> Option<Vec<Ipv4Net>> {
         let setting = self.setting(&group_key(tenant, name))?;
         Some(setting.value.split(' ').filter_map(|range| range.parse().ok()).collect())
@@ -184,7 +178,6 @@ impl ClusterState {
 
     /// The groups that limit the egress of an app: those of every release that may be running,
     /// within the tenant's limit. `None` is no limit.
-    #[doc(hidden)]
     pub fn egress_groups(&self, app: &App) -> Option<BTreeSet<String>> {
         let lists = self.live_releases(app).map(|release| release.spec.network.egress.as_ref());
         let own = lists.collect::<Option<Vec<_>>>().filter(|lists| !lists.is_empty());
@@ -197,7 +190,6 @@ impl ClusterState {
 
     /// The ranges of [`Self::egress_groups`], sorted and without overlaps. A rehearsal narrows them to the tenant's
     /// [`REHEARSAL_GROUP`], because its apps have production's secrets.
-    #[doc(hidden)]
     pub fn egress_ranges(&self, app: &App) -> Option<Vec<Ipv4Net>> {
         let ranges_of = |name: &str| self.cidr_group(&app.key.tenant, name).unwrap_or_default();
         let own = self.egress_groups(app).map(|groups| groups.iter().flat_map(|it| ranges_of(it)).collect());
@@ -222,7 +214,6 @@ impl ClusterState {
     }
 
     /// The settings to delete with `tenant`: its own policy, and other tenants' allowances for it.
-    #[doc(hidden)]
     pub fn network_settings_of(&self, tenant: &TenantName) -> Vec<String> {
         let concerns = |key: &&str| {
             let Some((owner, rest)) = key.split_once('/') else { return false };

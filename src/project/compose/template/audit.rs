@@ -12,7 +12,6 @@ use std::path::Path;
 
 impl Instance {
     /// A warning for each manifest key and uploaded file of `project` that has a password. None shows the value.
-    #[doc(hidden)]
     pub fn clear_passwords(&self, project: &Project) -> Vec<String> {
         let mut warnings = Vec::new();
         for app in &project.apps {

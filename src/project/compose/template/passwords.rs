@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 impl Request {
     /// The generated passwords, keys and user names by variable, without hosts and the values that the user gave.
-    #[doc(hidden)]
     pub fn generated_values(&self) -> Result<BTreeMap<String, String>, Error> {
         let mut generator = Generator::new(self.record.seed, self.record.created_at_ms);
         generator.kept.clone_from(&self.record.generated);

@@ -183,7 +183,6 @@ impl Supervisor {
     }
 
     /// As [`Self::publish`], for a change of the published table, which at first is the default one.
-    #[doc(hidden)]
     pub fn publish_delta(&self, delta: TableDelta) -> Result<(), DeltaRefused> {
         let mut result = Ok(());
         self.table.send_modify(|published| {
@@ -195,26 +194,22 @@ impl Supervisor {
     }
 
     /// Certificates, trusted proxies and additional listeners.
-    #[doc(hidden)]
     pub fn edge(&self) -> &EdgeHandle {
         &self.edge
     }
 
     /// The identities of the node's containers.
-    #[doc(hidden)]
     pub fn callers(&self) -> &CallerHandle {
         &self.callers
     }
 
     /// Whether a network policy may be in force. An adopted proxy may have one before the first table
     /// is published.
-    #[doc(hidden)]
     pub fn may_have_caller_policy(&self) -> bool {
         self.table.borrow().as_ref().is_none_or(|table| table.has_caller_policy())
     }
 
     /// The tables that are published, as they change.
-    #[doc(hidden)]
     pub fn tables(&self) -> watch::Receiver<Option<Arc<RoutingTable>>> {
         self.table.subscribe()
     }
@@ -238,7 +233,6 @@ impl Supervisor {
     }
 
     /// As [`Self::close_gate`], with a choice about endless streams. A gate can be closed more than once.
-    #[doc(hidden)]
     pub fn close_gate_with(
         &self,
         instance: InstanceId,
@@ -266,7 +260,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// As [`Self::stats`].
-    #[doc(hidden)]
     pub async fn stats_and_accounts(&self) -> Result<(Stats, Accounts, crate::UnroutedHosts), Error> {
         let mut message = self.wire_stats(true).await?;
         let ledgers = std::mem::take(&mut message.ledgers);
@@ -280,7 +273,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// As [`Self::stats`].
-    #[doc(hidden)]
     pub async fn has_streamed(
         &self,
         instance: InstanceId,
@@ -297,7 +289,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// As [`Self::stats`].
-    #[doc(hidden)]
     pub async fn unanswered(&self) -> Result<Vec<((InstanceId, u32), Unanswered)>, Error> {
         let entry = |wire::Unanswered { instance, attempt, requested_at_us, responded_at_us }| {
             ((InstanceId(instance), attempt), Unanswered { requested_at_us, responded_at_us })
@@ -330,7 +321,6 @@ impl Supervisor {
     ///
     /// # Errors
     /// As [`Self::stats`]. A proxy older than 0.5 does not answer.
-    #[doc(hidden)]
     pub async fn take_backlogs(&self) -> Result<Vec<ServiceBacklog>, Error> {
         let (reply, response) = oneshot::channel();
         send_request(&self.requests, SupervisorRequest::TakeBacklogs { reply }, response, ANSWER_TIMEOUT)
@@ -367,7 +357,6 @@ impl Supervisor {
     }
 
     /// For `duration`, closes client connections as soon as that fails no request. Returns at once.
-    #[doc(hidden)]
     pub fn end_keep_alive(&self, duration: Duration) {
         // The queue is full only while there is no proxy, and so no connection.
         let _ = self.requests.try_send(SupervisorRequest::EndKeepAlive { duration });

@@ -16,7 +16,6 @@ pub struct SubnetConflict {
     pub of_host: Ipv4Net,
 }
 
-#[doc(hidden)]
 impl Network {
     pub fn local_subnet(&self) -> Ipv4Net {
         self.shared.host.subnet.into()

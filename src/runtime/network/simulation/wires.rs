@@ -71,7 +71,6 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
 }
 
 /// Removes a cable, if it still exists.
-#[doc(hidden)]
 pub fn unplug(cable: &str) -> io::Result<()> {
     links::delete(&mut Socket::route()?, cable)
 }

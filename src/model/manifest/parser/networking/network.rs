@@ -56,21 +56,18 @@ pub(in crate::manifest::parser) fn read(top: &Section<'_>, app: Option<&AppName>
 
 impl Manifest {
     /// An error at the entry of `depends_on` that names `dependency`.
-    #[doc(hidden)]
     pub fn dependency_error(&self, dependency: &Dependency, message: String) -> ManifestError {
         let line = self.network_lines.dependencies.get(dependency).copied().unwrap_or(1);
         ManifestError { file: self.file.clone(), line, key: "depends_on".into(), message }
     }
 
     /// An error at `databases`.
-    #[doc(hidden)]
     pub fn databases_error(&self, message: String) -> ManifestError {
         let line = self.network_lines.databases.max(1);
         ManifestError { file: self.file.clone(), line, key: "databases".into(), message }
     }
 
     /// An error at `egress` in `[network]`.
-    #[doc(hidden)]
     pub fn egress_error(&self, message: String) -> ManifestError {
         let line = self.network_lines.egress.max(1);
         ManifestError { file: self.file.clone(), line, key: "network.egress".into(), message }
