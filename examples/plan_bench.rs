@@ -5,16 +5,16 @@
 //! `plan` decides, `apply` makes it so, in memory. `bench/plan.py` judges the figures.
 
 use nix::time::{ClockId, clock_gettime};
-use nodectl::model::ClusterState;
-use nodectl::model::app::placement::{Attribute, Constraint, Pattern, Placement, Preference, Test};
-use nodectl::model::app::{AppSpec, ProcessSpec};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::command::{Action, Command, NodeFacts, Outcome, Report};
-use nodectl::model::ids::{AppKey, AppName, Digest, NodeId, NodeName, ProcessName, TenantName, Zone};
-use nodectl::model::instance::Phase;
-use nodectl::model::resources::Resources;
-use nodectl::model::time::Timestamp;
-use nodectl::scheduler::{WorkQueue, plan, simulate};
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::{Attribute, Constraint, Pattern, Placement, Preference, Test};
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Command, NodeFacts, Outcome, Report};
+use nodectl_model::ids::{AppKey, AppName, Digest, NodeId, NodeName, ProcessName, TenantName, Zone};
+use nodectl_model::instance::Phase;
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
+use nodectl_scheduler::{WorkQueue, plan, simulate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

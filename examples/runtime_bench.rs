@@ -1,7 +1,7 @@
 //! Create, start, exit and removal of one container, beside other runtimes: what
 //! `bench/runtime.py` runs. `runtime_bench NODECTL LAYER ROUNDS [NAME=BUNDLE]...`
 //!
-//! Ours goes the way that the node goes: `nodectl::runtime`, a shim executed from the sealed
+//! Ours goes the way that the node goes: `nodectl_runtime`, a shim executed from the sealed
 //! memfd, its socket, removal, the shim's end. A peer comes twice: as `NAME run`, which ends with
 //! removal too, and as the calls of a supervisor that plugs in a network in between, which is what
 //! ours does and what containerd does with them: create, start, its end, delete (`NAME-calls`).
@@ -15,9 +15,9 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
-use nodectl::model::ids::InstanceId;
-use nodectl::runtime::wiring::Unplugged;
-use nodectl::runtime::{Config, Exit, Launch, Resources, Runtime, SealedExe, Stop, UserNamespace};
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::wiring::Unplugged;
+use nodectl_runtime::{Config, Exit, Launch, Resources, Runtime, SealedExe, Stop, UserNamespace};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read;

@@ -2,9 +2,9 @@
 //! Prints writes a second for 1, 64 and 256 proposers of commands of about 200 bytes, the file
 //! sizes and the memory at the end. Run it by hand, on the disk in question.
 
-use nodectl::model::command::Action;
-use nodectl::model::ids::NodeId;
-use nodectl::raft::{Config, Handle, open};
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_raft::{Config, Handle, open};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -14,18 +14,18 @@
 use anyhow::{Context, bail, ensure};
 use nix::time::{ClockId, clock_getcpuclockid, clock_gettime};
 use nix::unistd::Pid;
-use nodectl::clock;
-use nodectl::mesh::{Dialer, Timing, dial_pinned};
-use nodectl::model::command::Report;
-use nodectl::model::ids::{InstanceId, NodeId, ProcessKey, ViewVersion};
-use nodectl::model::instance::{Desired, Phase};
-use nodectl::model::project::Assignments;
-use nodectl::model::resources::Resources;
-use nodectl::model::routes::RoutingTable;
-use nodectl::pki::{Request, Rotating, Token};
-use nodectl::proto::convert::routes as wire;
-use nodectl::proto::v1;
-use nodectl::proto::v1::agents_client::AgentsClient;
+use nodectl_base::clock;
+use nodectl_model::command::Report;
+use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ViewVersion};
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::project::Assignments;
+use nodectl_model::resources::Resources;
+use nodectl_model::routes::RoutingTable;
+use nodectl_pki::mesh::{Dialer, Timing, dial_pinned};
+use nodectl_pki::{Request, Rotating, Token};
+use nodectl_proto::convert::routes as wire;
+use nodectl_proto::v1;
+use nodectl_proto::v1::agents_client::AgentsClient;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::io::{BufRead, Write};
@@ -318,7 +318,7 @@ impl Worker {
         }
     }
 
-    fn news(&self, assigned: &nodectl::model::project::Assignment) -> Option<Report> {
+    fn news(&self, assigned: &nodectl_model::project::Assignment) -> Option<Report> {
         let instance = &assigned.instance;
         let mut observed = instance.observed.clone();
         match instance.desired {

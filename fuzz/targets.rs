@@ -3,10 +3,10 @@
 //!
 //! libFuzzer calls them (fuzz_targets/), and `cargo test` with mutations of the corpora (tests/fuzz.rs).
 
-use nodectl::images::{Limits, Store};
-use nodectl::model::manifest::{self, ImageFacts};
-use nodectl::runtime::oci;
-use nodectl::runtime::shim::protocol;
+use nodectl_images::{Limits, Store};
+use nodectl_model::manifest::{self, ImageFacts};
+use nodectl_runtime::oci;
+use nodectl_runtime::shim::protocol;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -163,7 +163,7 @@ fn both_ways<M: prost::Message + Default + PartialEq + std::fmt::Debug>(bytes: &
 /// the parser that hyper uses must end an accepted head at the same byte as the scanner.
 pub fn http_framing(bytes: &[u8]) {
     let scan = |size: usize| {
-        let mut scanner = nodectl::proxy::http::framing::Scanner::default();
+        let mut scanner = nodectl_proxy::http::framing::Scanner::default();
         let (mut passed, mut first_head_end) = (Vec::<u8>::new(), None);
         for part in bytes.chunks(size) {
             scanner.scan(part).map_err(|violation| violation.why)?;
@@ -192,7 +192,7 @@ pub fn http_framing(bytes: &[u8]) {
 /// accept it.
 pub fn http_response(bytes: &[u8]) {
     for method in [http::Method::GET, http::Method::HEAD] {
-        let parse = |size| nodectl::proxy::parse_response(&method, bytes, size).map(summary);
+        let parse = |size| nodectl_proxy::parse_response(&method, bytes, size).map(summary);
         let ours = parse(usize::MAX);
         assert_eq!(parse(1), ours);
         assert_eq!(parse(7), ours);
@@ -247,7 +247,7 @@ pub fn parse_with_hyper(method: &http::Method, bytes: &[u8]) -> Option<http::Res
 
 /// The first bytes from a load balancer. The verdict must not depend on how they are split into packets.
 pub fn proxy_header(bytes: &[u8]) {
-    use nodectl::proxy::ProxyHeader;
+    use nodectl_proxy::ProxyHeader;
 
     let verdict = ProxyHeader::parse(bytes);
     for end in 0..bytes.len() {

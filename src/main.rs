@@ -4,11 +4,11 @@
 #[cfg(target_os = "linux")]
 mod start;
 
-use nodectl::cli::{self, Parsed};
-#[cfg(target_os = "linux")]
-use nodectl::{build, devcluster, node, proxy, runtime, upgrade};
 #[cfg(target_os = "linux")]
 use nodectl_base::trial;
+use nodectl_cli::Parsed;
+#[cfg(target_os = "linux")]
+use nodectl_node::{devcluster, upgrade};
 #[cfg(target_os = "linux")]
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -20,7 +20,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Other systems have only the client.
 #[cfg(not(target_os = "linux"))]
 fn main() -> ExitCode {
-    match cli::parse() {
+    match nodectl_cli::parse() {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,
         _ => unreachable!("the parser refuses a node's commands on this system"),
@@ -37,9 +37,9 @@ fn main() -> ExitCode {
     // The name in `top`. The kernel would name a program executed from a descriptor by its number.
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",
-        Some(node::BACKUP_JOB_VERB) => c"nodectl-backup",
+        Some(nodectl_node::BACKUP_JOB_VERB) => c"nodectl-backup",
         Some("proxy") => c"nodectl-proxy",
-        Some(runtime::trial::SITE_VERB) => c"nodectl-site",
+        Some(nodectl_runtime::trial::SITE_VERB) => c"nodectl-site",
         Some(devcluster::OUTSIDE | devcluster::INSIDE) => c"nodectl-stage",
         _ => c"nodectl",
     });
@@ -52,36 +52,36 @@ fn main() -> ExitCode {
     // Hidden verbs: nobody types them. They come first: some are run by the OCI command line under
     // whatever name that was called by.
     match verb {
-        Some(runtime::oci::HOOKS_VERB) => return runtime::oci::hooks_main(&args[1..]),
-        Some("oci") => return runtime::oci::main(&args[1..]),
-        _ if runtime::oci::is_called(&name) => return runtime::oci::main(&args),
-        _ if nodectl::git::hook::is_called(&name) => return nodectl::git::hook::main(),
-        Some("shim") => return runtime::shim::main(&args[1..]),
-        Some("exec-helper") => return runtime::exec::helper::main(&args[1..]),
-        Some(runtime::pause::VERB) => return runtime::pause::main(&args[1..]),
-        Some(node::BACKUP_JOB_VERB) => return node::backup_job_main(),
+        Some(nodectl_runtime::oci::HOOKS_VERB) => return nodectl_runtime::oci::hooks_main(&args[1..]),
+        Some("oci") => return nodectl_runtime::oci::main(&args[1..]),
+        _ if nodectl_runtime::oci::is_called(&name) => return nodectl_runtime::oci::main(&args),
+        _ if nodectl_api::git::hook::is_called(&name) => return nodectl_api::git::hook::main(),
+        Some("shim") => return nodectl_runtime::shim::main(&args[1..]),
+        Some("exec-helper") => return nodectl_runtime::exec::helper::main(&args[1..]),
+        Some(nodectl_runtime::pause::VERB) => return nodectl_runtime::pause::main(&args[1..]),
+        Some(nodectl_node::BACKUP_JOB_VERB) => return nodectl_node::backup_job_main(),
         Some("proxy") => {
-            runtime::cgroup::protection::lock_own_code();
-            return proxy::main();
+            nodectl_runtime::cgroup::protection::lock_own_code();
+            return nodectl_proxy::main();
         }
         Some(nodectl_model::database::layout::VERB) => return nodectl_database::main(&args[1..]),
-        Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
-        Some(runtime::trial::SITE_VERB) => return node::trial::site_main(&args[1..]),
+        Some("static-server") => return nodectl_build::static_server_main(args.into_iter().skip(1)),
+        Some(nodectl_runtime::trial::SITE_VERB) => return nodectl_node::trial::site_main(&args[1..]),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),
-        Some(node::TEARDOWN_VERB) => return node::teardown_main(&args[1..]),
+        Some(nodectl_node::TEARDOWN_VERB) => return nodectl_node::teardown_main(&args[1..]),
         Some(devcluster::OUTSIDE) => return devcluster::outside_main(),
         Some(devcluster::INSIDE) => return devcluster::inside_main(),
         _ => {}
     }
 
     // Parsing these may read a secret from standard input, which a later restart would find empty.
-    let reads_secret = matches!(cli::command_name(&args).as_deref(), Some("join" | "restore"));
+    let reads_secret = matches!(nodectl_cli::command_name(&args).as_deref(), Some("join" | "restore"));
     if reads_secret && !has_trial_flag && !args.iter().any(|arg| arg == "--service") {
-        runtime::run_from_sealed_copy();
+        nodectl_runtime::run_from_sealed_copy();
     }
 
-    let mut extras = cli::Extras::default();
-    let parsed = cli::parse_with_extras(&mut extras);
+    let mut extras = nodectl_cli::Extras::default();
+    let parsed = nodectl_cli::parse_with_extras(&mut extras);
     if let Some(options) = &extras.node_keys {
         return start::keys(options);
     }
@@ -90,35 +90,35 @@ fn main() -> ExitCode {
     match parsed {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,
-        Parsed::Oci(args) => runtime::oci::main(&args),
+        Parsed::Oci(args) => nodectl_runtime::oci::main(&args),
         Parsed::Recover(data_dir, options) => start::recover(&data_dir, options),
         Parsed::Doctor(options) => start::doctor(&options),
         Parsed::Addresses(options) => start::addresses(&options),
         Parsed::Member(options) => {
             // The unit needs the path of this program's file.
             if !options.service {
-                runtime::run_from_sealed_copy();
+                nodectl_runtime::run_from_sealed_copy();
             }
             start::member(*options, extras)
         }
         Parsed::Stage(options) => {
-            runtime::run_from_sealed_copy();
+            nodectl_runtime::run_from_sealed_copy();
             start::devcluster(options, extras.watches)
         }
         Parsed::Dev(options) => {
-            runtime::run_from_sealed_copy();
-            let cli::DevOptions { site, data_dir, http, https, leave_running } = options;
-            node::main(
-                node::Options {
+            nodectl_runtime::run_from_sealed_copy();
+            let nodectl_cli::DevOptions { site, data_dir, http, https, leave_running } = options;
+            nodectl_node::main(
+                nodectl_node::Options {
                     data_dir: data_dir.clone(),
-                    part: node::Part::Alone { http },
+                    part: nodectl_node::Part::Alone { http },
                     leave_running,
                     people_port: None,
-                    dev_https: Some(node::DevHttps::Alone(https)),
+                    dev_https: Some(nodectl_node::DevHttps::Alone(https)),
                 },
                 |up| {
-                    cli::dev_announce_https(up.https_port, &data_dir);
-                    cli::dev_serve(up.socket, up.http, site, up.warnings, extras.watches)
+                    nodectl_cli::dev_announce_https(up.https_port, &data_dir);
+                    nodectl_cli::dev_serve(up.socket, up.http, site, up.warnings, extras.watches)
                 },
             )
         }

@@ -161,7 +161,7 @@ fn proxy_accepts_the_responses_that_hyper_accepts() {
         ("Transfer-Encoding: chunked\r\n\r\n2\nok\n0\n\n", false),
     ] {
         let (method, wire) = (http::Method::GET, format!("HTTP/1.1 200 OK\r\n{rest}"));
-        let ours = nodectl::proxy::parse_response(&method, wire.as_bytes(), usize::MAX).map(targets::summary);
+        let ours = nodectl_proxy::parse_response(&method, wire.as_bytes(), usize::MAX).map(targets::summary);
 
         assert_eq!(
             ours.as_ref().map(|(_, _, body)| body.as_slice()),

@@ -371,7 +371,3 @@ pub enum ServeError {
     #[error("the API server failed")]
     Transport(#[source] tonic::transport::Error),
 }
-
-pub use self::ApiListener as Place;
-
-pub use self::CallerKind as Who;

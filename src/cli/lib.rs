@@ -441,5 +441,3 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
 
     Ok(ExitCode::SUCCESS)
 }
-
-pub use self::RecoveryReport as Held;

@@ -195,6 +195,3 @@ async fn sleep(wait: Option<Duration>) {
         None => std::future::pending().await,
     }
 }
-
-// Module paths from version 0.1, kept for compatibility.
-pub use canary_analysis as judge;

@@ -40,19 +40,3 @@ pub mod time;
 pub use apply::configs::{Configured, Missing};
 pub use apply::{configs::SETS_MAX, secrets::TENANT_BYTES_MAX};
 pub use state::ClusterState;
-
-// Paths of version 0.1.
-pub use app::canary as trial;
-pub use app::config;
-pub use app::describe;
-pub use app::placement;
-pub use app::secret;
-pub use app::volume;
-pub use cluster::members;
-pub use cluster::node;
-pub use idempotency as calls;
-pub use project::common;
-pub use project::shared;
-pub use syntax::quantity;
-pub use syntax::suggest as near;
-pub use syntax::target;

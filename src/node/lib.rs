@@ -15,7 +15,7 @@ mod setup;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
-mod state;
+pub mod state;
 mod storage;
 pub mod trial;
 pub mod upgrade;
@@ -203,6 +203,3 @@ fn hint(text: &str) -> Option<&'static str> {
 
     of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)
 }
-
-// Module paths from version 0.1, kept for compatibility.
-pub use crate::state::publish;

@@ -296,8 +296,6 @@ pub fn volumes(image: &oci_spec::image::Config) -> Vec<String> {
     volumes.filter(|path| path.starts_with('/') && !path.contains('\0')).cloned().collect()
 }
 
-pub use self::ContainerConfig as Order;
-
 #[cfg(test)]
 mod tests {
     use super::*;

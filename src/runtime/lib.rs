@@ -10,9 +10,9 @@
 //!  exec::Session ── spawn ───────────────▶ exec::helper: joins the namespaces, confined alike
 //! ```
 //!
-//! Both helpers are this same binary, executed from one read-only mount or sealed memfd ([`exe::SealedExe`]).
+//! Both helpers are this same binary, executed from one read-only mount or sealed memfd ([`SealedExe`]).
 //! Start reading at [`manager`] (the node's side), then [`shim`] (the container's side).
-//! [`spec`], [`users`], [`seccomp`] and [`ids`] are pure.
+//! [`create::spec`], [`rootfs::users`], [`seccomp`] and [`host::ids`] are pure.
 #![allow(unsafe_code)]
 
 pub mod cgroup;
@@ -57,13 +57,3 @@ pub use manager::{Config, Error, Runtime};
 pub use network::remove_host_network;
 pub use reclaim::remove_dead_layers;
 pub use rootfs::remove::remove_all;
-
-// Paths of version 0.1.
-pub use cgroup::cpu_weights::{TURNS_EVERY, Turns};
-pub use create::spec;
-pub use host::boottime;
-pub use host::exe;
-pub use host::ids;
-pub use redact as hidden;
-pub use rootfs::users;
-pub use shim::protocol;

@@ -45,5 +45,3 @@ pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
 pub use rollout::verdict::{on_node, quote_log};
 pub use work_queue::WorkQueue;
-
-pub use self::WorkQueue as Agenda;

@@ -3,7 +3,7 @@
 use crate::golden::Run;
 use crate::node::Node;
 use crate::terminal::Session;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use tonic::Status;
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::fixtures::{change, healthy};
 use crate::node::{Node, Step};
-use nodectl::proto::v1::SetNodeModeReply;
+use nodectl_proto::v1::SetNodeModeReply;
 
 #[test]
 fn scale_sends_process_counts() {
@@ -81,7 +81,7 @@ fn traffic_sets_and_shows_release_weights() {
     status.apps[0].instances[1].release = 2;
     let app = status.apps[0].app.as_mut().expect("an app");
     let (wanted, live) = ([(2, 70), (3, 30)].into(), [(2, 90), (3, 10)].into());
-    app.split = Some(nodectl::proto::v1::Split { wanted, live, since_ms: None });
+    app.split = Some(nodectl_proto::v1::Split { wanted, live, since_ms: None });
     node.scripts.status.answer(status);
     node.run(&["traffic", "-a", "shop"]).matches("traffic-split", &[]);
     node.run(&["traffic", "-a", "shop", "-o", "json"]).matches("traffic-split-json", &[]);
@@ -157,18 +157,18 @@ fn drain_reports_instances_that_cannot_move() {
 #[test]
 fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
     let node = Node::start();
-    let key = nodectl::backup::RecoveryKey::generate();
-    let header = nodectl::proto::v1::BackupHeader { nodes: 3, apps: 1, index: 42, ..Default::default() };
-    let whole = nodectl::backup::write(Vec::new(), key.recipient(), header, &Default::default(), |_| Ok(()));
+    let key = nodectl_proto::backup::RecoveryKey::generate();
+    let header = nodectl_proto::v1::BackupHeader { nodes: 3, apps: 1, index: 42, ..Default::default() };
+    let whole =
+        nodectl_proto::backup::write(Vec::new(), key.recipient(), header, &Default::default(), |_| Ok(()));
     let (first, second) = {
         let whole = whole.expect("a Vec takes it");
         let (first, second) = whole.split_at(40);
         (first.to_vec(), second.to_vec())
     };
 
-    let piece = |data: &[u8]| {
-        Step::Send(nodectl::proto::v1::BackupPiece { data: data.to_vec().into(), report: None })
-    };
+    let piece =
+        |data: &[u8]| Step::Send(nodectl_proto::v1::BackupPiece { data: data.to_vec().into(), report: None });
     node.scripts.backup.reply(vec![piece(&first), Step::Fail(tonic::Status::unavailable("it went away"))]);
     node.scripts.backup.reply(vec![piece(&first), piece(&second)]);
     node.run(&["backup", "all"]).matches("backup-broken", &[]);

@@ -2,9 +2,9 @@
 
 use crate::fixtures::*;
 use crate::node::{Node, Step};
-use nodectl::proto::v1::config_key::Owner;
-use nodectl::proto::v1::rolled_app::What;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::config_key::Owner;
+use nodectl_proto::v1::rolled_app::What;
+use nodectl_proto::v1::*;
 use tonic::Status;
 
 fn rolled(app: &str, what: What) -> RolledApp {

@@ -5,7 +5,7 @@ use crate::golden::Run;
 use crate::node::{Node, Step, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use std::process::Stdio;
 use tonic::Status;
 
@@ -340,7 +340,7 @@ fn app_flag_overrides_the_manifest() {
 
 #[test]
 fn plan_shows_diff_and_placement() {
-    use nodectl::proto::v1::{PlanDifference, PlanReply, PlannedPlace};
+    use nodectl_proto::v1::{PlanDifference, PlanReply, PlannedPlace};
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\nimage = \"shop:2\"\n");
 

@@ -6,9 +6,9 @@ use crate::node::{Node, eventually};
 use crate::terminal::{Session, size};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nodectl::proto::v1::exec_input::Input;
-use nodectl::proto::v1::exec_output::Output;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::exec_output::Output;
+use nodectl_proto::v1::*;
 use rustix::termios::tcsetwinsize;
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
@@ -34,7 +34,7 @@ pub async fn play(start: ExecStart, mut input: Streaming<ExecInput>, to: Sender<
         "cut" => return,
         "missing" => {
             let mut status = Status::failed_precondition("shop/web.1 has no command `missing`");
-            status.metadata_mut().insert(nodectl::proto::EXIT_STATUS_KEY, 127.into());
+            status.metadata_mut().insert(nodectl_proto::EXIT_STATUS_KEY, 127.into());
             _ = to.send(Err(status)).await;
             return;
         }

@@ -1,6 +1,6 @@
 //! A small cluster as the node would show it.
 
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub fn now_ms() -> u64 {

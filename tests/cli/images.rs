@@ -3,7 +3,7 @@
 use crate::fixtures::*;
 use crate::golden::Run;
 use crate::node::{Node, Step};
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use std::io::Write;
 use std::process::Stdio;
 use tonic::Status;

@@ -3,7 +3,7 @@
 use crate::fixtures::*;
 use crate::golden::{Following, WHILE_AWAY};
 use crate::node::{Node, Step, eventually};
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use tonic::Status;

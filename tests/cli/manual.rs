@@ -1,7 +1,7 @@
 //! Checks the manual against the code: the CLI reference, manifest keys, examples and links.
 
 use crate::golden::{Run, nodectl};
-use nodectl::model::manifest;
+use nodectl_model::manifest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};

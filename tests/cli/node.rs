@@ -1,7 +1,7 @@
 //! A node that plays a script: for each method the requests that came, and the replies to give.
 
 use crate::golden::{Run, nodectl};
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::Command;

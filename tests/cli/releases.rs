@@ -2,7 +2,7 @@
 
 use crate::fixtures::*;
 use crate::node::{Node, Step};
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use tonic::Status;
 
 fn release(number: u64, state: &str) -> ReleaseView {

@@ -3,7 +3,7 @@
 use crate::fixtures::*;
 use crate::node::{Node, Step, eventually};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 use std::fs::File;
 use std::io::{Read, Write};

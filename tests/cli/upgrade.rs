@@ -3,7 +3,7 @@
 use crate::fixtures::node_view;
 use crate::golden::Run;
 use crate::node::Node;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use tonic::Status;
 
 /// From `printf abc | sha256sum`.

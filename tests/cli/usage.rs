@@ -2,7 +2,7 @@
 
 use crate::golden::{Run, nodectl};
 use crate::node::Node;
-use nodectl::proto::v1::ClusterStatusReply;
+use nodectl_proto::v1::ClusterStatusReply;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -3,7 +3,7 @@
 use crate::fixtures::*;
 use crate::node::Node;
 use crate::terminal::Session;
-use nodectl::proto::v1::*;
+use nodectl_proto::v1::*;
 use tonic::Status;
 
 fn volume(slot: u32) -> VolumeView {
@@ -130,7 +130,7 @@ fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
 #[test]
 fn deploy_that_unmounts_a_volume_asks_at_a_terminal() {
     let node = Node::start();
-    let notes = vec![format!("{}shop/data.1: its data stays", nodectl::proto::UNMOUNT_WARNING)];
+    let notes = vec![format!("{}shop/data.1: its data stays", nodectl_proto::UNMOUNT_WARNING)];
     node.scripts.plan.answer(PlanReply { notes, ..crate::deploy::plan() });
 
     let mut session = Session::start(&node, &["deploy", "--image", "shop"]);

@@ -3,7 +3,7 @@
 
 use crate::nodes::linear::{Call, Event};
 use hyper_util::rt::TokioIo;
-use nodectl::proto::v1;
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 
 use crate::routing::access_log;
 use crate::support::*;
-use nodectl::model::ids::ReleaseNumber;
+use nodectl_model::ids::ReleaseNumber;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

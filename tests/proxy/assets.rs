@@ -2,8 +2,8 @@
 
 use crate::mesh::Mesh;
 use crate::support::*;
-use nodectl::model::ids::{InstanceId, ReleaseNumber};
-use nodectl::proxy::{EndlessStreams, GateClosed};
+use nodectl_model::ids::{InstanceId, ReleaseNumber};
+use nodectl_proxy::{EndlessStreams, GateClosed};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;

@@ -4,7 +4,7 @@ use crate::routing::rules;
 use crate::support::*;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use nodectl::model::routes::RoutingTable;
+use nodectl_model::routes::RoutingTable;
 use tokio::net::TcpStream;
 
 #[tokio::test]

@@ -2,9 +2,9 @@
 
 use crate::routing::rules;
 use crate::support::*;
-use nodectl::model::ids::TenantName;
-use nodectl::model::routes::RoutingTable;
-use nodectl::model::routes::internal::Internal;
+use nodectl_model::ids::TenantName;
+use nodectl_model::routes::RoutingTable;
+use nodectl_model::routes::internal::Internal;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;

@@ -2,8 +2,8 @@
 
 use crate::support::*;
 use http::StatusCode;
-use nodectl::model::ids::InstanceId;
-use nodectl::proxy::{EndlessStreams, GateClosed};
+use nodectl_model::ids::InstanceId;
+use nodectl_proxy::{EndlessStreams, GateClosed};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

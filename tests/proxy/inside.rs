@@ -2,7 +2,7 @@
 //! to who was not led there. What the firewall leads to them, tests/cluster has.
 
 use super::support::*;
-use nodectl::proxy::{Config, Inside, Limits, Supervisor};
+use nodectl_proxy::{Config, Inside, Limits, Supervisor};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::time::Duration;

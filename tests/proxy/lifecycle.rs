@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use http::StatusCode;
-use nodectl::proxy::{Event, Limits, Supervisor};
+use nodectl_proxy::{Event, Limits, Supervisor};
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt;
 use tokio::io::AsyncWriteExt;
@@ -102,7 +102,7 @@ async fn adopted_proxy_crash_before_the_first_table_drops_no_connections() {
     let address = proxy.address;
     let waiting = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
     // A gate that is closed meanwhile is closed at once: nothing is in flight.
-    let gate = proxy.supervisor().close_gate(nodectl::model::ids::InstanceId(9), 0, DEADLINE);
+    let gate = proxy.supervisor().close_gate(nodectl_model::ids::InstanceId(9), 0, DEADLINE);
     assert_eq!(gate.await.unwrap().in_flight, 0);
     assert!(!waiting.is_finished() && proxy.supervisor().pid().is_none());
 
@@ -142,7 +142,7 @@ async fn proxy_has_no_privileges() {
     assert_eq!(field("Seccomp"), "2");
 
     if nix::unistd::geteuid().is_root() {
-        let uid = nodectl::proxy::DEFAULT_UID;
+        let uid = nodectl_proxy::DEFAULT_UID;
         assert_eq!(field("Uid"), format!("{uid} {uid} {uid} {uid}"));
         assert_eq!(field("Gid"), format!("{uid} {uid} {uid} {uid}"));
         assert_eq!(field("Groups"), "");

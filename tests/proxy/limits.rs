@@ -1,7 +1,7 @@
 //! Limits that disconnect slow or greedy clients.
 
 use crate::support::*;
-use nodectl::proxy::Limits;
+use nodectl_proxy::Limits;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

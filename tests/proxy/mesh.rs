@@ -2,11 +2,11 @@
 //! cluster and tables that make each other's backends remote.
 
 use crate::support::*;
-use nodectl::clock;
-use nodectl::model::ids::{InstanceId, NodeId, ReleaseNumber, ViewVersion, Zone};
-use nodectl::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
-use nodectl::pki::{Authority, Credentials, Identity, Role, SHORT_LIVED};
-use nodectl::proxy::Limits;
+use nodectl_base::clock;
+use nodectl_model::ids::{InstanceId, NodeId, ReleaseNumber, ViewVersion, Zone};
+use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
+use nodectl_pki::{Authority, Credentials, Identity, Role, SHORT_LIVED};
+use nodectl_proxy::Limits;
 use std::net::SocketAddr;
 use std::time::Duration;
 

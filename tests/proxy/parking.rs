@@ -3,8 +3,8 @@
 use crate::mesh::*;
 use crate::support::*;
 use http::StatusCode;
-use nodectl::model::routes::RoutingTable;
-use nodectl::proxy::{Limits, ServiceStats};
+use nodectl_model::routes::RoutingTable;
+use nodectl_proxy::{Limits, ServiceStats};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -127,7 +127,7 @@ async fn request_queues_at_the_ingress_proxy_while_the_app_moves() {
     let mut mesh = Mesh::with(&["a", "b", "c"], patient()).await;
     mesh.serve(&[("shop", &[(1, 1, old.address)])]).await;
     let owner = mesh.proxies[1].supervisor();
-    owner.close_gate(nodectl::model::ids::InstanceId(1), 0, DEADLINE).await.unwrap();
+    owner.close_gate(nodectl_model::ids::InstanceId(1), 0, DEADLINE).await.unwrap();
 
     // Its own node's table still lists it: nobody has told the client's proxy anything but the owner.
     let mut requests = tokio::task::JoinSet::new();

@@ -2,9 +2,9 @@
 
 use crate::support::*;
 use http_body_util::BodyExt;
-use nodectl::model::manifest::{self, ImageFacts};
-use nodectl::model::routes::{RoutingTable, Rule};
-use nodectl::proxy::AccessQuery;
+use nodectl_model::manifest::{self, ImageFacts};
+use nodectl_model::routes::{RoutingTable, Rule};
+use nodectl_proxy::AccessQuery;
 use serde_json::Value;
 use std::io::Read;
 

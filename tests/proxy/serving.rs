@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use http::StatusCode;
-use nodectl::model::ids::InstanceId;
+use nodectl_model::ids::InstanceId;
 use std::net::SocketAddr;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -47,7 +47,7 @@ async fn missing_routes_and_failing_backends_get_error_pages() {
     // Bound and closed again: refuses.
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let response_timeout = std::time::Duration::from_millis(300);
-    let limits = nodectl::proxy::Limits { response_timeout, ..impatient() };
+    let limits = nodectl_proxy::Limits { response_timeout, ..impatient() };
     let proxy = Proxy::with(limits).await;
     let address = proxy.address;
     let before = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
@@ -73,7 +73,7 @@ async fn missing_routes_and_failing_backends_get_error_pages() {
     assert!(page.starts_with("HTTP/1.1 200 ") && page.ends_with("one"), "{page}");
 
     match tokio::time::timeout(DEADLINE, events.recv()).await.unwrap().unwrap() {
-        nodectl::proxy::Event::BackendTrouble { instance, attempt, reason } => {
+        nodectl_proxy::Event::BackendTrouble { instance, attempt, reason } => {
             assert_eq!((instance, attempt), (InstanceId(2), 0));
             assert!(reason.contains("refused"), "{reason}");
         }

@@ -5,8 +5,8 @@ use crate::support::*;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use nodectl::model::ids::ReleaseNumber;
-use nodectl::model::routes::RoutingTable;
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::routes::RoutingTable;
 use std::net::SocketAddr;
 use tokio::net::TcpStream;
 

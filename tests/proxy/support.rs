@@ -6,11 +6,11 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
-use nodectl::model::ids::{
+use nodectl_model::ids::{
     AppKey, AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
 };
-use nodectl::model::routes::{Backend, BackendLocation, RoutingTable, Rule, Service};
-use nodectl::proxy::{Config, Limits, Supervisor};
+use nodectl_model::routes::{Backend, BackendLocation, RoutingTable, Rule, Service};
+use nodectl_proxy::{Config, Limits, Supervisor};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -142,7 +142,7 @@ pub fn config(run_dir: &Path, limits: Limits) -> Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         hop: Vec::new(),
         inside: None,
-        uid: nodectl::proxy::DEFAULT_UID,
+        uid: nodectl_proxy::DEFAULT_UID,
         workers: 2,
         limits,
     }

@@ -1,7 +1,7 @@
 //! Attacks of a hostile image or app on the host, one for each defence.
 
 use super::support::{Host, cannot_run, kill_9, shim_pid, until, within};
-use nodectl::runtime::{ExecSpec, Exit};
+use nodectl_runtime::{ExecSpec, Exit};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use tokio::io::AsyncReadExt;
@@ -20,7 +20,7 @@ async fn the_binary_cannot_be_overwritten_from_a_container() {
         "echo up; while :; do for p in /proc/[0-9]*; do \
          (echo evil > $p/exe) 2>/dev/null && echo wrote to $p; done; done",
     );
-    launch.user_namespace = nodectl::runtime::UserNamespace::Host;
+    launch.user_namespace = nodectl_runtime::UserNamespace::Host;
     let container = host.start(launch).await;
     until("the attacker runs", || host.log("test/web.1").contains("up")).await;
 
@@ -56,7 +56,7 @@ async fn node_supplementary_groups_are_not_inherited() {
     let host = Host::new().await;
     for (instance, user) in [(1, "0"), (2, "1000:1000")] {
         let mut launch = host.launch(instance, "grep Groups /proc/self/status | tr -d '\t '");
-        launch.user_namespace = nodectl::runtime::UserNamespace::Host;
+        launch.user_namespace = nodectl_runtime::UserNamespace::Host;
         launch.image = oci_spec::image::ConfigBuilder::default().user(user).build().expect("config");
         let groups = host.run(launch).await.0;
         assert!(groups.starts_with("Groups:") && !groups.contains('2'), "user {user}: {groups}");
@@ -238,8 +238,8 @@ async fn log_flood_is_bounded_and_does_not_block_stop() {
     }
 
     let mut host = Host::new().await;
-    host.config.log_limits = nodectl::runtime::LogLimits { file_bytes: 1 << 20, files: 3 };
-    let runtime = nodectl::runtime::Runtime::open(host.config.clone()).await.expect("opens");
+    host.config.log_limits = nodectl_runtime::LogLimits { file_bytes: 1 << 20, files: 3 };
+    let runtime = nodectl_runtime::Runtime::open(host.config.clone()).await.expect("opens");
     let container = runtime.start(host.launch(1, "yes flood")).await.expect("starts");
 
     let dir = host.runtime.log_dir("test/web.1").expect("dir");
@@ -349,7 +349,7 @@ async fn container_cannot_inspect_an_entering_exec_process() {
     );
 
     // With a user namespace of its own it lacks the right over a process of the host's.
-    launch.user_namespace = nodectl::runtime::UserNamespace::Host;
+    launch.user_namespace = nodectl_runtime::UserNamespace::Host;
     let container = host.start(launch).await;
     until("the attacker runs", || host.log("test/web.1").contains("up")).await;
 

@@ -1,7 +1,7 @@
 //! CPU weights of containers and of the proxy.
 
 use super::support::{Host, cannot_run};
-use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};
+use nodectl_runtime::cgroup::{CgroupPath, Layout, layout};
 use std::process::Command;
 
 #[tokio::test]

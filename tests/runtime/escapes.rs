@@ -4,7 +4,7 @@
 use super::support::{Host, cannot_run, shim_pid, until};
 use super::volumes::volume;
 use crate::witness::Witness;
-use nodectl::runtime::{Container, Launch, Mount, MountSource, State, UserNamespace};
+use nodectl_runtime::{Container, Launch, Mount, MountSource, State, UserNamespace};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

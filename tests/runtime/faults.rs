@@ -1,8 +1,8 @@
 //! A hundred starts with faults leave the host as it was.
 
 use super::support::{Host, cannot_run, kill_9, shim_pid, within};
-use nodectl::runtime::wiring::{Attachment, Reply, Wiring};
-use nodectl::runtime::{Exit, Launch, State};
+use nodectl_runtime::wiring::{Attachment, Reply, Wiring};
+use nodectl_runtime::{Exit, Launch, State};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -2,8 +2,8 @@
 
 use super::node_killed::OtherNode;
 use super::support::{Host, cannot_run, kill_9, shim_of, until, within};
-use nodectl::model::app::placement::EXCLUSIVE_LIFE;
-use nodectl::runtime::{BootTime, Exit, Launch};
+use nodectl_model::app::placement::EXCLUSIVE_LIFE;
+use nodectl_runtime::{BootTime, Exit, Launch};
 use std::time::Duration;
 
 /// As if the servers had been asked so long ago that this much is left.
@@ -42,7 +42,7 @@ async fn container_is_killed_at_lease_expiry_unless_renewed() {
         exit = within(ends.wait()) => assert_eq!(exit, Exit::Unconfirmed),
         () = renewing => {}
     }
-    assert_eq!(lives.state(), nodectl::runtime::State::Running);
+    assert_eq!(lives.state(), nodectl_runtime::State::Running);
 
     for container in [lives, ends] {
         container.remove().await.expect("removed");

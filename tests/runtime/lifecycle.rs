@@ -1,7 +1,7 @@
 //! Start, watch, stop, adopt, limits, logs, exec.
 
 use super::support::{Host, cannot_run, kill_9, shim_pid, until, within};
-use nodectl::runtime::{ExecSpec, Exit, Runtime, State, Stop, UserNamespace};
+use nodectl_runtime::{ExecSpec, Exit, Runtime, State, Stop, UserNamespace};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -68,7 +68,7 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
 
     let host = Host::new().await;
     let mut launch = host.launch(1, "sh -c 'while :; do sleep 100 & done' 2>/dev/null; exec sleep 100");
-    launch.resources = nodectl::runtime::Resources {
+    launch.resources = nodectl_runtime::Resources {
         cpu_milli: Some(500),
         cpu_max_milli: Some(1500),
         memory_bytes: Some(64 << 20),
@@ -77,15 +77,15 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
 
     let container = host.start(launch).await;
     until("the limit of processes", || container.stats().pids >= 19).await;
-    let group = nodectl::runtime::cgroup::CgroupPath {
-        layout: nodectl::runtime::cgroup::layout().expect("cgroups"),
+    let group = nodectl_runtime::cgroup::CgroupPath {
+        layout: nodectl_runtime::cgroup::layout().expect("cgroups"),
         path: format!("/nodectl-{}/{}", host.tag, container.key()),
     };
 
     let read = |controller: &str, v1: &str, v2: &str| {
         let file = match group.layout {
-            nodectl::runtime::cgroup::Layout::V1 => v1,
-            nodectl::runtime::cgroup::Layout::V2 => v2,
+            nodectl_runtime::cgroup::Layout::V1 => v1,
+            nodectl_runtime::cgroup::Layout::V2 => v2,
         };
         std::fs::read_to_string(group.file(controller, file)).expect(file).trim().to_owned()
     };
@@ -93,7 +93,7 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
     assert_eq!(read("pids", "pids.max", "pids.max"), "20");
     assert!(["150000", "150000 100000"].contains(&read("cpu", "cpu.cfs_quota_us", "cpu.max").as_str()));
 
-    if group.layout == nodectl::runtime::cgroup::Layout::V1 {
+    if group.layout == nodectl_runtime::cgroup::Layout::V1 {
         assert_eq!(read("cpu", "cpu.shares", ""), "512");
     }
     assert!(container.stats().memory_bytes > 0 && container.stats().cpu_us > 0);
@@ -410,7 +410,7 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
 
     let mut seen = String::new();
     async fn read_until(
-        stdout: &mut nodectl::runtime::exec::client::Output,
+        stdout: &mut nodectl_runtime::exec::client::Output,
         seen: &mut String,
         description: &str,
     ) {
@@ -463,7 +463,7 @@ async fn failed_start_reports_the_cause_and_cleans_up() {
     }
 
     let host = Host::new().await;
-    let missing = nodectl::runtime::Launch { command: Some(vec!["nope".into()]), ..host.launch(1, "") };
+    let missing = nodectl_runtime::Launch { command: Some(vec!["nope".into()]), ..host.launch(1, "") };
     let error = host.runtime.start(missing).await.expect_err("a missing command started");
     assert!(error.to_string().contains("nope"), "{error}");
 
@@ -471,7 +471,7 @@ async fn failed_start_reports_the_cause_and_cleans_up() {
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(host.layer().join("bin/broken"), mode).expect("mode");
 
-    let broken = nodectl::runtime::Launch { command: Some(vec!["broken".into()]), ..host.launch(2, "") };
+    let broken = nodectl_runtime::Launch { command: Some(vec!["broken".into()]), ..host.launch(2, "") };
     let error = host.runtime.start(broken).await.expect_err("a script without interpreter started");
     assert!(error.to_string().contains("could not execute broken"), "{error}");
 

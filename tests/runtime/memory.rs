@@ -1,8 +1,8 @@
 //! The order of OOM kills, and swap.
 
 use super::support::{Host, cannot_run, until, within};
-use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};
-use nodectl::runtime::{ExecSpec, State};
+use nodectl_runtime::cgroup::{CgroupPath, Layout, layout};
+use nodectl_runtime::{ExecSpec, State};
 
 fn shell(script: &str) -> ExecSpec {
     ExecSpec { command: ["sh", "-c", script].map(str::to_owned).to_vec(), ..ExecSpec::default() }

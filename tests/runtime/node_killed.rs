@@ -4,8 +4,8 @@
 //! below, which starts a container in the folder that it is given and never ends.
 
 use super::support::{Host, cannot_run, kill_9, sealed, until, within};
-use nodectl::runtime::wiring::{Attachment, Reply, Unplugged, Wiring};
-use nodectl::runtime::{Config, Exit, Runtime, State};
+use nodectl_runtime::wiring::{Attachment, Reply, Unplugged, Wiring};
+use nodectl_runtime::{Config, Exit, Runtime, State};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

@@ -1,7 +1,7 @@
 //! Hosts whose PID 1 reaps no orphans, such as a development container that runs `sleep infinity`.
 
 use super::support::{Host, cannot_run, until, within};
-use nodectl::runtime::ExecSpec;
+use nodectl_runtime::ExecSpec;
 use std::fs;
 use std::task::{Context, Waker};
 

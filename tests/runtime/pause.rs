@@ -1,7 +1,7 @@
 //! A paused container runs no process, and never stays paused.
 
 use super::support::{Host, cannot_run, kill_9, until, within};
-use nodectl::runtime::{Container, Runtime};
+use nodectl_runtime::{Container, Runtime};
 use std::time::Duration;
 
 const BUSY: &str = "while :; do sleep 0.01; done & while :; do sleep 0.01; done";

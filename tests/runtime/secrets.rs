@@ -1,7 +1,7 @@
 //! Files with secrets in real containers.
 
 use super::support::{Host, cannot_run};
-use nodectl::runtime::{Exit, Launch, Mount, MountSource, MountedFile, UserNamespace};
+use nodectl_runtime::{Exit, Launch, Mount, MountSource, MountedFile, UserNamespace};
 use std::path::Path;
 
 const PLANTED: &str = "planted-hunter2";

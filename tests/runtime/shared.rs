@@ -1,7 +1,7 @@
 //! One container cannot take shared resources from the others or from the host.
 
 use super::support::{Host, cannot_run, until};
-use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};
+use nodectl_runtime::cgroup::{CgroupPath, Layout, layout};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;

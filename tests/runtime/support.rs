@@ -2,9 +2,9 @@
 
 use crate::busybox::busybox;
 pub use crate::busybox::cannot_run;
-use nodectl::model::ids::InstanceId;
-use nodectl::runtime::wiring::{Unplugged, Wiring};
-use nodectl::runtime::{Config, Container, Launch, Resources, Runtime, SealedExe, Stop, UserNamespace};
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::wiring::{Unplugged, Wiring};
+use nodectl_runtime::{Config, Container, Launch, Resources, Runtime, SealedExe, Stop, UserNamespace};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl Host {
     }
 
     /// Runs a script to its end: (its output, how it exited). The container is removed.
-    pub async fn run(&self, launch: Launch) -> (String, nodectl::runtime::Exit) {
+    pub async fn run(&self, launch: Launch) -> (String, nodectl_runtime::Exit) {
         let name = launch.name.clone();
         let container = self.start(launch).await;
         let exit = within(container.wait()).await;
@@ -73,7 +73,7 @@ impl Host {
     }
 
     pub fn log(&self, name: &str) -> String {
-        use nodectl::runtime::logs::reader::{Query, Reader};
+        use nodectl_runtime::logs::reader::{Query, Reader};
         let dir = self.runtime.log_dir(name).expect("a log folder");
         let entries = Reader::new(&dir).begin(Query::default());
         entries.iter().map(|entry| format!("{}\n", entry.text)).collect()
@@ -120,8 +120,8 @@ pub fn launch(layer: &Path, instance: u64, script: &str) -> Launch {
 impl Drop for Host {
     /// A failing test leaves nothing either: with their containers, shims end.
     fn drop(&mut self) {
-        let Ok(layout) = nodectl::runtime::cgroup::layout() else { return };
-        let base = nodectl::runtime::cgroup::CgroupPath { layout, path: format!("/nodectl-{}", self.tag) };
+        let Ok(layout) = nodectl_runtime::cgroup::layout() else { return };
+        let base = nodectl_runtime::cgroup::CgroupPath { layout, path: format!("/nodectl-{}", self.tag) };
         let _ = base.destroy_tree(Duration::from_secs(5));
         let _ = fs::remove_dir_all(&self.config.run_dir);
     }

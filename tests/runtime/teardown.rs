@@ -1,7 +1,7 @@
 //! Removal of the containers that a node has left running.
 
 use super::support::{Host, cannot_run, until, within};
-use nodectl::runtime::teardown::remove_containers;
+use nodectl_runtime::teardown::remove_containers;
 use std::time::Duration;
 
 #[tokio::test]

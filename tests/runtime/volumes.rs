@@ -1,11 +1,11 @@
 //! Volumes and memory file systems in real containers.
 
 use super::support::{Host, cannot_run, kill_9, until, within};
-use nodectl::model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
-use nodectl::model::time::Timestamp;
-use nodectl::runtime::volumes::Volumes;
-use nodectl::runtime::{Exit, Launch, Mount, MountSource, Runtime, UserNamespace};
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+use nodectl_model::time::Timestamp;
+use nodectl_runtime::volumes::Volumes;
+use nodectl_runtime::{Exit, Launch, Mount, MountSource, Runtime, UserNamespace};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::PathBuf;

@@ -2,8 +2,8 @@
 //! only from a failed call or from the leader's reply to a heartbeat.
 
 use crate::world::{ProcessEvent, World};
-use nodectl::model::ids::NodeId;
-use nodectl::node::Chooser;
+use nodectl_model::ids::NodeId;
+use nodectl_node::Chooser;
 use std::time::Duration;
 
 /// The time after which a call also goes to the next server.

@@ -2,12 +2,12 @@
 
 use crate::leases::{Word, is_exclusive};
 use crate::world::{Fact, Key, MachineEvent, ProcessEvent, World};
-use nodectl::agent::Answer;
-use nodectl::agent::track::Seen;
-use nodectl::model::app::StopPolicy;
-use nodectl::model::ids::{InstanceId, NodeId};
-use nodectl::model::instance::Exit;
-use nodectl::model::project::Assignment;
+use nodectl_agent::Answer;
+use nodectl_agent::track::Seen;
+use nodectl_model::app::StopPolicy;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::instance::Exit;
+use nodectl_model::project::Assignment;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The behaviour of a release's program, set in its environment.

@@ -1,7 +1,7 @@
 //! The faults that are injected until the healing phase.
 
 use crate::world::{MachineEvent, World, WorldEvent};
-use nodectl::model::instance::Exit;
+use nodectl_model::instance::Exit;
 use std::collections::BTreeSet;
 
 #[derive(Default)]

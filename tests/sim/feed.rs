@@ -2,11 +2,11 @@
 //! follow it, as versioned messages that may be lost, late, repeated and out of order.
 
 use crate::world::{Event, Fact, MachineEvent, ProcessEvent, World};
-use nodectl::model::command::Touched;
-use nodectl::model::ids::ViewVersion;
-use nodectl::model::project::{self, Assignments};
-use nodectl::model::routes::{DeltaRefused, RoutingTable, TableDelta};
-use nodectl::node::publish::{Tables, newer_assignments};
+use nodectl_model::command::Touched;
+use nodectl_model::ids::ViewVersion;
+use nodectl_model::project::{self, Assignments};
+use nodectl_model::routes::{DeltaRefused, RoutingTable, TableDelta};
+use nodectl_node::state::publish::{Tables, newer_assignments};
 use std::rc::Rc;
 
 /// Those who follow one server's view.

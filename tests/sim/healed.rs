@@ -2,11 +2,11 @@
 
 use crate::operations::Violation;
 use crate::world::{Fact, World, WorldEvent};
-use nodectl::model::app::{DeploymentStatus, Strategy};
-use nodectl::model::ids::ProcessKey;
-use nodectl::model::instance::{Desired, Phase};
-use nodectl::model::project;
-use nodectl::scheduler::plan;
+use nodectl_model::app::{DeploymentStatus, Strategy};
+use nodectl_model::ids::ProcessKey;
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::project;
+use nodectl_scheduler::plan;
 use std::collections::BTreeSet;
 
 /// The longest pause before a restart is five minutes; a deployment before it may take one.
@@ -106,7 +106,7 @@ impl World {
     fn unmet_plan(&self) -> Option<String> {
         let truth = &self.log.truth;
         if let Some(node) =
-            truth.nodes.values().find(|n| n.status == nodectl::model::cluster::node::NodeStatus::Down)
+            truth.nodes.values().find(|n| n.status == nodectl_model::cluster::node::NodeStatus::Down)
         {
             return Some(format!("{} is still thought down", node.name));
         }
@@ -192,7 +192,7 @@ impl World {
                 && truth.instances_of(&app.key).any(|i| i.release != target);
 
             for (name, spec) in &release.spec.processes {
-                let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
+                let wanted = nodectl_scheduler::wanted(truth, app, name, spec) as usize;
                 let own = truth.instances_of(&app.key).filter(|i| i.process == *name);
                 let there = own.filter(|i| !outlasts_drain(truth, i)).count();
                 let is_reported =
@@ -224,14 +224,11 @@ impl World {
 }
 
 /// A process that runs everywhere stays on a draining node while another instance, such as a pinned one, does.
-fn outlasts_drain(
-    state: &nodectl::model::ClusterState,
-    instance: &nodectl::model::instance::Instance,
-) -> bool {
-    let is_everywhere = |i: &nodectl::model::instance::Instance| {
+fn outlasts_drain(state: &nodectl_model::ClusterState, instance: &nodectl_model::instance::Instance) -> bool {
+    let is_everywhere = |i: &nodectl_model::instance::Instance| {
         let spec =
             state.release(&i.app, i.release).and_then(|release| release.spec.processes.get(&i.process));
-        spec.is_some_and(|spec| spec.placement.extent == nodectl::model::app::placement::Extent::Everywhere)
+        spec.is_some_and(|spec| spec.placement.extent == nodectl_model::app::placement::Extent::Everywhere)
     };
     is_everywhere(instance)
         && state.nodes.get(&instance.node).is_some_and(|node| node.draining)

@@ -2,11 +2,11 @@
 //! enforce.
 
 use crate::world::{Event, Key, MachineEvent, ProcessEvent, World};
-use nodectl::model::app::placement::{EXCLUSIVE_FRESH, EXCLUSIVE_LIFE};
-use nodectl::model::ids::InstanceId;
-use nodectl::model::instance::{Desired, Exit};
-use nodectl::model::planted::{Bug, is_planted};
-use nodectl::model::project::{self, Assignment};
+use nodectl_model::app::placement::{EXCLUSIVE_FRESH, EXCLUSIVE_LIFE};
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Desired, Exit};
+use nodectl_model::planted::{Bug, is_planted};
+use nodectl_model::project::{self, Assignment};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

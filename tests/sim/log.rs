@@ -5,9 +5,9 @@
 
 use crate::operations::Proposer;
 use crate::world::{Event, Fact, ProcessEvent, World, WorldEvent};
-use nodectl::model::ClusterState;
-use nodectl::model::command::{Action, Command, Outcome};
-use nodectl::model::operation::Actor;
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, Command, Outcome};
+use nodectl_model::operation::Actor;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -150,7 +150,7 @@ impl World {
 
     fn note_placements(&mut self, before: u64) {
         for id in before + 1..=self.log.truth.next_instance {
-            let id = nodectl::model::ids::InstanceId(id);
+            let id = nodectl_model::ids::InstanceId(id);
             if let Some(node) = self.log.truth.instance(id).and_then(|i| self.node_of(i.node)) {
                 self.homes.insert(id, node);
             }

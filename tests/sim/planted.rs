@@ -4,7 +4,7 @@
 use crate::run::run;
 use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};
 use crate::scenarios::{late_leases, operations};
-use nodectl::model::planted::{Bug, OperationBug, VolumeBug, plant, plant_operation_bug, plant_volume_bug};
+use nodectl_model::planted::{Bug, OperationBug, VolumeBug, plant, plant_operation_bug, plant_volume_bug};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.
 const WITHIN: u64 = 199;

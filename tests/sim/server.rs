@@ -3,15 +3,15 @@
 
 use crate::log::ReplyTo;
 use crate::world::{Fact, ProcessEvent, World};
-use nodectl::controller::canary_analysis::Counts;
-use nodectl::controller::step::{Controller, Next};
-use nodectl::controller::{Applied, Leadership};
-use nodectl::model::ClusterState;
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::command::{Action, NodeFacts, Touched};
-use nodectl::model::ids::{AppKey, RaftId, ReleaseNumber};
-use nodectl::model::routes::counted::Counted;
-use nodectl::model::time::Timestamp;
+use nodectl_controller::canary_analysis::Counts;
+use nodectl_controller::step::{Controller, Next};
+use nodectl_controller::{Applied, Leadership};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, NodeFacts, Touched};
+use nodectl_model::ids::{AppKey, RaftId, ReleaseNumber};
+use nodectl_model::routes::counted::Counted;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

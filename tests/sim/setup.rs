@@ -7,9 +7,9 @@ use crate::rng::Rng;
 use crate::scenarios::lost_servers;
 use crate::server::Server;
 use crate::world::{World, WorldEvent};
-use nodectl::model::command::Action;
-use nodectl::model::ids::Zone;
-use nodectl::model::resources::Resources;
+use nodectl_model::command::Action;
+use nodectl_model::ids::Zone;
+use nodectl_model::resources::Resources;
 
 pub fn world(seed: u64) -> World {
     let mut rng = Rng::new(seed);

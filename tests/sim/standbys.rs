@@ -2,20 +2,20 @@
 //! standby's decisions are real. A volume's content is the time of its last write, and commands can arrive late.
 
 use crate::rng::Rng;
-use nodectl::model::app::standby::{Phase, SealedRound, Standby};
-use nodectl::model::app::trash::VolumeChange;
-use nodectl::model::app::volume::VolumeRecord;
-use nodectl::model::cluster::Maintenance;
-use nodectl::model::cluster::features::{LEVEL_5, LEVEL_6};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::cluster::settings::SettingChange;
-use nodectl::model::command::Action;
-use nodectl::model::ids::{InstanceId, NodeId};
-use nodectl::model::project::confirmed;
-use nodectl::model::resources::Resources;
-use nodectl::model::time::Timestamp;
-use nodectl::scheduler::standby::{Step, is_promotable, missing_volume, plan_new, plan_step, promotion};
-use nodectl::scheduler::testing::{World, key};
+use nodectl_model::app::standby::{Phase, SealedRound, Standby};
+use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::project::confirmed;
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
+use nodectl_scheduler::standby::{Step, is_promotable, missing_volume, plan_new, plan_step, promotion};
+use nodectl_scheduler::testing::{World, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Run {
             );
         }
         world.state.feature_level = LEVEL_5;
-        let spec = nodectl::model::manifest::parse("nodectl.toml", MANIFEST).unwrap().spec;
+        let spec = nodectl_model::manifest::parse("nodectl.toml", MANIFEST).unwrap().spec;
         world.deploy("shop", spec, false).into_result().unwrap();
 
         let mut run = Self {
@@ -79,7 +79,7 @@ impl Run {
     }
 
     fn deploy(&mut self, manifest: &str) {
-        let spec = nodectl::model::manifest::parse("nodectl.toml", manifest).unwrap().spec;
+        let spec = nodectl_model::manifest::parse("nodectl.toml", manifest).unwrap().spec;
         self.world.deploy("shop", spec, false).into_result().unwrap();
     }
 
@@ -128,7 +128,7 @@ impl Run {
         }
         let state = self.world.state.clone();
         for instance in state.instances().filter(|it| state.outage_of(it.node).is_none()) {
-            if instance.desired == nodectl::model::instance::Desired::Stop {
+            if instance.desired == nodectl_model::instance::Desired::Stop {
                 self.leases.remove(&instance.id);
                 self.world.make_gone(instance.id);
             }

@@ -3,8 +3,8 @@
 //! tried elsewhere. The gate itself is modelled: close, wait for those inside, go on.
 
 use crate::world::{Event, Fact, Key, MachineEvent, ProcessEvent, Then, World, WorldEvent};
-use nodectl::model::ids::ProcessKey;
-use nodectl::model::routes::RoutingTable;
+use nodectl_model::ids::ProcessKey;
+use nodectl_model::routes::RoutingTable;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The proxy of one machine; it outlives the node process.

@@ -7,11 +7,11 @@
 //! them few, one in 64 up to a megabyte. So the state holds the last 256 writes of each
 //! proposer: one that is missing in between is seen.
 
-use nodectl::model::ClusterState;
-use nodectl::model::command::{Action, ImageRecord};
-use nodectl::model::ids::{Digest, TenantName};
-use nodectl::model::time::Timestamp;
-use nodectl::raft::{Config, Handle, open};
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::ids::{Digest, TenantName};
+use nodectl_model::time::Timestamp;
+use nodectl_raft::{Config, Handle, open};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;

@@ -33,7 +33,7 @@ pub const LEVEL_7: u32 = 7;
 pub const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
 
 /// The first (major, minor) version of each level, starting with level 1.
-const FIRST_VERSIONS: [(u32, u32); 7] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7)];
+const FIRST_VERSIONS: [(u32, u32); 8] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7), (0, 8)];
 
 /// The highest known level that `version` supports. An unreadable version supports level 1.
 pub fn supported_by(version: &str) -> u32 {

@@ -331,8 +331,6 @@ fn check_port(port: &str) -> Option<()> {
         .then_some(())
 }
 
-pub use self::BackendLocation as Place;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -27,5 +27,3 @@ pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
 pub use dial::{anonymous_channel, channel_for_login, try_dial_pinned};
 pub use handshake_limiter::HandshakeLimiter;
 pub use tunnel::pass_on;
-
-pub use self::ConnectionRegistry as Lifelines;

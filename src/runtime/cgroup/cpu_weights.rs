@@ -47,20 +47,6 @@ pub fn restore(order: &ContainerConfig) {
     }
 }
 
-/// Version 0.1's interface to [`prioritize_proxy`].
-pub struct Turns(pub(crate) CgroupPath);
-
-/// The interval at which version 0.1 called [`Turns::look`].
-pub const TURNS_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
-
-impl Turns {
-    pub fn look(&mut self, proxy: Option<u32>) {
-        if let Some(Err(error)) = proxy.map(|pid| prioritize_proxy(&self.0, pid)) {
-            tracing::debug!(%error, "could not set the proxy's CPU weight");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

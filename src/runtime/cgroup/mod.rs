@@ -387,10 +387,6 @@ fn value_of(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-pub use self::CgroupPath as Place;
-
-pub use self::CgroupHandle as Door;
-
 #[cfg(test)]
 mod tests {
     use super::*;

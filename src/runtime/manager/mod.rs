@@ -144,10 +144,6 @@ impl Runtime {
         cgroup::protection::is_under_pressure(&self.inner.base, was_low)
     }
 
-    pub fn turns(&self) -> cpu_weights::Turns {
-        cpu_weights::Turns(self.inner.base.clone())
-    }
-
     /// Creates, connects and starts a container. A failure leaves nothing behind.
     ///
     /// # Errors

@@ -1,10 +1,11 @@
 //! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
 use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6};
-use nodectl::controller::history;
-use nodectl::model::command::{Action, Command};
-use nodectl::proto::v1;
-use nodectl::{api, backup, pki, raft, vault};
+use nodectl_controller::history;
+use nodectl_controller::vault;
+use nodectl_model::command::{Action, Command};
+use nodectl_proto::backup;
+use nodectl_proto::v1;
 use prost::Message;
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -19,13 +20,13 @@ fn unpack(release: Release) -> tempfile::TempDir {
 }
 
 /// The backup's state, which must encode to the same bytes again.
-fn backed_up(directory: &Path) -> raft::View {
+fn backed_up(directory: &Path) -> nodectl_raft::View {
     let key = fs::read_to_string(directory.join("recovery-key")).unwrap().trim().parse().unwrap();
     let sealed = backup::Sealed::read(File::open(directory.join("cluster.nodectl-backup")).unwrap()).unwrap();
     let (mut stored, mut rewritten) = (Vec::new(), Vec::new());
     sealed.open(&key).unwrap().body.read_to_end(&mut stored).unwrap();
-    let view = raft::read_view(&stored[..]).unwrap();
-    raft::write_view(&mut rewritten, &view).unwrap();
+    let view = nodectl_raft::read_view(&stored[..]).unwrap();
+    nodectl_raft::write_view(&mut rewritten, &view).unwrap();
     assert!(rewritten == stored, "reading the backup dropped or added a field");
     view
 }
@@ -61,7 +62,7 @@ fn every_command_decodes_and_encodes_to_the_same_bytes() {
 fn the_wal_replays_to_the_state_in_the_backup() {
     for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4), (V0_6, 3)] {
         let directory = unpack(release);
-        let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+        let state = nodectl_raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
 
         let mut expected = backed_up(directory.path()).state;
         if matches!(release.feature_level, 2..=4 | 6) {
@@ -72,10 +73,11 @@ fn the_wal_replays_to_the_state_in_the_backup() {
         assert_eq!(state.feature_level, release.feature_level);
         assert_eq!((state.nodes.len(), state.apps.len()), (2, app_count));
         for release in state.releases.values() {
-            assert_eq!(api::content_hash(&release.image, &release.spec), release.hash);
+            assert_eq!(nodectl_api::content_hash(&release.image, &release.spec), release.hash);
         }
 
-        let key = pki::Keyring::open(&directory.path().join("server/keys")).unwrap().cluster_key().unwrap();
+        let key =
+            nodectl_pki::Keyring::open(&directory.path().join("server/keys")).unwrap().cluster_key().unwrap();
         let id = state.secrets.keys().find(|id| id.name.as_str() == "password").unwrap();
         assert_eq!(vault::Vault::new(key).open(&state, id, 1).unwrap().expose(), b"fixture-value");
     }
@@ -85,7 +87,7 @@ fn the_wal_replays_to_the_state_in_the_backup() {
 fn the_snapshot_of_a_restored_server_holds_the_backup() {
     for release in RELEASES {
         let directory = unpack(release);
-        let restored = raft::examine(&directory.path().join("restored/raft")).unwrap().view.state;
+        let restored = nodectl_raft::examine(&directory.path().join("restored/raft")).unwrap().view.state;
         let original = backed_up(directory.path()).state;
 
         assert_eq!(restored.incarnation, original.incarnation + 1, "{}", release.version);
@@ -124,7 +126,7 @@ fn the_history_of_0_5_keeps_its_requests_and_events() {
 #[test]
 fn the_operation_of_0_6_holds_its_suspended_app() {
     let directory = unpack(V0_6);
-    let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+    let state = nodectl_raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
     let app = state.apps.keys().find(|key| key.app.as_str() == "notes-store").unwrap();
 
     let start = Action::SetStopped { app: app.clone(), stopped: false };

@@ -79,7 +79,7 @@ fn add_types(
 
 #[test]
 fn proto_fields_and_methods_are_only_added() {
-    let current = members(nodectl::proto::DESCRIPTORS);
+    let current = members(nodectl_proto::DESCRIPTORS);
     for release in RELEASES {
         let released = members(&fs::read(release.fixture("descriptors.bin")).unwrap());
         let missing: Vec<_> = released.difference(&current).collect();

@@ -3,8 +3,8 @@
 use crate::containers::{deploy, load, set_secret};
 use crate::harness::{Node, on_own_network};
 use crate::postgres_image;
-use nodectl::model::app::{AppSpec, Check};
-use nodectl::model::manifest;
+use nodectl_model::app::{AppSpec, Check};
+use nodectl_model::manifest;
 use serde_json::{Value, json};
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, RECOVERED, member_processes};
 use crate::harness::signal;
-use nodectl::model::database::roles::{Phase, Roles};
+use nodectl_model::database::roles::{Phase, Roles};
 use std::time::{Duration, Instant};
 
 /// Long enough for every timer of a failover to run out.

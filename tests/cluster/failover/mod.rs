@@ -10,7 +10,7 @@ use crate::postgres_image;
 use crate::stage::with_nodes_on;
 use cluster::{Cluster, RECOVERED, member_processes};
 use faults::{Fault, Scenario, Target};
-use nodectl::model::database::roles::Phase;
+use nodectl_model::database::roles::Phase;
 use std::path::Path;
 use std::time::{Duration, Instant};
 

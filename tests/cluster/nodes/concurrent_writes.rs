@@ -2,7 +2,9 @@
 
 use crate::load;
 use crate::stage::with_nodes;
-use nodectl::proto::v1::{self, config_client::ConfigClient, config_key::Owner};
+use nodectl_proto::v1;
+use nodectl_proto::v1::config_client::ConfigClient;
+use nodectl_proto::v1::config_key::Owner;
 
 #[test]
 fn concurrent_config_changes_are_answered_with_their_own_versions() {

@@ -5,9 +5,9 @@ use super::leaders::{nothing_is_lost, sockets};
 use crate::harness::{text, wait_for};
 use crate::load::{self, Writers};
 use crate::stage::{SOON, Stage, with_nodes};
-use nodectl::mesh::dial_pinned;
-use nodectl::pki::{Request, Token};
-use nodectl::proto::v1;
+use nodectl_pki::mesh::dial_pinned;
+use nodectl_pki::{Request, Token};
+use nodectl_proto::v1;
 use std::process::Command;
 
 /// A write through `node` comes to pass.

@@ -3,10 +3,10 @@
 use crate::harness::{HTTP, Node, get, on_own_network, text, wait_for};
 use crate::image;
 use crate::stage::{SOON, Stage, with_nodes};
-use nodectl::mesh::{Dialer, Timing};
-use nodectl::model::ids::NodeId;
-use nodectl::pki::{Keyring, Rotating};
-use nodectl::proto::v1;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::{Dialer, Timing};
+use nodectl_pki::{Keyring, Rotating};
+use nodectl_proto::v1;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -108,7 +108,7 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         assert!(!bytes.windows(4).any(|window| window == b"shop"), "the state is sealed");
         stage.stop();
 
-        let other = nodectl::backup::RecoveryKey::generate().to_text();
+        let other = nodectl_proto::backup::RecoveryKey::generate().to_text();
         let key_file = dir.path().join("key");
         let key_path = key_file.to_str().expect("UTF-8");
         let empty = dir.path().join("refused");

@@ -6,9 +6,9 @@ use crate::harness::{signal, wait_for};
 use crate::image;
 use crate::load::{self, Writers};
 use crate::stage::{SOON, Stage, with_nodes};
-use nodectl::model::command::Action;
-use nodectl::model::ids::{AppKey, AppName};
-use nodectl::raft;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, AppName};
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,8 @@ const VARIABLE_BYTES: usize = 4000;
 fn grow(stage: &Stage) {
     let dir = stage.data.join("nodes/node-1/raft");
     load::runtime().block_on(async {
-        let config = raft::Config { bootstrap: false, ..raft::Config::new(dir) };
-        let store = raft::open(config).await.expect("nobody has it open");
+        let config = nodectl_raft::Config { bootstrap: false, ..nodectl_raft::Config::new(dir) };
+        let store = nodectl_raft::open(config).await.expect("nobody has it open");
         let state = wait_for_leadership(&store).await;
         let (key, release) = state.releases.iter().next().expect("the app was deployed");
         take_snapshot(&store).await;
@@ -47,13 +47,17 @@ fn grow(stage: &Stage) {
     });
 }
 
-async fn take_snapshot(store: &raft::Handle) {
+async fn take_snapshot(store: &nodectl_raft::Handle) {
     let index = store.view().state.index;
     store.start_snapshot().await;
     wait_for_metrics(store, "the snapshot", |metrics| metrics.snapshot_index >= Some(index)).await;
 }
 
-async fn wait_for_metrics(store: &raft::Handle, what: &str, holds: impl Fn(&raft::Metrics) -> bool) {
+async fn wait_for_metrics(
+    store: &nodectl_raft::Handle,
+    what: &str,
+    holds: impl Fn(&nodectl_raft::Metrics) -> bool,
+) {
     let deadline = Instant::now() + Duration::from_secs(SOON);
     while !holds(&store.metrics()) {
         assert!(Instant::now() < deadline, "timed out waiting for {what}: {:?}", store.metrics());
@@ -61,7 +65,7 @@ async fn wait_for_metrics(store: &raft::Handle, what: &str, holds: impl Fn(&raft
     }
 }
 
-async fn wait_for_leadership(store: &raft::Handle) -> nodectl::model::ClusterState {
+async fn wait_for_leadership(store: &nodectl_raft::Handle) -> nodectl_model::ClusterState {
     let mut leadership = store.leadership();
     let led = leadership.wait_for(|now| now.is_leader);
     tokio::time::timeout(Duration::from_secs(SOON), led).await.expect("it votes alone").expect("it runs");

@@ -5,7 +5,7 @@ use crate::harness::{signal, wait_for};
 use crate::load::{self, Clients};
 use crate::nodes::leaders::sockets;
 use crate::stage::{SOON, Stage, with_nodes_and};
-use nodectl::pki::Keyring;
+use nodectl_pki::Keyring;
 use std::path::Path;
 
 /// Runs `before`, restarts the leader's process, and returns the first value that it reads for the
@@ -198,7 +198,7 @@ fn a_worker_returns_after_its_certificate_expired() {
         let authority = Keyring::open(&server.data().join("keys")).unwrap().authority().unwrap();
         let keyring = Keyring::open(&worker.data().join("keys")).unwrap();
         let identity = keyring.credentials().unwrap().identity();
-        let issued = nodectl::model::time::Timestamp::from_unix_ms(nodectl::clock::now().unix_ms - 2000);
+        let issued = nodectl_model::time::Timestamp::from_unix_ms(nodectl_base::clock::now().unix_ms - 2000);
         let expired = authority.credentials(identity, issued, std::time::Duration::from_secs(1)).unwrap();
         keyring.put_credentials(&expired).unwrap();
 

@@ -4,11 +4,11 @@ use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
 use crate::harness::{get_at, wait_for};
 use crate::stage::SOON;
 use crate::workers::holders;
-use nodectl::backup::{RecoveryKey, Sealed};
-use nodectl::model::ClusterState;
-use nodectl::pki::{Credentials, Expect, Identity, Keyring, Request, Role, SHORT_LIVED, client_config, mesh};
-use nodectl::proto::v1;
-use nodectl::vault::Vault;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_pki::{Credentials, Expect, Identity, Keyring, Request, Role, SHORT_LIVED, client_config, mesh};
+use nodectl_proto::backup::{RecoveryKey, Sealed};
+use nodectl_proto::v1;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -29,7 +29,7 @@ fn keyring(lab: &Lab, number: u8) -> Keyring {
 /// so that only the other side can refuse a connection.
 fn signed_by_disk(lab: &Lab, number: u8, identity: Identity) -> Credentials {
     let authority = keyring(lab, number).authority().expect("a CA");
-    let made = authority.credentials(identity, nodectl::clock::now(), SHORT_LIVED).expect("credentials");
+    let made = authority.credentials(identity, nodectl_base::clock::now(), SHORT_LIVED).expect("credentials");
     made.with_roots(keyring(lab, 4).roots().expect("roots"))
 }
 
@@ -61,7 +61,7 @@ fn state_in(lab: &Lab, backup: &str) -> ClusterState {
     let key: RecoveryKey = fs::read_to_string(lab.path("key")).expect("the key").parse().expect("valid");
     let file = io::BufReader::new(fs::File::open(lab.path(backup)).expect("the backup"));
     let mut opened = Sealed::read(file).and_then(|sealed| sealed.open(&key)).expect("it opens");
-    nodectl::raft::read_view(&mut opened.body).expect("a state").state
+    nodectl_raft::read_view(&mut opened.body).expect("a state").state
 }
 
 /// The secrets of `state` that the cluster key on the disk of host `number` decrypts.
@@ -214,7 +214,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
         let copied = Keyring::open(&lab.path("copied/nodectl/login")).expect("a login");
         let identity = copied.credentials().expect("credentials").identity();
         let old_authority = keyring(lab, 5).authority().expect("a CA");
-        let forged = old_authority.credentials(identity, nodectl::clock::now(), SHORT_LIVED);
+        let forged = old_authority.credentials(identity, nodectl_base::clock::now(), SHORT_LIVED);
         copied.put_credentials(&forged.expect("credentials")).expect("stored");
         let refusal = admin.shell("! XDG_CONFIG_HOME=$HOME/copied NODECTL_ADDR= \"$NODECTL\" node ls 2>&1");
         assert_contains(&refusal, "this login cannot be renewed");

@@ -117,7 +117,7 @@ fn restore_from_a_store_uses_the_newest_backups_and_takes_the_store_over() {
         let mut restored = Node::stopped();
 
         let (other_key, empty) = (original.path("other-key"), original.path("empty"));
-        fs::write(&other_key, nodectl::backup::RecoveryKey::generate().to_text()).unwrap();
+        fs::write(&other_key, nodectl_proto::backup::RecoveryKey::generate().to_text()).unwrap();
         fs::create_dir(&empty).unwrap();
         for (store, key_file, reason) in [
             (original.store.as_str(), other_key.to_str().unwrap(), "wrong recovery key"),

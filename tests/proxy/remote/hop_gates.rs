@@ -3,8 +3,8 @@
 use crate::mesh::*;
 use crate::support::*;
 use http::StatusCode;
-use nodectl::model::ids::InstanceId;
-use nodectl::proxy::GateClosed;
+use nodectl_model::ids::InstanceId;
+use nodectl_proxy::GateClosed;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::io::AsyncWriteExt;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::Empty;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use nodectl::clock;
-use nodectl::model::time::Timestamp;
-use nodectl::pki::{Authority, Credentials, Identity, Role, SHORT_LIVED};
-use nodectl::proxy::Limits;
+use nodectl_base::clock;
+use nodectl_model::time::Timestamp;
+use nodectl_pki::{Authority, Credentials, Identity, Role, SHORT_LIVED};
+use nodectl_proxy::Limits;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
@@ -379,7 +379,7 @@ async fn proxy_is_adopted_unless_its_hop_addresses_changed() {
     assert!(get(mesh.address(0), "shop.localhost", "/").await.ends_with("one"));
 
     let owner = &mut mesh.proxies[1];
-    let adopted = nodectl::proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
+    let adopted = nodectl_proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
     assert_eq!((adopted.pid(), adopted.hop_addresses()), (pid, &hops[..]));
     assert!(get(mesh.address(0), "shop.localhost", "/").await.ends_with("one"));
     drop(adopted);
@@ -388,7 +388,7 @@ async fn proxy_is_adopted_unless_its_hop_addresses_changed() {
     let owner = &mut mesh.proxies[1];
     owner.config.hop.push("127.0.0.2:0".parse().unwrap());
 
-    let replaced = nodectl::proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
+    let replaced = nodectl_proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
     assert_ne!(replaced.pid(), pid);
     assert_eq!((replaced.addresses(), replaced.hop_addresses().len()), (&[owner.address][..], 2));
 

@@ -5,7 +5,7 @@ use crate::support::*;
 use http::StatusCode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nodectl::proxy::Limits;
+use nodectl_proxy::Limits;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -2,11 +2,11 @@
 
 use crate::mesh::{Mesh, limits, node};
 use crate::support::*;
-use nodectl::model::edge::{EdgeConfig, TcpTarget};
-use nodectl::model::routes::RoutingTable;
-use nodectl::model::routes::internal::Internal;
-use nodectl::model::routes::outside::{Outside, OutsideServer};
-use nodectl::proxy::{Limits, ListenerProtocol};
+use nodectl_model::edge::{EdgeConfig, TcpTarget};
+use nodectl_model::routes::RoutingTable;
+use nodectl_model::routes::internal::Internal;
+use nodectl_model::routes::outside::{Outside, OutsideServer};
+use nodectl_proxy::{Limits, ListenerProtocol};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -162,7 +162,7 @@ async fn assert_last_reply_arrives(mut writer: TcpStream, mut refuser: TcpStream
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_reply_and_resets_pass_a_public_port_of_the_same_node() {
     let mut service = Service::start(limits()).await;
-    let place = nodectl::model::routes::BackendLocation::Here(service.app.local_addr().unwrap());
+    let place = nodectl_model::routes::BackendLocation::Here(service.app.local_addr().unwrap());
     service.serve(0, |table| table.services.get_mut(&key("db")).unwrap().backends[0].place = place).await;
 
     assert_ends_are_forwarded(&service).await;
@@ -223,9 +223,9 @@ async fn streams_share_http2_connections_to_a_crowded_peer() {
     let service = Service::start(Limits { max_connections: 128, ..limits() }).await;
     let mut idle = Vec::new();
     for _ in 0..100 {
-        let tls = nodectl::pki::client_config(
-            &service.mesh.credentials(crate::mesh::identity(0), nodectl::pki::SHORT_LIVED),
-            nodectl::pki::Expect { roles: vec![nodectl::pki::Role::Proxy], id: None },
+        let tls = nodectl_pki::client_config(
+            &service.mesh.credentials(crate::mesh::identity(0), nodectl_pki::SHORT_LIVED),
+            nodectl_pki::Expect { roles: vec![nodectl_pki::Role::Proxy], id: None },
         );
         let stream = TcpStream::connect(service.mesh.hop(1)).await.unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(tls.unwrap()));

@@ -3,7 +3,7 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::app::{Deployment, DeploymentStatus};
+use nodectl_model::app::{Deployment, DeploymentStatus};
 use std::time::Duration;
 
 const STEADY_MS: u64 = 15_000;

@@ -3,8 +3,8 @@
 
 use super::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
-use nodectl::model::app::placement::Extent;
-use nodectl::model::instance::{Desired, Instance, Phase};
+use nodectl_model::app::placement::Extent;
+use nodectl_model::instance::{Desired, Instance, Phase};
 
 #[derive(Default)]
 pub struct Delay;

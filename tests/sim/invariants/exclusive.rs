@@ -2,7 +2,7 @@
 
 use super::{Invariant, placed};
 use crate::world::{Fact, World};
-use nodectl::model::ids::{InstanceId, ProcessKey};
+use nodectl_model::ids::{InstanceId, ProcessKey};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

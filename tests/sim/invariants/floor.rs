@@ -7,11 +7,11 @@ use super::Invariant;
 use super::in_place::makes_room;
 use super::placement::preemption::is_victim;
 use crate::world::{Fact, World};
-use nodectl::model::ClusterState;
-use nodectl::model::app::{App, DeploymentStatus, Release, Stage, Strategy};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::ids::ProcessName;
-use nodectl::model::instance::{Desired, Instance};
+use nodectl_model::ClusterState;
+use nodectl_model::app::{App, DeploymentStatus, Release, Stage, Strategy};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::instance::{Desired, Instance};
 use std::collections::BTreeSet;
 
 #[derive(Default)]

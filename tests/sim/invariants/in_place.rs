@@ -2,10 +2,10 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::ClusterState;
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::ids::InstanceId;
-use nodectl::model::instance::{Desired, Instance, Phase};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Desired, Instance, Phase};
 
 #[derive(Default)]
 pub struct InPlace;

@@ -63,18 +63,18 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
 }
 
 pub fn spec_of<'a>(
-    state: &'a nodectl::model::ClusterState,
-    instance: &nodectl::model::instance::Instance,
-) -> Option<&'a nodectl::model::app::ProcessSpec> {
+    state: &'a nodectl_model::ClusterState,
+    instance: &nodectl_model::instance::Instance,
+) -> Option<&'a nodectl_model::app::ProcessSpec> {
     state.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)
 }
 
 /// The instances that the command at the end of `after` has placed.
 pub fn placed<'a>(
-    before: &nodectl::model::ClusterState,
-    after: &'a nodectl::model::ClusterState,
-) -> impl Iterator<Item = &'a nodectl::model::instance::Instance> {
-    use nodectl::model::ids::InstanceId;
+    before: &nodectl_model::ClusterState,
+    after: &'a nodectl_model::ClusterState,
+) -> impl Iterator<Item = &'a nodectl_model::instance::Instance> {
+    use nodectl_model::ids::InstanceId;
     (before.next_instance + 1..=after.next_instance)
         .filter_map(|id| after.instance(InstanceId(id)).map(|i| &**i))
 }

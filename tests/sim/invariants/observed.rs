@@ -2,8 +2,8 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::command::Action;
-use nodectl::model::instance::Instance;
+use nodectl_model::command::Action;
+use nodectl_model::instance::Instance;
 
 #[derive(Default)]
 pub struct Observed;

@@ -2,7 +2,7 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::app::DeploymentStatus;
+use nodectl_model::app::DeploymentStatus;
 
 #[derive(Default)]
 pub struct OneDeployment;

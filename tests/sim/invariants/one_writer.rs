@@ -4,10 +4,10 @@
 
 use super::{Invariant, placed, spec_of};
 use crate::world::{Fact, Key, World};
-use nodectl::model::ClusterState;
-use nodectl::model::app::volume::VolumeKey;
-use nodectl::model::ids::InstanceId;
-use nodectl::model::instance::{Instance, Phase};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Instance, Phase};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

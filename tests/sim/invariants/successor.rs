@@ -3,12 +3,12 @@
 
 use super::{Invariant, spec_of};
 use crate::world::{Fact, World};
-use nodectl::model::ClusterState;
-use nodectl::model::app::placement::Extent;
-use nodectl::model::app::{App, Release, Stage};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::instance::{Desired, Instance};
-use nodectl::model::resources::Resources;
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::Extent;
+use nodectl_model::app::{App, Release, Stage};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::instance::{Desired, Instance};
+use nodectl_model::resources::Resources;
 
 #[derive(Default)]
 pub struct Successor;

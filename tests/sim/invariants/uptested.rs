@@ -2,7 +2,7 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::ids::InstanceId;
+use nodectl_model::ids::InstanceId;
 use std::collections::BTreeSet;
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::ids::ViewVersion;
+use nodectl_model::ids::ViewVersion;
 use std::collections::BTreeMap;
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 
 use super::Invariant;
 use crate::world::{Fact, World};
-use nodectl::model::instance::Desired;
+use nodectl_model::instance::Desired;
 
 #[derive(Default)]
 pub struct Wanted;

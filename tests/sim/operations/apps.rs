@@ -1,17 +1,17 @@
 //! The apps that the operations work on, and the commands that deploy them. An image stands for a version of the code.
 
 use super::{Cluster, Operations, Proposer};
-use nodectl::model::ClusterState;
-use nodectl::model::app::AppSpec;
-use nodectl::model::app::edit::Basis;
-use nodectl::model::app::secret::{Ciphertext, DataKey, Sealed, SecretId};
-use nodectl::model::backup::{STORE_KEY, Store};
-use nodectl::model::cluster::settings::SettingChange;
-use nodectl::model::command::{Action, Command};
-use nodectl::model::database::{Change, Database, Engine, Origin};
-use nodectl::model::ids::{AppKey, Digest};
-use nodectl::scheduler::testing::key;
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::edit::Basis;
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId};
+use nodectl_model::backup::{STORE_KEY, Store};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Command};
+use nodectl_model::database::{Change, Database, Engine, Origin};
+use nodectl_model::ids::{AppKey, Digest};
 use nodectl_operations::Error;
+use nodectl_scheduler::testing::key;
 use std::sync::Arc;
 
 pub const PROJECT: &str = "team";
@@ -78,7 +78,7 @@ fn manifest(name: &str) -> AppSpec {
     if let Some(service) = name.strip_prefix("team-") {
         text += &format!("[project]\nname = '{PROJECT}'\nnames = ['{service}']\n");
     }
-    nodectl::model::manifest::parse("nodectl.toml", &text).unwrap().spec
+    nodectl_model::manifest::parse("nodectl.toml", &text).unwrap().spec
 }
 
 pub fn image(version: u64) -> Digest {

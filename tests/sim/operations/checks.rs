@@ -13,14 +13,14 @@ use super::apps::{SHOP, image_of};
 use super::disks::Data;
 use super::effects::{DISK_FULL, attached_database};
 use super::promises::{Promise, rows};
-use nodectl::model::ClusterState;
-use nodectl::model::app::volume::VolumeKey;
-use nodectl::model::command::Action;
-use nodectl::model::ids::{AppKey, InstanceId, ProcessName};
-use nodectl::model::instance::Desired;
-use nodectl::model::operation::project_rollout::State;
-use nodectl::model::operation::{ACTIVE, Actor, Operation, Plan, Status};
-use nodectl::scheduler::testing::key;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, InstanceId, ProcessName};
+use nodectl_model::instance::Desired;
+use nodectl_model::operation::project_rollout::State;
+use nodectl_model::operation::{ACTIVE, Actor, Operation, Plan, Status};
+use nodectl_scheduler::testing::key;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]

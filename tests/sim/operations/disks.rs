@@ -1,9 +1,9 @@
 //! The contents of volumes, standbys and backups. Writes form a tree, and a copy's content is its latest write.
 
-use nodectl::model::ClusterState;
-use nodectl::model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl::model::ids::NodeId;
-use nodectl::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A write, with all those before it. The default is an empty directory.

@@ -17,12 +17,12 @@ mod table;
 
 pub use checks::{Proposer, Violation};
 
-use nodectl::model::ClusterState;
-use nodectl::model::command::{Action, Rejection, Reply};
-use nodectl::model::ids::NodeId;
-use nodectl::model::instance::Instance;
-use nodectl::model::operation::Actor;
-use nodectl::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Instance;
+use nodectl_model::operation::Actor;
+use nodectl_model::time::Timestamp;
 use nodectl_operations::standby::{self, Due};
 use nodectl_operations::{Driver, Effect, Error, Leader, Next, Outcome, volume_move};
 use std::collections::BTreeMap;

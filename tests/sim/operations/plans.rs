@@ -3,24 +3,24 @@
 use super::apps::{self, Draft, ORPHAN, PROJECT, SERVICES, WIKI};
 use super::effects::{attached_database, install};
 use super::{Cluster, Operations, Proposer};
-use nodectl::model::ClusterState;
-use nodectl::model::app::volume::VolumeRecord;
-use nodectl::model::backup::Subject;
-use nodectl::model::backup::project::{ProjectBackup, Volume};
-use nodectl::model::cluster::settings::SettingChange;
-use nodectl::model::command::Action;
-use nodectl::model::database::origin::{Point, Purpose, Source};
-use nodectl::model::ids::{AppName, NodeId, TenantName};
-use nodectl::model::operation::project_rollout::{Backup, Deploy, ProjectRollout, Seen};
-use nodectl::model::operation::start_order::Condition;
-use nodectl::model::operation::{
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::Subject;
+use nodectl_model::backup::project::{ProjectBackup, Volume};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::database::origin::{Point, Purpose, Source};
+use nodectl_model::ids::{AppName, NodeId, TenantName};
+use nodectl_model::operation::project_rollout::{Backup, Deploy, ProjectRollout, Seen};
+use nodectl_model::operation::start_order::Condition;
+use nodectl_model::operation::{
     Author, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeRestart, Plan, ProjectData,
     VolumeMove, VolumeSwap,
 };
-use nodectl::model::tenant::credential::Credential;
-use nodectl::model::tenant::rights::Rights;
-use nodectl::scheduler::testing::key;
+use nodectl_model::tenant::credential::Credential;
+use nodectl_model::tenant::rights::Rights;
 use nodectl_operations::{Error, node_leave, project_data, start, volume_move};
+use nodectl_scheduler::testing::key;
 use serde_json::json;
 use std::time::Duration;
 

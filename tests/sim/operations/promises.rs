@@ -3,11 +3,11 @@
 use super::apps::image_of;
 use super::disks::{Data, Disks};
 use super::effects::attached_database;
-use nodectl::model::ClusterState;
-use nodectl::model::app::config::ConfigKey;
-use nodectl::model::app::volume::VolumeKey;
-use nodectl::model::command::Action;
-use nodectl::model::ids::{AppKey, Digest, NodeId, ProcessName};
+use nodectl_model::ClusterState;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, Digest, NodeId, ProcessName};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]

@@ -7,16 +7,16 @@ use super::apps::{DATABASE, ORPHAN, SERVICES, SHOP, WIKI};
 use super::commands::{Command, actions};
 use super::plans::Kind;
 use super::{Cluster, Fault, Operations, Proposer, Violation};
-use nodectl::model::ClusterState;
-use nodectl::model::cluster::features::LEVEL_6;
-use nodectl::model::command::{self, Action, NodeFacts, Rejection, Reply, Report};
-use nodectl::model::ids::{AppKey, NodeId, RaftId};
-use nodectl::model::instance::{Desired, Instance, Phase};
-use nodectl::model::operation::{Actor, Operation, Status};
-use nodectl::model::resources::Resources;
-use nodectl::model::time::Timestamp;
-use nodectl::scheduler::testing::key;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_6;
+use nodectl_model::command::{self, Action, NodeFacts, Rejection, Reply, Report};
+use nodectl_model::ids::{AppKey, NodeId, RaftId};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::operation::{Actor, Operation, Status};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use nodectl_operations::Leader;
+use nodectl_scheduler::testing::key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -117,7 +117,7 @@ fn new_leader_does_not_take_a_config_change_for_the_deploy_of_a_service() {
 #[test]
 #[cfg(debug_assertions)]
 fn table_notices_planted_bugs() {
-    use nodectl::model::planted::{OperationBug, plant_operation_bug};
+    use nodectl_model::planted::{OperationBug, plant_operation_bug};
     for (bug, kind, command, invariant) in [
         (OperationBug::ReplacesHotfix, Kind::Deploy, Command::Hotfix, "lasts"),
         (OperationBug::AcceptsImport, Kind::Upgrade, Command::Import, "lasts"),
@@ -374,7 +374,7 @@ impl Run {
             if apps.is_empty() {
                 return;
             }
-            let changes = nodectl::scheduler::plan(state, Some(&apps), self.cluster.now).changes;
+            let changes = nodectl_scheduler::plan(state, Some(&apps), self.cluster.now).changes;
             if !changes.is_empty() {
                 self.commit(Action::Apply { term: 1, changes });
             }
@@ -390,7 +390,7 @@ impl Run {
         panic!(
             "{:?}: the scheduler does not come to rest: {:?}",
             self.kind,
-            nodectl::scheduler::plan(&self.cluster.state, None, self.cluster.now).changes
+            nodectl_scheduler::plan(&self.cluster.state, None, self.cluster.now).changes
         );
     }
 }

@@ -4,10 +4,10 @@
 use crate::log::ReplyTo;
 use crate::sweep::Sweep;
 use crate::world::World;
-use nodectl::model::cluster::Maintenance;
-use nodectl::model::cluster::absence::Contact;
-use nodectl::model::command::Action;
-use nodectl::model::ids::NodeId;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::absence::Contact;
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 

@@ -4,9 +4,9 @@
 use crate::container::Behaviour;
 use crate::sweep::Sweep;
 use crate::world::{Key, ProcessEvent, World};
-use nodectl::agent::track::Seen;
-use nodectl::model::app::uptest::UptestResult;
-use nodectl::model::project::Assignment;
+use nodectl_agent::track::Seen;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::project::Assignment;
 
 const FIRST_SEED: u64 = 1_000_000;
 const DEFAULT_SEEDS: u64 = 40;

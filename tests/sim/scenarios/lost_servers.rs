@@ -7,10 +7,10 @@ use crate::invariants::Invariant;
 use crate::operator::app_key;
 use crate::run::{Failure, fails, step};
 use crate::world::World;
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::command::Action;
-use nodectl::model::ids::Digest;
-use nodectl::model::{manifest, project};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::Digest;
+use nodectl_model::{manifest, project};
 use std::ops::Range;
 use std::sync::Arc;
 

@@ -4,9 +4,9 @@
 use crate::operator::process;
 use crate::sweep::Sweep;
 use crate::world::World;
-use nodectl::model::app::ProcessSpec;
-use nodectl::model::app::schedule::{Period, Times, Window};
-use nodectl::model::ids::ProcessName;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::schedule::{Period, Times, Window};
+use nodectl_model::ids::ProcessName;
 use std::collections::BTreeMap;
 
 const FIRST_SEED: u64 = 3_000_000;

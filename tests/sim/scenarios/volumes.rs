@@ -6,13 +6,13 @@ use crate::log::ReplyTo;
 use crate::operator::process;
 use crate::sweep::Sweep;
 use crate::world::World;
-use nodectl::model::app::placement::{Extent, Placement};
-use nodectl::model::app::volume::{Mount, Source, VolumeRecord};
-use nodectl::model::app::{ProcessSpec, StopPolicy};
-use nodectl::model::cluster::Maintenance;
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::command::Action;
-use nodectl::model::ids::{AppKey, ProcessName, ReleaseNumber};
+use nodectl_model::app::placement::{Extent, Placement};
+use nodectl_model::app::volume::{Mount, Source, VolumeRecord};
+use nodectl_model::app::{ProcessSpec, StopPolicy};
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -147,7 +147,7 @@ impl World {
                 self.cover("a volume passed to another process");
             }
         }
-        if truth.apps.keys().any(|app| !nodectl::scheduler::explain::postponed(&truth, app).is_empty()) {
+        if truth.apps.keys().any(|app| !nodectl_scheduler::explain::postponed(&truth, app).is_empty()) {
             self.cover("an instance was kept for lack of a place");
         }
     }

@@ -534,5 +534,3 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests;
-
-pub use self::RequestedRole as Wish;

@@ -3,12 +3,12 @@
 
 use crate::invariants::{Invariant, placed, spec_of};
 use crate::world::{Fact, World};
-use nodectl::model::ClusterState;
-use nodectl::model::app::Strategy;
-use nodectl::model::app::placement::Extent;
-use nodectl::model::command::{Action, Change, ChangeKind};
-use nodectl::model::ids::NodeId;
-use nodectl::model::resources::Resources;
+use nodectl_model::ClusterState;
+use nodectl_model::app::Strategy;
+use nodectl_model::app::placement::Extent;
+use nodectl_model::command::{Action, Change, ChangeKind};
+use nodectl_model::ids::NodeId;
+use nodectl_model::resources::Resources;
 
 #[derive(Default)]
 pub struct Avoided;

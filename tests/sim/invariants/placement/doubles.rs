@@ -3,8 +3,8 @@
 
 use crate::invariants::{Invariant, placed};
 use crate::world::{Fact, World};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::instance::{Desired, Instance, Phase};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::instance::{Desired, Instance, Phase};
 
 #[derive(Default)]
 pub struct Doubles;

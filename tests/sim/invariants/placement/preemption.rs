@@ -3,13 +3,13 @@
 
 use crate::invariants::{Invariant, spec_of};
 use crate::world::{Fact, World};
-use nodectl::model::ClusterState;
-use nodectl::model::app::priority::{NORMAL, Preemptor};
-use nodectl::model::cluster::node::NodeStatus;
-use nodectl::model::command::{Action, Change, ChangeKind};
-use nodectl::model::ids::InstanceId;
-use nodectl::model::instance::{Desired, Instance, Phase};
-use nodectl::model::resources::Resources;
+use nodectl_model::ClusterState;
+use nodectl_model::app::priority::{NORMAL, Preemptor};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Change, ChangeKind};
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::resources::Resources;
 
 #[derive(Default)]
 pub struct Preemption;
@@ -81,7 +81,7 @@ fn fault(
         Some("it has a volume")
     } else if victim_spec.priority.unwrap_or(NORMAL) >= spec.priority.unwrap_or(NORMAL) {
         Some("its priority is not lower")
-    } else if running >= nodectl::scheduler::wanted(state, app, name, spec) as usize {
+    } else if running >= nodectl_scheduler::wanted(state, app, name, spec) as usize {
         Some("that has all its instances")
     } else if !node.accepts_instances() {
         Some("its node accepts no instances")

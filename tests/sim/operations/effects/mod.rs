@@ -8,11 +8,11 @@ pub use projects::{Projects, install};
 
 use super::disks::Data;
 use super::{Cluster, Operations, Proposer, apps};
-use nodectl::model::app::standby::Standby;
-use nodectl::model::app::volume::VolumeRecord;
-use nodectl::model::command::{self, Action};
-use nodectl::model::ids::{AppKey, NodeId, NodeName};
-use nodectl::model::operation::Rollout;
+use nodectl_model::app::standby::Standby;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::command::{self, Action};
+use nodectl_model::ids::{AppKey, NodeId, NodeName};
+use nodectl_model::operation::Rollout;
 use nodectl_operations::effect::{
     BinaryStatus, BootStatus, NodeEffect, Rolled, Round, StandbyEffect, Usage, VolumeEffect,
 };
