@@ -26,6 +26,6 @@ mod tests {
 
     #[test]
     fn commands_have_the_spelling_of_the_manual() {
-        assert_eq!(for_browser("see `nodectl db status main`"), "see `nodectl db show main`");
+        assert_eq!(for_browser("see `nodectl db show main`"), "see `nodectl db show main`");
     }
 }

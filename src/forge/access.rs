@@ -43,7 +43,7 @@ impl Forge {
     /// `NotFound` if the app has no connection.
     pub fn access(&self, state: &ClusterState, app: &AppKey) -> Result<Access, Fault> {
         let connection = Connection::of(state, app).ok_or_else(|| {
-            Fault::NotFound(format!("app {app} is not connected to a repository: see `nodectl repo ls`"))
+            Fault::NotFound(format!("app {app} is not connected to a repository: see `nodectl git repo ls`"))
         })?;
 
         state.check_outside_effect("use forges")?;

@@ -43,7 +43,7 @@ impl Forge {
 
         let copied = tokio::time::timeout(FORK_TIMEOUT, archive::await_copy(&*self.store, &fork)).await;
         let copied = copied.map_err(|_| {
-            Fault::Unavailable(format!("the database {fork} is not ready: see `nodectl db status {fork}`"))
+            Fault::Unavailable(format!("the database {fork} is not ready: see `nodectl db show {fork}`"))
         })?;
         copied.map_err(|cause| Fault::Conflict(format!("could not create the fork {fork}: {cause}")))
     }

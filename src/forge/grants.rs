@@ -54,7 +54,7 @@ pub fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
 
     let note = |(key, _): &(AppKey, Preview)| {
         format!(
-            "the preview {key} has no pull request: run `nodectl preview create` again to give it the new grants"
+            "the preview {key} has no pull request: run `nodectl preview add` again to give it the new grants"
         )
     };
     previews.iter().map(note).collect()

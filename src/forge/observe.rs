@@ -73,7 +73,7 @@ impl Follower {
         let (app, connection) = (&self.access.app, &self.access.connection);
         if !connection.is_active(state, app, self.forge.store.now()) {
             return Err(Fault::Denied(
-                "the member who connected it may no longer deploy: run `nodectl repo connect` again".into(),
+                "the member who connected it may no longer deploy: run `nodectl git repo add` again".into(),
             ));
         }
 

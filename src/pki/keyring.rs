@@ -54,7 +54,7 @@ const PRIVATE: [&str; 6] = [NODE, PROXY, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY
 
 /// Takes the place of two plain files. Version 0.2 would generate a missing cluster key, but refuses this one.
 const NOTICE: &[u8] =
-    b"This key is in wrapped.json, which needs nodectl 0.3 or later. See `nodectl node keys status`.\n";
+    b"This key is in wrapped.json, which needs nodectl 0.3 or later. See `nodectl node keys show`.\n";
 
 impl Keyring {
     /// # Errors

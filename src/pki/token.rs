@@ -122,7 +122,7 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, Error> {
         let wrong = |description: &str| {
             Error::refused(format!(
-                "invalid token ({description}): copy the line that `nodectl init` or `nodectl token create` printed"
+                "invalid token ({description}): copy the line that `nodectl init` or `nodectl user token add` printed"
             ))
         };
 

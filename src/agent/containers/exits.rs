@@ -44,7 +44,7 @@ fn plain_cause(reason: &str) -> String {
     }
 }
 
-const TO_CHECK: &str = "check the image's entrypoint and command (`nodectl image inspect`), and `entrypoint` and `command` in the manifest";
+const TO_CHECK: &str = "check the image's entrypoint and command (`nodectl image show`), and `entrypoint` and `command` in the manifest";
 
 #[cfg(test)]
 mod tests {

@@ -71,7 +71,7 @@ impl Host {
         while let Some(record) = lent() {
             if tokio::time::Instant::now() >= deadline || self.closing.is_cancelled() {
                 return Err(format!(
-                    "its volume {} is mounted by `nodectl run --volumes`; it starts when that command ends (see `nodectl task ls`)",
+                    "its volume {} is mounted by `nodectl run --volumes`; it starts when that command ends (see `nodectl job task ls`)",
                     record.key
                 ));
             }

@@ -294,7 +294,7 @@ async fn fetch_bytes(request: RequestBuilder, url: &str) -> Result<Vec<u8>, Erro
 fn unreachable(url: &str, error: &(dyn std::error::Error + 'static)) -> Error {
     let cause = match nodectl_base::errors::root_cause(error) {
         cause if tls::is_untrusted(&cause) => {
-            "its certificate is not trusted: name its CA with `nodectl oidc set --ca FILE`".to_owned()
+            "its certificate is not trusted: name its CA with `nodectl user oidc set --ca FILE`".to_owned()
         }
         cause => cause,
     };

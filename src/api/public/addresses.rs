@@ -45,7 +45,9 @@ impl v1::addresses_server::Addresses for Api {
         let state = self.view(false).await?.state;
         let key = FloatingAddress::key_of(address);
         let setting = state.setting(&key).ok_or_else(|| {
-            Fault::NotFound(format!("there is no floating address {address}: see `nodectl address ls`"))
+            Fault::NotFound(format!(
+                "there is no floating address {address}: see `nodectl ingress address ls`"
+            ))
         })?;
         let removed = match setting.readable(&ADDRESS) {
             Some(record) => to_wire(&state, FloatingAddress::new(record.target())),
@@ -76,7 +78,7 @@ impl Api {
             Some(record) if record.target() == target => return Ok(to_wire(&state, record.clone())),
             Some(record) => {
                 return Err(Fault::Conflict(format!(
-                    "{} exists with other options: run `nodectl address rm {}` first",
+                    "{} exists with other options: run `nodectl ingress address rm {}` first",
                     record.target(),
                     record.address
                 )));

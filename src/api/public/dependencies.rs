@@ -295,7 +295,9 @@ fn notes(before: &ClusterState, after: &ClusterState, change: &Change) -> Vec<St
             "current" => None,
             _ => Some("cannot be deployed now, and still has its earlier values".to_owned()),
         };
-        notes.extend(outcome.map(|outcome| format!("{consumer} {outcome}; see `nodectl dependency ls`")));
+        notes.extend(
+            outcome.map(|outcome| format!("{consumer} {outcome}; see `nodectl network dependency ls`")),
+        );
     }
 
     if let Change::Refuse { .. } | Change::Revoke { .. } = change {

@@ -159,7 +159,7 @@ fn mapping_write(
 ) -> Result<SettingWrite, Fault> {
     let group = parse_group(&mapping.group).map_err(Fault::Invalid)?;
     let not_mapped =
-        || Fault::NotFound(format!("the group {group:?} has no such role: see `nodectl oidc show`"));
+        || Fault::NotFound(format!("the group {group:?} has no such role: see `nodectl user oidc show`"));
 
     let write = if mapping.is_administrator {
         if !mapping.tenant.is_empty() || group == EVERYONE {

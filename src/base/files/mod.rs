@@ -1,4 +1,4 @@
-//! Copies a file or a directory as a tar stream, by the rules of `cp -r`. Both ends of `nodectl cp` use it.
+//! Copies a file or a directory as a tar stream, by the rules of `cp -r`. Both ends of `nodectl app cp` use it.
 //!
 //! The archive holds the source under its own name, or under `.` if only a directory's contents are meant.
 

@@ -273,7 +273,7 @@ impl Attempt {
         if let Some(alias) = alias.as_ref().filter(is_foreign) {
             let detail = format!(
                 "{name} is a CNAME to {alias}, which is in none of the DNS provider's zones: delete that record, \
-                 or add the zone with `nodectl dns set --zone`"
+                 or add the zone with `nodectl ingress dns set --zone`"
             );
             return Err(Error::Validation { challenge: "dns-01", detail });
         }

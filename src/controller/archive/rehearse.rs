@@ -87,7 +87,7 @@ impl Archiver {
         };
         let output = plain_text(&self.databases.last_output(node, &task.id).await, OUTPUT_BYTES_MAX);
         let lines = if output.is_empty() { output } else { format!("; its last lines:\n{output}") };
-        Err(format!("the release command {end} on a fork; see `nodectl task logs {}`{lines}", task.id))
+        Err(format!("the release command {end} on a fork; see `nodectl job task logs {}`{lines}", task.id))
     }
 
     /// Makes the forks, and returns the release with their addresses and passwords.

@@ -39,7 +39,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let quoted = widgets::quote(target);
     let (command, body) = match tab {
         "metrics" => (
-            format!("nodectl top {app}"),
+            format!("nodectl app top {app}"),
             vec![Box::pin(super::monitoring::usage::charts(context, app)).await],
         ),
         "logs" => super::monitoring::logs::render(context, target),

@@ -144,7 +144,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let tabs = usage::tabs(context, "Node");
     let charts = Box::pin(usage::node_charts(context, node, reserved)).await;
     if usage::is_metrics_tab(context) {
-        return Page::new(name, "nodectl top", vec![heading, tabs, charts]);
+        return Page::new(name, "nodectl app top", vec![heading, tabs, charts]);
     }
 
     let request = v1::SimulateRequest { lose_nodes: vec![name.to_owned()], ..Default::default() };

@@ -241,7 +241,7 @@ fn fetch_error(remote: &Remote, errors: &str) -> Error {
         "its SSH host key has changed; if that is expected, connect it again with --host-key".to_owned()
     } else if errors.contains("certificate verification failed") || errors.contains("SSL certificate problem")
     {
-        "its certificate is not trusted; `nodectl repo connect` takes a private CA with --ca-file".to_owned()
+        "its certificate is not trusted; `nodectl git repo add` takes a private CA with --ca-file".to_owned()
     } else if errors.contains("ssh: not found") || errors.contains("ssh: command not found") {
         "ssh is not installed on this server".to_owned()
     } else {

@@ -72,7 +72,7 @@ impl Site {
         let login_advice = match &endpoint.credentials {
             Some(Credentials::Helper(helper)) => format!("check the configuration of {}", helper.program()),
             _ => format!(
-                "wrong username or password; run `nodectl registry login {}`",
+                "wrong username or password; run `nodectl image registry login {}`",
                 endpoint.login_scope.as_ref().unwrap_or(&endpoint.host)
             ),
         };
@@ -133,7 +133,7 @@ impl Site {
                 login.username
             ),
             (Some(repository), None) => format!(
-                "{host} denied access to {repository}{quote}: it does not exist, or needs `nodectl registry login {host}`"
+                "{host} denied access to {repository}{quote}: it does not exist, or needs `nodectl image registry login {host}`"
             ),
         })
     }

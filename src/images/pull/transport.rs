@@ -92,9 +92,9 @@ impl Transport {
 fn unreachable(host: &str, url: &Url, error: reqwest::Error) -> Error {
     let cause = cause(error);
     let hint = if tls::is_untrusted(&cause) {
-        format!("; to trust a private CA, run `nodectl registry set {host} --ca FILE`")
+        format!("; to trust a private CA, run `nodectl image registry set {host} --ca FILE`")
     } else if cause.contains("InvalidContentType") {
-        format!("; if it has no TLS, run `nodectl registry set {host} --plain-http`")
+        format!("; if it has no TLS, run `nodectl image registry set {host} --plain-http`")
     } else {
         String::new()
     };

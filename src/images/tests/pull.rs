@@ -151,7 +151,11 @@ fn expired_tokens_are_renewed_and_blob_storage_sees_no_credentials() {
                 false => answer(&layout, path),
             }
         });
-        assert_fails(store, pull(store, endpoint(&host, None), "shop:1"), "needs `nodectl registry login");
+        assert_fails(
+            store,
+            pull(store, endpoint(&host, None), "shop:1"),
+            "needs `nodectl image registry login",
+        );
         assert_eq!(requested.recv().unwrap(), "/token?service=mock&scope=repository%3Ashop%3Apull");
         assert_fails(
             store,
@@ -298,7 +302,7 @@ fn a_registry_behind_a_redirect_is_answered_with_its_own_login() {
         });
 
         let anonymous = pull(store, endpoint(&front, Some("front")), "shop:1");
-        assert_fails(store, anonymous, &format!("needs `nodectl registry login {target}`"));
+        assert_fails(store, anonymous, &format!("needs `nodectl image registry login {target}`"));
 
         let look_up =
             |host: &str, repository: &str| Ok(endpoint(host, (repository == "shop").then_some("right")));

@@ -273,7 +273,7 @@ impl ClusterState {
         }
 
         Err(Rejection::Conflict(format!(
-            "the traffic of app {0} is split ({1}), but a canary or blue-green deploy needs a single current release: choose one first, as in `nodectl traffic -a {0} v{most}=100`",
+            "the traffic of app {0} is split ({1}), but a canary or blue-green deploy needs a single current release: choose one first, as in `nodectl rollout traffic -a {0} v{most}=100`",
             app.key,
             spelled(&shared)
         )))
@@ -410,7 +410,7 @@ impl ClusterState {
         let is_back = matches!(status, DeploymentStatus::Reverted | DeploymentStatus::Cancelled);
         let mut message = match &split {
             None if is_back && !deployment.shared.is_empty() => format!(
-                "{message} (requests were divided before: `nodectl traffic -a {key} {}` does so again)",
+                "{message} (requests were divided before: `nodectl rollout traffic -a {key} {}` does so again)",
                 spelled(&deployment.shared)
             ),
             _ => message,

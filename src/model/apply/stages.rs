@@ -134,7 +134,7 @@ impl ClusterState {
         }
         if paused && deployment.previous.is_none() {
             return Err(Rejection::Conflict(format!(
-                "the first deployment of app {key} cannot be paused, because no earlier release could serve meanwhile: cancel it with `nodectl abort {key}`"
+                "the first deployment of app {key} cannot be paused, because no earlier release could serve meanwhile: cancel it with `nodectl rollout abort {key}`"
             )));
         }
 

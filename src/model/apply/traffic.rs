@@ -39,7 +39,9 @@ impl ClusterState {
             )));
         };
         if app.stopped {
-            return Err(Rejection::Conflict(format!("app {key} is stopped: `nodectl start {key}` first")));
+            return Err(Rejection::Conflict(format!(
+                "app {key} is stopped: `nodectl app start {key}` first"
+            )));
         }
 
         let now = match app.deployment.and_then(|id| self.deployments.get(&(key.clone(), id))) {
@@ -90,12 +92,12 @@ impl ClusterState {
         else {
             return Err(Rejection::Conflict(format!(
                 "app {key} is being deployed (v{release}): wait for it (`nodectl status {key} --watch`), or end it \
-                 with `nodectl abort {key}`"
+                 with `nodectl rollout abort {key}`"
             )));
         };
         if wanted.len() != 2 || !wanted.contains_key(&previous) || !wanted.contains_key(&release) {
             return Err(Rejection::Invalid(format!(
-                "v{release} is being tested beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20, or finish with `nodectl promote {key}` or `nodectl abort {key}`"
+                "v{release} is being tested beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20, or finish with `nodectl rollout promote {key}` or `nodectl rollout abort {key}`"
             )));
         }
 

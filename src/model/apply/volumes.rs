@@ -216,7 +216,7 @@ impl ClusterState {
         }
         if let Some((record, user)) = chosen.iter().find_map(|record| Some((record, self.user_of(record)?))) {
             return Err(Rejection::Conflict(format!(
-                "volume {} is in use by {}: stop it first, with `nodectl stop {}` or `nodectl scale`",
+                "volume {} is in use by {}: stop it first, with `nodectl app stop {}` or `nodectl scale`",
                 record.key,
                 user.name(),
                 user.app

@@ -172,7 +172,7 @@ impl Kind {
     pub fn fix(self) -> &'static str {
         match self {
             Kind::QuorumLost => {
-                "bring the missing servers back; only if they are gone for good, stop a surviving server and run `nodectl recover` on it"
+                "bring the missing servers back; only if they are gone for good, stop a surviving server and run `nodectl cluster recover` on it"
             }
             Kind::NodeDown => "start it again, or remove it with `nodectl node rm` if it is gone for good",
             Kind::NodeUnreachable => {
@@ -186,7 +186,7 @@ impl Kind {
                 "mount its disk or put its directory back, then run `nodectl restart`; or restore the copy that `nodectl why APP` names; or stop the app and use `nodectl volume import`; or start empty with `nodectl volume reset`"
             }
             Kind::AddressUnavailable => {
-                "start or repair a node on that network, or remove the address with `nodectl address rm`"
+                "start or repair a node on that network, or remove the address with `nodectl ingress address rm`"
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
             Kind::NodeFlapping => {
@@ -197,7 +197,7 @@ impl Kind {
             }
             Kind::PortUnavailable => "stop the program that uses the port, and the node takes it over",
             Kind::ContainerNetwork => {
-                "correct the host's firewall or forwarding; `nodectl doctor` on that node checks them"
+                "correct the host's firewall or forwarding; `nodectl node doctor` on that node checks them"
             }
             Kind::NoUserNamespaces => {
                 "use Linux 5.19 or later with the data directory on ext4, xfs or btrfs, \
@@ -207,9 +207,9 @@ impl Kind {
                 "see `nodectl ingress outside ls`, then restore the server or correct it with `nodectl ingress outside set`"
             }
             Kind::DnsFailing => {
-                "see `nodectl dns status`, then restore the provider or correct its settings with `nodectl dns set`"
+                "see `nodectl ingress dns show`, then restore the provider or correct its settings with `nodectl ingress dns set`"
             }
-            Kind::NotifyFailing => "restore the webhook, or correct it with `nodectl dns notify set`",
+            Kind::NotifyFailing => "restore the webhook, or correct it with `nodectl ingress dns notify set`",
             Kind::BackupStoreFailing => {
                 "restore the store, or correct it with `nodectl backups set`, then run `nodectl backups run`"
             }
@@ -217,18 +217,18 @@ impl Kind {
                 "let the servers reach the CA, or choose another with `nodectl ingress set --acme-directory`"
             }
             Kind::SignInFailing => {
-                "restore the identity provider, or correct it with `nodectl oidc set`, then sign in once"
+                "restore the identity provider, or correct it with `nodectl user oidc set`, then sign in once"
             }
             Kind::ReceiverFailing => "restore the receiver, or add it again, then run `nodectl alert test`",
             Kind::LogSinkFailing => {
-                "see `nodectl log-sink ls`, then restore the receiver or correct it with `nodectl log-sink add`"
+                "see `nodectl cluster log-sink ls`, then restore the receiver or correct it with `nodectl cluster log-sink add`"
             }
             Kind::RepositoryFailing => {
-                "restore the forge, or correct the token or the branch with `nodectl repo connect`"
+                "restore the forge, or correct the token or the branch with `nodectl git repo add`"
             }
-            Kind::CommitStatusFailing => "give `nodectl repo connect` a token that may write commit statuses",
+            Kind::CommitStatusFailing => "give `nodectl git repo add` a token that may write commit statuses",
             Kind::BuildFailed => {
-                "see `nodectl repo ls` or `nodectl build logs`, correct the cause, then push or deploy again"
+                "see `nodectl git repo ls` or `nodectl image build logs`, correct the cause, then push or deploy again"
             }
             Kind::DiskPressure => {
                 "delete files of its largest users (see `nodectl node show`), or enlarge the disk; unneeded images are deleted automatically"
@@ -241,7 +241,7 @@ impl Kind {
                 "free space on its disk (see `nodectl node show`); if it has enough, its log names the cause"
             }
             Kind::MemoryPressure => {
-                "stop the programs that use its memory (`nodectl top` lists the apps), or add memory"
+                "stop the programs that use its memory (`nodectl app top` lists the apps), or add memory"
             }
             Kind::DuplicateIdentity => {
                 "on the cloned machine, stop the node, move its data directory away and run `nodectl join`"

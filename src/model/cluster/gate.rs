@@ -1,5 +1,5 @@
 //! The gate between a cluster and the outside world. It is closed in a rehearsal: a copy that
-//! `nodectl restore --read-only` made, whose state names production's DNS zone, addresses, receivers and store.
+//! `nodectl cluster restore --read-only` made, whose state names production's DNS zone, addresses, receivers and store.
 //!
 //! A new feature is behind the gate unless it opts out:
 //!

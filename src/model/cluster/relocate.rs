@@ -63,7 +63,7 @@ impl ClusterState {
         let is_stopping = |user: &&Arc<Instance>| self.app(&user.app).is_some_and(|app| app.stopped);
         let Some(user) = users.into_iter().min_by_key(is_stopping) else { return Ok(()) };
         Err(Rejection::Conflict(format!(
-            "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",
+            "volume {} is in use by {}: run `nodectl app stop {}` first, or `nodectl node rm` if its node is gone for good",
             record.key,
             user.name(),
             user.app

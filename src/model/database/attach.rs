@@ -189,9 +189,9 @@ impl ClusterState {
                 let names = self.databases_of(&key.tenant).map(|database| database.key.app.as_str());
                 Err(match nearest(key.app.as_str(), names) {
                     Some(suggestion) => format!("there is no database {key}: did you mean {suggestion}?"),
-                    None => format!(
-                        "there is no database {key}: create it with `nodectl db create postgres {key}`"
-                    ),
+                    None => {
+                        format!("there is no database {key}: create it with `nodectl db add postgres {key}`")
+                    }
                 })
             }
         }

@@ -141,7 +141,7 @@ impl ClusterState {
         let problem = match self.app(key) {
             Some(app) if app.removing => format!("{key} is being removed: try again in a moment"),
             Some(_) if self.databases.contains_key(key) => {
-                format!("database {key} exists already: see `nodectl db status {key}`")
+                format!("database {key} exists already: see `nodectl db show {key}`")
             }
             Some(_) => {
                 format!("an app is named {key}, and apps and databases share their names: choose another")

@@ -42,7 +42,7 @@ pub struct Directive {
 /// Orders the roles of one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
-    /// Rises whenever the roles are taken from the disks, as after `nodectl recover`.
+    /// Rises whenever the roles are taken from the disks, as after `nodectl cluster recover`.
     pub generation: u64,
     /// Rises with each election. Primary and standby must be in the same epoch for a commit to be acknowledged.
     pub epoch: u64,

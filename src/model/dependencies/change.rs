@@ -157,17 +157,17 @@ impl ClusterState {
                     return Err(no_request(
                         key,
                         "approved ",
-                        "`nodectl dependency approve` also takes values",
+                        "`nodectl network dependency approve` also takes values",
                     ));
                 }
                 self.approve_request(fx, key, edit, values)
             }
             Change::Refuse { reason, .. } => {
-                let hint = "`nodectl dependency revoke` ends an approved one";
+                let hint = "`nodectl network dependency revoke` ends an approved one";
                 self.close_requests(fx, key, (Status::Pending, Status::Refused), reason, hint)
             }
             Change::Revoke { reason, .. } => {
-                let hint = "`nodectl dependency refuse` answers a pending one";
+                let hint = "`nodectl network dependency refuse` answers a pending one";
                 self.close_requests(fx, key, (Status::Approved, Status::Revoked), reason, hint)
             }
         }
@@ -252,7 +252,7 @@ impl ClusterState {
     fn withdraw_requests(&mut self, fx: &mut Effects<'_>, key: &RequestKey) -> Result<Reply, Rejection> {
         let requests = self.selected_requests(key);
         if requests.is_empty() {
-            return Err(no_request(key, "", "see `nodectl dependency ls`"));
+            return Err(no_request(key, "", "see `nodectl network dependency ls`"));
         }
 
         let was_usable = self.uses_approval(key);
@@ -321,7 +321,7 @@ impl ClusterState {
     /// An owner may answer a request for every environment in just one of them.
     fn narrowed_request(&self, key: &RequestKey) -> Result<Request, Rejection> {
         let general = self.dependency_request(&RequestKey { environment: None, ..key.clone() });
-        let general = general.ok_or_else(|| no_request(key, "", "see `nodectl dependency ls`"))?;
+        let general = general.ok_or_else(|| no_request(key, "", "see `nodectl network dependency ls`"))?;
         self.check_request_room(key)?;
 
         Ok(Request { reason: general.reason, requested_at: general.requested_at, ..Request::default() })
@@ -341,7 +341,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         if open.is_empty() {
-            let hint = if selected.is_empty() { "see `nodectl dependency ls`" } else { hint };
+            let hint = if selected.is_empty() { "see `nodectl network dependency ls`" } else { hint };
             return Err(no_request(key, &format!("{from} "), hint));
         }
 
@@ -452,7 +452,10 @@ fn edited_variables(
     if let Some(name) = edit.unset.iter().find(|name| !old.contains(*name) || edit.set.contains(*name)) {
         return Err(Rejection::Invalid(match edit.set.contains(name) {
             true => format!("{name} cannot be both set and unset"),
-            false => format!("the approval{} has no value {name}: see `nodectl dependency ls`", key.scope()),
+            false => format!(
+                "the approval{} has no value {name}: see `nodectl network dependency ls`",
+                key.scope()
+            ),
         }));
     }
     for name in &edit.set {

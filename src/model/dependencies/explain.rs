@@ -37,7 +37,7 @@ impl ClusterState {
                 "requests of other tenants wait"
             };
             lines.push(format!(
-                "{pending} {noun} for an owner's answer: see `nodectl dependency ls -a {app}`"
+                "{pending} {noun} for an owner's answer: see `nodectl network dependency ls -a {app}`"
             ));
         }
 
@@ -103,5 +103,5 @@ fn describe(key: &RequestKey, request: &Request) -> String {
 
 fn request_command(consumer: &AppKey, provider: &AppKey, environment: Option<&str>) -> String {
     let flag = environment.map(|name| format!(" --environment {name}")).unwrap_or_default();
-    format!("nodectl dependency request {} -a {consumer}{flag}", full_name(provider))
+    format!("nodectl network dependency request {} -a {consumer}{flag}", full_name(provider))
 }

@@ -235,7 +235,7 @@ impl ClusterState {
         let id = &stack.id;
         if self.read_stack(id)?.is_some() {
             return Err(Rejection::Conflict(format!(
-                "{id} already exists: change it with `nodectl stack build {} --base IMAGE --script FILE`",
+                "{id} already exists: change it with `nodectl image stack build {} --base IMAGE --script FILE`",
                 id.name
             )));
         }

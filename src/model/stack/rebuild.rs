@@ -31,7 +31,7 @@ pub enum Obstacle {
     OutdatedImage { stack: String, image: String },
     #[error("it is being deployed: wait for that rollout, or abort it")]
     Deploying,
-    #[error("its traffic is split between releases: choose one with `nodectl traffic`")]
+    #[error("its traffic is split between releases: choose one with `nodectl rollout traffic`")]
     SplitTraffic,
 }
 
@@ -100,7 +100,7 @@ impl ClusterState {
             };
 
             let advice = match self.plan_rebuild(app) {
-                Ok(_) => format!("run `nodectl stack rebuild -a {}`", app.key),
+                Ok(_) => format!("run `nodectl image stack rebuild -a {}`", app.key),
                 Err(obstacle) => format!("it cannot be rebuilt, because {obstacle}"),
             };
             standing.is_outdated().then(|| format!("{built}, which v{latest} replaces: {advice}"))

@@ -138,7 +138,7 @@ fn only_a_different_image_is_a_new_version_and_outdates_apps() {
     assert_eq!((world.build(&shared("base"), 2), world.is_outdated()), (2, true));
     assert_eq!(
         world.0.explain_stacks(world.0.app(&shop()).unwrap()),
-        ["v1 was built on stack base v1, which v2 replaces: run `nodectl stack rebuild -a shop`"]
+        ["v1 was built on stack base v1, which v2 replaces: run `nodectl image stack rebuild -a shop`"]
     );
 }
 

@@ -61,7 +61,7 @@ impl ClusterState {
         };
         match self.mounting_tasks().find(mounts) {
             Some(Task { id, created_by, .. }) => Err(Rejection::Conflict(format!(
-                "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl task cancel {id}`"
+                "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl job task cancel {id}`"
             ))),
             None => Ok(()),
         }

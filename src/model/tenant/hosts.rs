@@ -73,7 +73,7 @@ impl ClusterState {
         if self.setting(key).is_none() && uploads.count() >= CERTIFICATES_MAX {
             return Err(Rejection::Conflict(format!(
                 "tenant {tenant} has reached the limit of {CERTIFICATES_MAX} uploaded certificates: remove \
-                 unused ones (see `nodectl cert ls`)"
+                 unused ones (see `nodectl ingress cert ls`)"
             )));
         }
 

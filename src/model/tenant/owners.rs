@@ -56,7 +56,7 @@ impl ClusterState {
             None => Ok(()),
             Some(tenant) => Err(Rejection::Conflict(format!(
                 "tenant {tenant} would lose its last owner, and only an administrator can appoint a new one: \
-                 first make another user an owner with `nodectl user set-role USER owner`, or use --force"
+                 first make another user an owner with `nodectl user set USER owner`, or use --force"
             ))),
         }
     }

@@ -74,7 +74,7 @@ const DIMENSIONS: [Dimension; 7] = [
         limit: |quota| quota.builds,
         amount: |reservation| reservation.builds,
         format: |count| count.to_string(),
-        remedy: "Wait for a build to end or cancel it (see `nodectl build ls`)",
+        remedy: "Wait for a build to end or cancel it (see `nodectl image build ls`)",
     },
     Dimension {
         name: "image",

@@ -65,7 +65,7 @@ impl ClusterState {
         let grant = &membership.grant;
         if let Some(held) = user.grant_in(&grant.tenant) {
             return Err(Rejection::Conflict(format!(
-                "you have the role {} in tenant {} already: an owner can change it with `nodectl user set-role`",
+                "you have the role {} in tenant {} already: an owner can change it with `nodectl user set`",
                 held.role, held.tenant
             )));
         }
@@ -98,7 +98,7 @@ impl ClusterState {
         if user.has_group_role_in(tenant) {
             return Err(Rejection::Conflict(format!(
                 "the role of {label} in tenant {tenant} comes from a group of the identity provider: change \
-                 the user's groups there, or ask an administrator to use `nodectl oidc map`"
+                 the user's groups there, or ask an administrator to use `nodectl user oidc map`"
             )));
         }
 

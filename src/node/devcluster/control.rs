@@ -1,4 +1,4 @@
-//! The gRPC service behind `nodectl chaos`. Actions run one at a time.
+//! The gRPC service behind `nodectl cluster chaos`. Actions run one at a time.
 
 use super::machines::Machines;
 use futures_util::TryStreamExt;

@@ -302,12 +302,12 @@ impl Machines {
             }
             What::Kill(_) => {
                 machine.kill().await?;
-                format!("{name} is dead; start it with `nodectl chaos restart {name}`")
+                format!("{name} is dead; start it with `nodectl cluster chaos restart {name}`")
             }
             What::Pause(pause) => {
                 machine.pause(pause.machine).await?;
                 let whole = if pause.machine { "all of" } else { "the node process of" };
-                format!("{whole} {name} is paused; continue with `nodectl chaos resume {name}`")
+                format!("{whole} {name} is paused; continue with `nodectl cluster chaos resume {name}`")
             }
             What::Resume(_) => {
                 machine.resume()?;
@@ -339,7 +339,7 @@ impl Machines {
                 machine.slow(Lag { delay: Duration::from_millis(slow.delay_ms.into()), loss_percent })?;
                 format!(
                     "traffic from {name} has {} ms of delay and {loss_percent} % loss; \
-                     undo with `nodectl chaos heal {name}`",
+                     undo with `nodectl cluster chaos heal {name}`",
                     slow.delay_ms
                 )
             }

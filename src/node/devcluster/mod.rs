@@ -1,4 +1,4 @@
-//! The local development cluster behind `nodectl dev --nodes` and `nodectl chaos`. Each node is
+//! The local development cluster behind `nodectl dev --nodes` and `nodectl cluster chaos`. Each node is
 //! this binary, run normally on a machine simulated with namespaces. This module only starts nodes
 //! and injects faults.
 //!

@@ -1,4 +1,4 @@
-//! `nodectl doctor`: checks whether this machine can run a node, before or after it has joined.
+//! `nodectl node doctor`: checks whether this machine can run a node, before or after it has joined.
 
 use crate::network::bridge::chain;
 use crate::setup::settings::Settings;

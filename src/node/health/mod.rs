@@ -1,5 +1,5 @@
 //! The loops that observe a node's health and store it as findings (`model::cluster::condition`),
-//! and `nodectl doctor`, which checks a machine on request.
+//! and `nodectl node doctor`, which checks a machine on request.
 
 mod address;
 pub mod doctor;

@@ -1,4 +1,4 @@
-//! `nodectl doctor`'s checks of the other software on a host: firewalls, sysctl files, network managers, SELinux
+//! `nodectl node doctor`'s checks of the other software on a host: firewalls, sysctl files, network managers, SELinux
 //! and git. Each problem is a warning, because the node starts regardless.
 
 use super::doctor::{Check, read};

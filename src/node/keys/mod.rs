@@ -50,7 +50,7 @@ pub(crate) async fn wait_and_unlock(
                 let delay = RETRY.delay(failures);
                 tracing::error!(
                     "this node cannot start without its key service: {error}; retrying in {} s. Containers \
-                     and the proxy that are running keep running. See `nodectl node keys status`",
+                     and the proxy that are running keep running. See `nodectl node keys show`",
                     delay.as_secs()
                 );
                 on_wait(&error.to_string());

@@ -31,7 +31,7 @@ pub(super) async fn announce_and_wait(context: &Context) {
 
     if let Some(first) = departure.pending.first() {
         tracing::warn!(
-            "stopping although {first} still sends clients to this node; see `nodectl dns status`"
+            "stopping although {first} still sends clients to this node; see `nodectl ingress dns show`"
         );
     }
     if departure.linger_ms > 0 {

@@ -213,7 +213,9 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
 fn open_data_dir(options: &Options) -> anyhow::Result<DataDir> {
     let dir = options.data_dir.display();
     if crate::setup::restore::is_unfinished(&options.data_dir) {
-        anyhow::bail!("{dir} holds an unfinished restore: run `nodectl restore --from` again to finish it");
+        anyhow::bail!(
+            "{dir} holds an unfinished restore: run `nodectl cluster restore --from` again to finish it"
+        );
     }
 
     match (&options.part, Settings::is_there(&options.data_dir)) {

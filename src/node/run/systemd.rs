@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
-/// The unit that `nodectl service install` writes to represent the containers and the proxy.
+/// The unit that `nodectl node service install` writes to represent the containers and the proxy.
 const WORKLOADS_UNIT: &str = "nodectl-workloads.service";
 
 /// Without a quorum a node never settles, but it serves, and the boot must go on.

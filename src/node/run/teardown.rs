@@ -1,5 +1,5 @@
 //! Removes from the host everything that a stopped node has left running: the proxy, containers, cgroups,
-//! bridge and firewall rules. systemd runs this at shutdown, and so does `nodectl service uninstall`.
+//! bridge and firewall rules. systemd runs this at shutdown, and so does `nodectl node service uninstall`.
 
 use super::{SOCKET_NAME, run_dir};
 use crate::setup::data_dir::DataDir;

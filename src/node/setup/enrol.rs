@@ -266,10 +266,10 @@ pub async fn join(
         bail!("this token is for an operator: log in with it (`nodectl login {address} --token …`)");
     }
     if token.kind == Kind::Push {
-        bail!("this is a push token, not a join token: make one with `nodectl token create`");
+        bail!("this is a push token, not a join token: make one with `nodectl user token add`");
     }
     if token.kind == Kind::Metrics {
-        bail!("a metrics token cannot be used to join: create a join token with `nodectl token create`");
+        bail!("a metrics token cannot be used to join: create a join token with `nodectl user token add`");
     }
     if token.kind == Kind::Worker && choice.wish == RequestedRole::Server {
         bail!("this token is for workers: join without --server, or with a server token");
@@ -408,7 +408,7 @@ fn parent_of(dir: &Path) -> &Path {
 pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     if super::restore::is_unfinished(dir) {
         bail!(
-            "{} holds an unfinished restore: run `nodectl restore --from` again, or delete the directory",
+            "{} holds an unfinished restore: run `nodectl cluster restore --from` again, or delete the directory",
             dir.display()
         );
     }

@@ -121,7 +121,7 @@ fn choose_command(is_dev: bool, given: Option<String>, is_service: bool) -> Resu
         Some(command) => Ok(command),
         None if is_service => Ok("systemctl reboot".to_owned()),
         None => Err("it does not run as an enabled nodectl.service, so it would not start again; \
-             run `nodectl service install` there, or start it with NODECTL_REBOOT_COMMAND set"),
+             run `nodectl node service install` there, or start it with NODECTL_REBOOT_COMMAND set"),
     }
 }
 

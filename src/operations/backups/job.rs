@@ -208,7 +208,7 @@ pub fn enqueue(
         let is_restored = |key: &&VolumeKey| known.iter().any(|known| known.task.targets().contains(key));
         if let Some(key) = task.targets().into_iter().find(is_restored) {
             return Err(Rejection::Conflict(format!(
-                "volume {key} is already being restored: see `nodectl backups status`"
+                "volume {key} is already being restored: see `nodectl backups show`"
             )));
         }
         let tenant = task.tenant();

@@ -155,7 +155,7 @@ impl Planner<'_> {
         let Some(oldest) = backups.first().map(|oldest| format_time(oldest.at_ms, "UTC")) else {
             let advice = if is_listed { "" } else { " yet, or the store has not been read" };
             return Err(Rejection::NotFound(format!(
-                "volume {source} has no backup{advice}: see `nodectl backups status`"
+                "volume {source} has no backup{advice}: see `nodectl backups show`"
             )));
         };
         if !is_listed {

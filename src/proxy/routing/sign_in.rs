@@ -46,7 +46,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b',');
 
 const NO_PROVIDER: Problem = Problem::Notice {
     status: StatusCode::SERVICE_UNAVAILABLE,
-    html: "This page requires sign-in, but the cluster has no identity provider (see nodectl oidc set).",
+    html: "This page requires sign-in, but the cluster has no identity provider (see nodectl user oidc set).",
 };
 const UNKNOWN_HOST: Problem = Problem::Notice {
     status: StatusCode::FORBIDDEN,

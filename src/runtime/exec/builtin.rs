@@ -1,4 +1,4 @@
-//! Commands that need no program in the image: the ends of `nodectl port-forward` and `nodectl cp`.
+//! Commands that need no program in the image: the ends of `nodectl app port-forward` and `nodectl app cp`.
 //!
 //! The helper's child runs them in place of `execve`, with the same confinement. It sees only the container's
 //! files and network, so no path or link in the container can lead it to the host's. It stays undumpable, so the

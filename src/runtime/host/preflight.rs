@@ -1,4 +1,4 @@
-//! Tries out the kernel features that containers need, for `nodectl doctor`. Nothing is left behind.
+//! Tries out the kernel features that containers need, for `nodectl node doctor`. Nothing is left behind.
 
 use crate::network::{self, Network};
 use crate::shim::spawn;

@@ -94,7 +94,7 @@ fn failed_uptests(state: &ClusterState, app: &AppKey, subject: &Subject, now: Ti
         let Some(run) = state.latest_uptest_run(instance.id).filter(|_| is_asked) else { continue };
         let age = Span(now.since(Timestamp::from_unix_ms(run.finished_at_ms)));
         lines.extend(run.failures().filter_map(|result| result.summary()).map(|summary| {
-            format!("{}: {summary} ({age} ago); see `nodectl uptest {app} --last`", instance.name())
+            format!("{}: {summary} ({age} ago); see `nodectl app uptest {app} --last`", instance.name())
         }));
     }
 

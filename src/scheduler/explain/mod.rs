@@ -388,8 +388,9 @@ impl<'a> Explainer<'a> {
             findings.push(Finding::Deploying {
                 release: running.release,
                 refusal: refusal.flatten(),
-                waits_for: waits_for
-                    .unwrap_or_else(|| format!("it is paused: continue with `nodectl resume {}`", app.key)),
+                waits_for: waits_for.unwrap_or_else(|| {
+                    format!("it is paused: continue with `nodectl rollout resume {}`", app.key)
+                }),
                 gives_up_in: Some(running.deadline_at.since(self.now))
                     .filter(|_| running.paused_at.is_none()),
             });

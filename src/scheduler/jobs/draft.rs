@@ -72,7 +72,7 @@ impl<'a> Draft<'a> {
     /// The app is stopped, or the queue is full.
     pub fn request(&mut self, trigger: Trigger, times: &[u64], by: &str) -> Result<Vec<Run>, String> {
         if let Some(reason) = self.suspension() {
-            return Err(format!("{reason}; start it with `nodectl start {}`", self.key.app));
+            return Err(format!("{reason}; start it with `nodectl app start {}`", self.key.app));
         }
 
         let unfinished: BTreeSet<u64> = self.unfinished().map(|request| request.due_ms).collect();

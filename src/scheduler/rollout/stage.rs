@@ -185,7 +185,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
             let canary = self.release.spec.deploy.canary.clone().unwrap_or_default();
             return format!(
                 "canary analysis did not finish within {allowed} s: it needs {} s and {} \
-                 requests to v{} (canary.min_requests); `nodectl promote {key}` skips it",
+                 requests to v{} (canary.min_requests); `nodectl rollout promote {key}` skips it",
                 canary.window.as_secs(),
                 canary.min_requests,
                 self.deployment.release
@@ -217,7 +217,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         let release = self.deployment.release;
         match self.deployment.stage {
             _ if self.is_paused() && !is_over => {
-                (format!("it is paused: continue with `nodectl resume {key}`"), None)
+                (format!("it is paused: continue with `nodectl rollout resume {key}`"), None)
             }
             Stage::Preparing if matches!(self.command_outcome(ctx), Some(Ok(()))) => {
                 (format!("instances of {key} from an earlier rollout are being replaced first"), None)
@@ -239,14 +239,16 @@ impl<'s, 'a> Deploying<'s, 'a> {
                         let (seconds, requests) = (canary.window.as_secs(), canary.min_requests);
                         Some(format!(
                             "v{release} is in canary analysis for {seconds} s and at least {requests} requests (without \
-                             traffic, lower canary.min_requests or run `nodectl promote {key}`)"
+                             traffic, lower canary.min_requests or run `nodectl rollout promote {key}`)"
                         ))
                     }
                 };
 
                 let ready = || match self.is_approved() {
                     true => format!("v{release} is ready and is being promoted"),
-                    false => format!("v{release} is ready: `nodectl promote {key}` gives it all requests"),
+                    false => {
+                        format!("v{release} is ready: `nodectl rollout promote {key}` gives it all requests")
+                    }
                 };
                 let text = text.unwrap_or_else(ready);
                 (text, None)

@@ -15,7 +15,7 @@ use nodectl_model::sign_in::PROVIDER;
 use nodectl_pki::mesh::Caller;
 
 const INVALID: &str = "this is not a valid invitation or operator token; it may have expired or been revoked: \
-    ask for a new invitation, or create a token with `nodectl token create --kind operator`";
+    ask for a new invitation, or create a token with `nodectl user token add --kind operator`";
 
 pub(super) struct TokenSessions {
     api: Api,

@@ -533,7 +533,8 @@ fn set_cookie(response: &mut Response<Body>, name: &str, value: &str, age_second
 
 fn no_provider() -> Fault {
     Fault::NotFound(
-        "this cluster has no identity provider: an administrator adds one with `nodectl oidc set`".into(),
+        "this cluster has no identity provider: an administrator adds one with `nodectl user oidc set`"
+            .into(),
     )
 }
 
@@ -547,7 +548,7 @@ fn no_role(login: &Operator, omissions: &Omissions) -> Fault {
 
     let separator = if omissions.email.is_empty() { "" } else { "; " };
     Fault::Denied(format!(
-        "the account {} has no role in this cluster: an administrator gives a group one with `nodectl oidc map` \
+        "the account {} has no role in this cluster: an administrator gives a group one with `nodectl user oidc map` \
          ({groups}{separator}{})",
         login.name, omissions.email
     ))

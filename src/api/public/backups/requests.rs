@@ -105,7 +105,7 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
         }
     }
     if subjects.is_empty() {
-        return Err(Fault::Conflict("there is nothing to back up: see `nodectl backups status`".into()));
+        return Err(Fault::Conflict("there is nothing to back up: see `nodectl backups show`".into()));
     }
 
     // A restored cluster needs the app and the secrets that go with the data.
@@ -132,7 +132,7 @@ pub(super) fn verify(state: &ClusterState, selector: &Selector) -> Result<Plan, 
 
     plan.tasks.extend(subjects.into_iter().map(Task::Verify));
     if plan.tasks.is_empty() {
-        let general = || "there are no backups to verify: see `nodectl backups status`".to_owned();
+        let general = || "there are no backups to verify: see `nodectl backups show`".to_owned();
         return Err(Fault::NotFound(plan.notes.pop().unwrap_or_else(general)));
     }
     Ok(plan)
@@ -283,7 +283,7 @@ fn volumes_of_app(state: &ClusterState, selector: &Selector) -> Result<Vec<Volum
     }
     if keys.is_empty() {
         return Err(Fault::NotFound(
-            "that app has no volume with backups: see `nodectl backups status`".into(),
+            "that app has no volume with backups: see `nodectl backups show`".into(),
         ));
     }
     Ok(keys)

@@ -84,7 +84,7 @@ impl Selector {
                 let hint = match nearest(name, names.iter().copied()).filter(|other| *other != name.as_str())
                 {
                     Some(other) => format!("did you mean {app}/{other}?"),
-                    None => format!("see `nodectl backups status {app}`"),
+                    None => format!("see `nodectl backups show {app}`"),
                 };
                 Err(Fault::NotFound(format!(
                     "app {app} has no volume {name}{slot}, and no backup of one: {hint}"

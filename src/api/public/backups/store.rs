@@ -153,7 +153,7 @@ impl Api {
         }
         <[u8; 32]>::try_from(&request.recovery_key[..]).map(Some).map_err(|_| {
             Fault::Conflict(
-                "the cluster has no recovery key: create one with `nodectl backup --new-key`".into(),
+                "the cluster has no recovery key: create one with `nodectl backups export --new-key`".into(),
             )
         })
     }

@@ -77,7 +77,7 @@ impl Api {
         let to = view.state.recovery_key.ok_or_else(|| {
             Fault::Conflict(
                 "this cluster has no recovery key to encrypt a backup with: create one \
-                 with `nodectl backup --new-key`"
+                 with `nodectl backups export --new-key`"
                     .into(),
             )
         })?;

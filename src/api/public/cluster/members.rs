@@ -89,7 +89,7 @@ impl Api {
             return Ok(());
         }
         Err(Fault::Denied(
-            "the token is unknown or was revoked: create another with `nodectl token create`".into(),
+            "the token is unknown or was revoked: create another with `nodectl user token add`".into(),
         ))
     }
 

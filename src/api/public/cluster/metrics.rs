@@ -35,7 +35,7 @@ impl Api {
         }
         let Some(call) = self.authenticate(request, TokenKind::Metrics).await else {
             let reason =
-                "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
+                "a metrics token is required: create one with `nodectl user token add --kind metrics`\n";
             let mut refused = plain(StatusCode::UNAUTHORIZED, reason.into());
             refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             return refused;

@@ -1,5 +1,5 @@
 //! Backs up the cluster itself to the backup store: its state and keys, and the images that it runs.
-//! `nodectl_proto::backup::layout` shows the result, which `nodectl restore --from` reads.
+//! `nodectl_proto::backup::layout` shows the result, which `nodectl cluster restore --from` reads.
 
 use super::backup::{header, write_backup_with};
 use crate::{Api, HostError};
@@ -31,7 +31,7 @@ impl Api {
         };
         let state = view.state.clone();
         let recipient = state.recovery_key.ok_or_else(|| {
-            invalid("the cluster has no recovery key: create one with `nodectl backup --new-key`")
+            invalid("the cluster has no recovery key: create one with `nodectl backups export --new-key`")
         })?;
 
         // Beside the images, so that blobs can be linked instead of copied. It is emptied at startup.

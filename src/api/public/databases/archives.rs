@@ -426,7 +426,7 @@ fn new_fork(
         state.app(name).filter(|app| !app.removing && !app.stopped && original.pending_source().is_none());
     let app = app.ok_or_else(|| {
         Fault::Conflict(format!(
-            "database {name} is not running: see `nodectl db status {name}`, or restore its backups"
+            "database {name} is not running: see `nodectl db show {name}`, or restore its backups"
         ))
     })?;
 

@@ -47,7 +47,7 @@ fn plan(
     state.require_level(LEVEL_4, "changing a database's settings")?;
     if state.app(key).is_none_or(|app| app.stopped || app.removing) || database.roles.system_id.is_none() {
         return Err(Fault::Conflict(format!(
-            "database {key} must run to check its settings: see `nodectl db status {key}`"
+            "database {key} must run to check its settings: see `nodectl db show {key}`"
         )));
     }
     let known = state.database_parameters(database);

@@ -159,7 +159,7 @@ fn summarize(
     let has_no_data = database.engine == Engine::Postgres && database.roles.system_id.is_none();
 
     if app.stopped {
-        ("stopped", format!("`nodectl start {key}` starts it"))
+        ("stopped", format!("`nodectl app start {key}` starts it"))
     } else if let Some(status) = database.copy_status() {
         match database.pending_source().is_some_and(|source| source.problem.is_some()) {
             true => ("failed", format!("{status}; it is tried again until `nodectl db rm {key}`")),

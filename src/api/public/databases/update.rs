@@ -57,7 +57,7 @@ impl Api {
             let app = app.ok_or_else(|| Fault::Conflict(format!("database {key} is being removed")))?;
             if app.stopped {
                 return Err(Fault::Conflict(format!(
-                    "database {key} is stopped: run `nodectl start {key}` first"
+                    "database {key} is stopped: run `nodectl app start {key}` first"
                 )));
             }
             if let Some(status) = database.copy_status() {

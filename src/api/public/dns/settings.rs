@@ -1,4 +1,4 @@
-//! Validates the values of `nodectl dns set`. Pure.
+//! Validates the values of `nodectl ingress dns set`. Pure.
 
 use nodectl_controller::dns::Credentials;
 use nodectl_model::ClusterState;

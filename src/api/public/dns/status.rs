@@ -1,4 +1,4 @@
-//! Describes the provider, its names and the nodes behind them for `nodectl dns status`. Pure.
+//! Describes the provider, its names and the nodes behind them for `nodectl ingress dns show`. Pure.
 
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::{Node, NodeStatus};

@@ -1,7 +1,7 @@
 //! The Drills service: runs an app's restore drills on request, and shows their results.
 //!
 //! `run.rs` has a node run one drill, also for the leader's loop in `controller::drills`. `losses.rs` tells
-//! `nodectl simulate` what the backups and drills mean for the loss of a node.
+//! `nodectl cluster simulate` what the backups and drills mean for the loss of a node.
 
 pub(crate) mod losses;
 mod notes;

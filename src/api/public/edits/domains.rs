@@ -120,9 +120,9 @@ impl Api {
                     .push(format!("{host} is served without HTTPS: see --tls in `nodectl help domain add`"));
             }
             if domain.certificate == "missing" {
-                reply
-                    .notes
-                    .push(format!("warning: {host} has no certificate: upload one with `nodectl cert add`"));
+                reply.notes.push(format!(
+                    "warning: {host} has no certificate: upload one with `nodectl ingress cert add`"
+                ));
             }
             reply.notes.extend((!domain.advice.is_empty()).then(|| format!("warning: {}", domain.advice)));
         }

@@ -95,11 +95,11 @@ fn leader_work(state: &ClusterState, app: &AppKey) -> Option<String> {
     if Operation::all(state).iter().any(is_pending)
         || state.repositories_of(app).iter().any(|it| it.is_running)
     {
-        return Some(format!("a backup or restore is in progress (`nodectl backups status {app}`)"));
+        return Some(format!("a backup or restore is in progress (`nodectl backups show {app}`)"));
     }
 
     let is_deploying = records::attempts(state, app).values().any(|it| it.status == Status::Deploying);
-    is_deploying.then(|| "a commit is being deployed (`nodectl repo ls`)".to_owned())
+    is_deploying.then(|| "a commit is being deployed (`nodectl git repo ls`)".to_owned())
 }
 
 /// An instance that cannot be replaced would keep running under the old name.
@@ -121,6 +121,6 @@ async fn check_restart(
     };
     Err(Fault::Conflict(format!(
         "cannot rename app {old} to {new}: its instances must restart, but {obstacle}; resolve that, or run \
-         `nodectl stop {old}` first"
+         `nodectl app stop {old}` first"
     )))
 }

@@ -121,7 +121,7 @@ impl Api {
             }
             match self.propose_with_baselines(transaction.into_action(action.clone())).await {
                 Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
-                    "{}: it runs v{release} after `nodectl start {key}`",
+                    "{}: it runs v{release} after `nodectl app start {key}`",
                     Reason::AppStopped
                 )),
                 Ok(Reply::Deployed { release, deployment, reused }) => {

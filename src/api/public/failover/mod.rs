@@ -133,7 +133,7 @@ impl Api {
             };
             let Some(view) = view else {
                 return Err(Fault::Unavailable(format!(
-                    "the change of {key}'s primary has not finished yet: see `nodectl db status {key}`"
+                    "the change of {key}'s primary has not finished yet: see `nodectl db show {key}`"
                 )));
             };
 
@@ -160,9 +160,9 @@ impl Api {
 
 fn find<'a>(state: &'a ClusterState, key: &AppKey) -> Result<&'a Arc<Database>, Fault> {
     match (state.postgres(key), state.database(key)) {
-        (Some(_), _) if state.app(key).is_some_and(|app| app.stopped) => {
-            Err(Fault::Conflict(format!("database {key} is stopped: start it with `nodectl start {key}`")))
-        }
+        (Some(_), _) if state.app(key).is_some_and(|app| app.stopped) => Err(Fault::Conflict(format!(
+            "database {key} is stopped: start it with `nodectl app start {key}`"
+        ))),
         (Some(database), _) => Ok(database),
         (None, Some(other)) => {
             Err(Fault::Invalid(format!("{key} is a {} database, which has no standbys", other.engine)))
@@ -198,7 +198,7 @@ fn plan_switchover(
     let inputs = databases::inputs(state, database, reports, Duration::ZERO);
     let Some(successor) = named.or_else(|| inputs.best_successor()) else {
         return Err(Fault::Conflict(format!(
-            "no standby of {key} can take over now: see `nodectl db status {key}`"
+            "no standby of {key} can take over now: see `nodectl db show {key}`"
         )));
     };
     let problem = if inputs.working_standbys().iter().all(|standby| standby.slot != successor) {
@@ -210,7 +210,7 @@ fn plan_switchover(
     } else {
         return Ok(Some(Roles { successor: Some(successor), ..roles.clone() }));
     };
-    Err(Fault::Conflict(format!("member {successor} of {key} {problem}: see `nodectl db status {key}`")))
+    Err(Fault::Conflict(format!("member {successor} of {key} {problem}: see `nodectl db show {key}`")))
 }
 
 fn plan_failover(

@@ -25,7 +25,7 @@ pub(super) fn with_kept_options(
     let Some(previous) = previous else {
         if request.url.is_empty() {
             return Err(Fault::NotFound(format!(
-                "app {0} has no repository: connect one with `nodectl repo connect URL -a {0}`",
+                "app {0} has no repository: connect one with `nodectl git repo add URL -a {0}`",
                 request.app
             )));
         }
@@ -67,7 +67,7 @@ fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_to
     ];
     let mut notes = Vec::new();
     if let Some(flags) = flags(&kept).filter(|_| !is_change) {
-        notes.push(format!("keeping the earlier {flags}; `nodectl repo set --unset` removes an option"));
+        notes.push(format!("keeping the earlier {flags}; `nodectl git repo set --unset` removes an option"));
     }
 
     if request.webhook_origin.is_empty() && !request.no_webhook {
@@ -103,7 +103,7 @@ fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_to
         *given = all;
     } else if let Some(flags) = flags(&omitted).filter(|_| request.previews != Some(false)) {
         notes.push(format!(
-            "warning: previews lose the earlier {flags}; `nodectl repo set` keeps all other options"
+            "warning: previews lose the earlier {flags}; `nodectl git repo set` keeps all other options"
         ));
     }
     notes

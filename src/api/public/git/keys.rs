@@ -297,7 +297,9 @@ impl v1::ssh_keys_server::SshKeys for Api {
         let mut removed = self.managed_keys(&call, &tenant).await?;
         removed.retain(|key| key.name == wanted || key.fingerprint == wanted);
         if removed.is_empty() {
-            return Err(Fault::NotFound(format!("there is no key {wanted:?}: see `nodectl key ls`")).into());
+            return Err(
+                Fault::NotFound(format!("there is no key {wanted:?}: see `nodectl git key ls`")).into()
+            );
         }
 
         let writes = removed.iter().map(|key| SettingWrite::remove(key.setting_key())).collect();

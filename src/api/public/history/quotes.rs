@@ -130,7 +130,7 @@ impl Api {
             }
             if total_bytes > JOB_BYTES_MAX {
                 return Err(tonic::Status::out_of_range(format!(
-                    "it is large; see `nodectl task logs {}`",
+                    "it is large; see `nodectl job task logs {}`",
                     task.id
                 )));
             }

@@ -87,7 +87,7 @@ impl DomainUsage {
         };
         Some(format!(
             "{} new certificates under {domain} in a week ({issued} issued, {waiting} waiting) are {outcome} \
-             Let's Encrypt's limit of {PER_DOMAIN}: get a wildcard certificate with `nodectl dns set`, or upload one with `nodectl cert add`",
+             Let's Encrypt's limit of {PER_DOMAIN}: get a wildcard certificate with `nodectl ingress dns set`, or upload one with `nodectl ingress cert add`",
             issued + waiting
         ))
     }

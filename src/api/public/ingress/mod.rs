@@ -158,7 +158,7 @@ impl Api {
         let (wanted, app) = (state.acme_hosts(), state.on_demand_app(host));
         if !(wanted.contains(host) || app.is_some()) || !has_host(&state, scope, host) {
             return Err(Fault::NotFound(format!(
-                "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl cert add`"
+                "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl ingress cert add`"
             )));
         }
 
@@ -223,7 +223,7 @@ fn find_removable(state: &ClusterState, scope: &Scope, typed: &str) -> Result<(S
     match keys.into_iter().find(|key| state.setting(key).is_some()) {
         Some(key) => Ok((name, key)),
         None if scope.is_cluster() => {
-            Err(Fault::NotFound(format!("there is no certificate {name}: see `nodectl cert ls`")))
+            Err(Fault::NotFound(format!("there is no certificate {name}: see `nodectl ingress cert ls`")))
         }
         None => Err(Fault::NotFound(format!(
             "tenant {} has no certificate {name}; only an administrator can remove one of the cluster",

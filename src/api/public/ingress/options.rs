@@ -119,7 +119,7 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
                 .check_dashboard_host(&dashboard.host, after(IngressOption::Domain))
                 .map_err(|conflict| conflict.to_string())?,
             None if state.setting(PROVIDER).is_some() => {
-                return Err("sign-in needs the dashboard's host: first run `nodectl oidc rm`".into());
+                return Err("sign-in needs the dashboard's host: first run `nodectl user oidc rm`".into());
             }
             None => {}
         }
@@ -136,7 +136,7 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
             (IngressOption::AcmeChallenge, Some(kind))
                 if kind == "dns-01" && state.dns_provider().is_none() =>
             {
-                return Err("dns-01 needs a DNS provider: first run `nodectl dns set`".into());
+                return Err("dns-01 needs a DNS provider: first run `nodectl ingress dns set`".into());
             }
             // An older leader would order without them.
             (

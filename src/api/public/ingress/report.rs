@@ -145,7 +145,7 @@ impl<'a> IngressReport<'a> {
         let mut routes = spec.routes.iter().filter(|route| route.options.sign_in.is_some()).peekable();
         routes.peek()?;
         if self.state.identity_provider().is_none() {
-            let advice = "an administrator must first run `nodectl oidc set`";
+            let advice = "an administrator must first run `nodectl user oidc set`";
             return Some(format!("routes with sign_in refuse every request: {advice}"));
         }
 
@@ -332,10 +332,10 @@ impl<'a> IngressReport<'a> {
             _ if is_ordered => self.order_progress(ordered),
             TlsMode::Auto if host.starts_with('*') => {
                 "a wildcard needs a DNS provider that this tenant may use for it, which an administrator sets \
-                 with `nodectl dns set`; or upload one with `nodectl cert add`"
+                 with `nodectl ingress dns set`; or upload one with `nodectl ingress cert add`"
                     .into()
             }
-            _ => "upload one with `nodectl cert add`".into(),
+            _ => "upload one with `nodectl ingress cert add`".into(),
         };
         Some((status, detail))
     }
@@ -346,7 +346,9 @@ impl<'a> IngressReport<'a> {
         let wait = if wait_s < 120 { format!("{wait_s} s") } else { format!("{} min", wait_s / 60) };
         match order.errors() {
             Some(error) if wait_s == 0 => format!("{error}; trying again now"),
-            Some(error) => format!("{error}; next attempt in {wait}, or run `nodectl cert renew {host}`"),
+            Some(error) => {
+                format!("{error}; next attempt in {wait}, or run `nodectl ingress cert renew {host}`")
+            }
             None if order.url.is_some() => "waiting for the CA to validate the host".into(),
             None => format!("ordering it from {}", self.directory().unwrap_or("the CA")),
         }

@@ -119,7 +119,7 @@ pub(super) fn expired_part(
         node: String::new(),
         from_ms: request.since_ms,
         until_ms: Some(expired_ms),
-        reason: "they are older than the retention period; see `nodectl log-retention show`".into(),
+        reason: "they are older than the retention period; see `nodectl cluster log-retention show`".into(),
     })
 }
 

@@ -55,7 +55,7 @@ impl Api {
         let continued = old.as_ref().filter(|old| !is_orphaned(&state, old));
         if continued.is_some_and(|old| old.tenant != sink.tenant || old.app != sink.app) {
             return Err(Fault::Conflict(format!(
-                "the log sink {0} ships other apps: choose another name, or run `nodectl log-sink rm {0}` first",
+                "the log sink {0} ships other apps: choose another name, or run `nodectl cluster log-sink rm {0}` first",
                 sink.name
             )));
         }
@@ -72,7 +72,7 @@ impl Api {
         if state.setting(&key).is_none() {
             let hint = match nearest(name, state.settings_under(SINKS).map(|(known, _)| known)) {
                 Some(suggestion) => format!("did you mean {suggestion}?"),
-                None => "see `nodectl log-sink ls`".to_owned(),
+                None => "see `nodectl cluster log-sink ls`".to_owned(),
             };
             return Err(Fault::NotFound(format!("there is no log sink {name}: {hint}")));
         }

@@ -42,7 +42,7 @@ impl Slot {
         if !running.insert(project.clone()) {
             let name = &project.app;
             return Err(Fault::Conflict(format!(
-                "project {name} is being deployed: see `nodectl project status {name}`"
+                "project {name} is being deployed: see `nodectl project show {name}`"
             )));
         }
         Ok(Self(project.clone()))

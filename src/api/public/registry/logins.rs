@@ -173,7 +173,9 @@ fn select_for_logout<'a>(requested: &'a str, on_host: &[&'a str]) -> Result<&'a 
     match on_host {
         _ if on_host.contains(&requested) => Ok(requested),
         [only] if host_of(only) == requested => Ok(*only),
-        [] => Err(Fault::NotFound(format!("there is no login for {requested}: see `nodectl registry ls`"))),
+        [] => Err(Fault::NotFound(format!(
+            "there is no login for {requested}: see `nodectl image registry ls`"
+        ))),
         _ => Err(Fault::NotFound(format!(
             "there is no login for {requested}: log out of {}",
             on_host.join(" or ")

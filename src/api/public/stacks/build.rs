@@ -99,7 +99,7 @@ impl Api {
     pub(super) async fn fetch_stack(&self, stack: &Stack) -> Result<(Version, Fetched), Fault> {
         let id = &stack.id;
         let version = stack.current.clone().ok_or_else(|| {
-            Fault::Conflict(format!("{id} has no version yet: see `nodectl stack logs {}`", id.name))
+            Fault::Conflict(format!("{id} has no version yet: see `nodectl image stack logs {}`", id.name))
         })?;
 
         let here = Platform::of_this_machine().to_string();

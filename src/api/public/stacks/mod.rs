@@ -210,7 +210,7 @@ fn check_not_building(state: &ClusterState, stack: &Stack) -> Result<(), Fault> 
     let last = show::last_build(&tasks, stack);
     match last.filter(|task| task.observed_state(state) == State::Running) {
         Some(task) => Err(Fault::Conflict(format!(
-            "{} is being built: follow it with `nodectl stack logs -f {}`, or `nodectl build cancel {}`",
+            "{} is being built: follow it with `nodectl image stack logs -f {}`, or `nodectl image build cancel {}`",
             stack.id, stack.id.name, task.id
         ))),
         None => Ok(()),
@@ -222,7 +222,7 @@ fn existing(state: &ClusterState, id: &StackId) -> Result<Stack, Fault> {
 }
 
 fn no_stack(name: &str) -> Fault {
-    Fault::NotFound(format!("there is no stack {name:?}: see `nodectl stack ls`"))
+    Fault::NotFound(format!("there is no stack {name:?}: see `nodectl image stack ls`"))
 }
 
 /// Whether builds in the tenant can refer to a stack.

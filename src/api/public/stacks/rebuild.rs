@@ -171,7 +171,7 @@ impl Api {
                 Some(task_event::Event::Finished(task)) if task.state == "succeeded" => return Ok(task.image),
                 Some(task_event::Event::Finished(task)) => {
                     return Err(Fault::Conflict(format!(
-                        "its build failed: {}; see `nodectl build logs {}`",
+                        "its build failed: {}; see `nodectl image build logs {}`",
                         task.message, task.id
                     )));
                 }

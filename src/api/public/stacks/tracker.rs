@@ -114,7 +114,8 @@ impl Tracker {
                 format!("the source is kept for rebuilds ({})", Bytes(image.size_bytes))
             }
             Err(problem) => {
-                let line = format!("warning: `nodectl stack rebuild` cannot rebuild it, because {problem}");
+                let line =
+                    format!("warning: `nodectl image stack rebuild` cannot rebuild it, because {problem}");
                 provenance.source_problem = problem;
                 line
             }

@@ -193,7 +193,9 @@ impl Api {
         };
 
         let task = state.task(&request.id).or_else(of_job).filter(|task| is_within(task, &scope));
-        task.ok_or_else(|| Fault::NotFound(format!("task {:?} not found; see `nodectl task ls`", request.id)))
+        task.ok_or_else(|| {
+            Fault::NotFound(format!("task {:?} not found; see `nodectl job task ls`", request.id))
+        })
     }
 
     /// A client for `node`, or `None` if the call is to be handled here. No call is forwarded twice.

@@ -80,7 +80,7 @@ fn check_unused(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault
             "volume {volume} is in use by {user_name}, which is still stopping: try again in a moment"
         ),
         false => format!(
-            "volume {volume} is in use by {user_name}, and a second writer would corrupt it: run `nodectl stop {app}` \
+            "volume {volume} is in use by {user_name}, and a second writer would corrupt it: run `nodectl app stop {app}` \
              first, or use `nodectl exec {user_name} sh`"
         ),
     }))
@@ -99,7 +99,7 @@ fn is_releasing(state: &ClusterState, app: &AppKey) -> bool {
 }
 
 impl Api {
-    /// Returns the state in which the app's instances have stopped, since `nodectl stop` does not wait for that.
+    /// Returns the state in which the app's instances have stopped, since `nodectl app stop` does not wait for that.
     /// Every error is left to the checks that follow.
     pub(super) async fn await_stopping_instances(
         &self,

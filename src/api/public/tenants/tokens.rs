@@ -57,7 +57,9 @@ impl v1::tokens_server::Tokens for Api {
         if rights != Rights::Administrator {
             let grant = state.tokens.get(&id).and_then(|token| token.grant.as_ref());
             if !grant.is_some_and(|grant| rights.allows(&grant.tenant, None, Role::Owner)) {
-                return Err(Fault::NotFound(format!("there is no token {id}: see `nodectl token ls`")).into());
+                return Err(
+                    Fault::NotFound(format!("there is no token {id}: see `nodectl user token ls`")).into()
+                );
             }
         }
 

@@ -128,9 +128,9 @@ pub fn fix(alert: &Alert) -> String {
         DATABASE_CONNECTIONS => {
             format!("make its apps' pools smaller, or run `nodectl db set {subject} max_connections=N`")
         }
-        DATABASE_DISK => format!("free space on the nodes in `nodectl db status {subject}`, or delete data"),
+        DATABASE_DISK => format!("free space on the nodes in `nodectl db show {subject}`, or delete data"),
         DATABASE_WRAPAROUND => format!(
-            "end the longest transaction in `nodectl db status {subject}`, drop unused replication slots, and run \
+            "end the longest transaction in `nodectl db show {subject}`, drop unused replication slots, and run \
              VACUUM in each of its databases"
         ),
         CRASH_LOOP | ERROR_RATIO => {
@@ -142,13 +142,13 @@ pub fn fix(alert: &Alert) -> String {
         OOM => "raise the process's memory in the manifest, or reduce its use".into(),
         DEPLOY_FAILED => "correct the cause and deploy again".into(),
         BACKUP_FAILED | BACKUP_LATE => {
-            "correct the cause that `nodectl backups status` shows, then run `nodectl backups run`".into()
+            "correct the cause that `nodectl backups show` shows, then run `nodectl backups run`".into()
         }
         nodectl_model::app::alert::VOLUME_SHRUNK => {
             format!("if that is a mistake, run `nodectl backups restore {subject} --id ID` with that backup")
         }
         JOB_FAILED | JOB_LATE => format!("see `nodectl job history {subject}`"),
-        UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
+        UPTEST_FAILED => format!("correct the cause, then run `nodectl app uptest {app}`"),
         nodectl_model::app::alert::DRILL_FAILED => {
             format!("read `nodectl backups drill {app} --last`, correct the cause, and run the drill again")
         }
@@ -163,9 +163,11 @@ pub fn fix(alert: &Alert) -> String {
         ZONE_DOWN => {
             "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()
         }
-        CERTIFICATE_EXPIRY => "see `nodectl cert ls`, then renew, replace or remove it".into(),
+        CERTIFICATE_EXPIRY => "see `nodectl ingress cert ls`, then renew, replace or remove it".into(),
         CERTIFICATE_MISSING => {
-            format!("correct the cause that `nodectl why {app}` shows, then run `nodectl cert renew HOST`")
+            format!(
+                "correct the cause that `nodectl why {app}` shows, then run `nodectl ingress cert renew HOST`"
+            )
         }
         RECEIVER_FAILING => {
             format!("run `nodectl alert test {subject}`, and add it again if its settings are wrong")

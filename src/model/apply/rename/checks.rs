@@ -59,7 +59,7 @@ impl ClusterState {
             found.push(format!("variables are set for {new} already (`nodectl config show -a {new}`)"));
         }
         if self.setting(&setting_key(CONNECTIONS, new)).is_some() {
-            found.push(format!("{new} is connected to a repository (`nodectl repo disconnect {new}`)"));
+            found.push(format!("{new} is connected to a repository (`nodectl git repo rm {new}`)"));
         }
         let attached = self.databases_of(&new.tenant).filter(|it| it.attachments.contains_key(&new.app));
         found.extend(attached.map(|it| {
@@ -91,7 +91,9 @@ impl ClusterState {
 
         let mut received = self.requests_to_tenant(&old.tenant).into_iter();
         if !self.requests_by_app(old).is_empty() || received.any(|(key, _)| key.provider == *old) {
-            found.push("it has dependency requests with other tenants (`nodectl dependency ls`)".to_owned());
+            found.push(
+                "it has dependency requests with other tenants (`nodectl network dependency ls`)".to_owned(),
+            );
         }
         let as_caller = format!("/{}/{}", old.tenant, old.app);
         for (key, _) in self.settings_under("network/") {
@@ -112,7 +114,7 @@ impl ClusterState {
         let tasks = self.task_records_of(&old.tenant).into_iter().map(|(_, task)| task);
         let running =
             tasks.filter(|it| it.owner == old.app.as_str() && it.observed_state(self) == State::Running);
-        found.extend(running.map(|task| format!("its task {} is running (`nodectl task ls`)", task.id)));
+        found.extend(running.map(|task| format!("its task {} is running (`nodectl job task ls`)", task.id)));
         if self.settings_under(&format!("{ACTIVE_PREFIX}{}/{}/", old.tenant, old.app)).next().is_some() {
             found.push(format!("a job is running (`nodectl job ls -a {old}`)"));
         }

@@ -143,7 +143,7 @@ impl ClusterState {
             if grants.filter(|grant| grant.tenant == *tenant).count() >= TENANT_TOKENS_MAX {
                 return Err(Rejection::Conflict(format!(
                     "tenant {tenant} has reached the limit of {TENANT_TOKENS_MAX} tokens: revoke unused ones \
-                     (see `nodectl token ls`)"
+                     (see `nodectl user token ls`)"
                 )));
             }
         }
@@ -168,7 +168,7 @@ impl ClusterState {
         let with_it: Vec<_> = self.operators.values().filter(|o| o.depends_on_token(id)).cloned().collect();
         let was = self.tokens.remove(id);
         if was.is_none() && with_it.is_empty() {
-            return Err(Rejection::NotFound(format!("there is no token {id}: see `nodectl token ls`")));
+            return Err(Rejection::NotFound(format!("there is no token {id}: see `nodectl user token ls`")));
         }
         for administrator in with_it.iter().filter(|operator| operator.memberships.is_none()) {
             self.operators.remove(&administrator.id);
@@ -192,7 +192,7 @@ impl ClusterState {
         secret_hash: &[u8; 32],
         kinds: &[TokenKind],
     ) -> Result<&Token, Rejection> {
-        let fresh = "make another with `nodectl token create`";
+        let fresh = "make another with `nodectl user token add`";
         let token =
             self.tokens.get(id).filter(|token| token.secret_hash == *secret_hash).ok_or_else(|| {
                 Rejection::Invalid(format!("the token is not known here, or was revoked: {fresh}"))
@@ -205,7 +205,7 @@ impl ClusterState {
         }
         if !kinds.contains(&token.kind) {
             return Err(Rejection::Invalid(format!(
-                "the token {id} is for a {}, not for a {}: create the right kind with `nodectl token create`",
+                "the token {id} is for a {}, not for a {}: create the right kind with `nodectl user token add`",
                 token.kind.as_str(),
                 kinds[0].as_str()
             )));
@@ -409,7 +409,7 @@ impl ClusterState {
         let node = node.ok_or_else(|| Rejection::NotFound(format!("there is no node {id}")))?;
         if node.status == NodeStatus::Up && !leaving {
             return Err(Rejection::Conflict(format!(
-                "node {} is up: remove it with `nodectl leave --node {}`, or stop it and wait until it is listed as down",
+                "node {} is up: remove it with `nodectl node leave --node {}`, or stop it and wait until it is listed as down",
                 node.name, node.name
             )));
         }

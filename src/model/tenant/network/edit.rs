@@ -42,7 +42,9 @@ impl ClusterState {
         let key = allowance_key(callee, source);
         if self.setting(&key).is_none() {
             let hint = match self.setting(&format!("{}{source}", approval_prefix(callee))) {
-                Some(_) => format!("end its approval with `nodectl dependency revoke {source} -a {callee}`"),
+                Some(_) => {
+                    format!("end its approval with `nodectl network dependency revoke {source} -a {callee}`")
+                }
                 None => "see `nodectl network ls`".to_owned(),
             };
             return Err(Rejection::NotFound(format!("{callee} has no allowance for {source}: {hint}")));

@@ -66,7 +66,7 @@ impl fmt::Display for Denial {
             ),
             Refusal::Isolated => write!(
                 f,
-                "{caller} is a preview; allow {name} with `nodectl repo connect --preview-dependency {name}`, \
+                "{caller} is a preview; allow {name} with `nodectl git repo add --preview-dependency {name}`, \
                  and add it to depends_on"
             ),
             Refusal::NotDeclared => write!(

@@ -1,4 +1,4 @@
-//! `nodectl restore --from STORE`: rebuilds a cluster on this machine from its backup store.
+//! `nodectl cluster restore --from STORE`: rebuilds a cluster on this machine from its backup store.
 //!
 //! ```text
 //! recovery key ─► password ─► state, images (`source.rs`) ─► volumes (`volumes.rs`) ─► take-over ─► node.toml

@@ -228,7 +228,7 @@ fn open_password(sealed: &[u8], key: &RecoveryKey) -> anyhow::Result<SecretValue
     let mut opened = match sealed.open(key) {
         Err(backup::Error::OtherKey) => bail!(
             "this is the wrong recovery key: use the one that cluster {cluster} had at {}, from `nodectl init` \
-             or the last `nodectl backup --new-key`",
+             or the last `nodectl backups export --new-key`",
             format_time(made_at_ms, "UTC")
         ),
         opened => opened.with_context(damaged)?,

@@ -1,4 +1,4 @@
-//! Looks for host settings that cut off the containers of this host's nodes, for `nodectl doctor`. Changes nothing.
+//! Looks for host settings that cut off the containers of this host's nodes, for `nodectl node doctor`. Changes nothing.
 
 use super::{firewalld, foreign, saved, vpn};
 use crate::network::netlink::Socket;

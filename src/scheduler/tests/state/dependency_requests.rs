@@ -152,7 +152,7 @@ fn a_refused_deploy_names_the_state_of_the_request() {
     let world = &mut world();
     let refusal = |world: &mut World| start_deploy(world, "default", SHOP, None).unwrap_err();
 
-    assert!(refusal(world).contains("nodectl dependency request billing/api -a shop"));
+    assert!(refusal(world).contains("nodectl network dependency request billing/api -a shop"));
     request(world, shop(None)).unwrap();
     assert!(refusal(world).contains("is pending until an owner of tenant billing approves it"));
     change(world, Change::Refuse { key: shop(None), reason: "too slow".into() }).unwrap();

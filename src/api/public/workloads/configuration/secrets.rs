@@ -268,7 +268,7 @@ fn id_of(tenant_name: &str, name: &str) -> Result<SecretId, Fault> {
     let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
     if name.is_dependency_value() {
         return Err(Fault::Invalid(format!(
-            "the secret {name} is reserved for a value that another tenant supplies: see `nodectl dependency ls`"
+            "the secret {name} is reserved for a value that another tenant supplies: see `nodectl network dependency ls`"
         )));
     }
     Ok(SecretId { tenant: tenant(tenant_name)?, name })

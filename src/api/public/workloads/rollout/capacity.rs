@@ -161,7 +161,7 @@ pub(crate) async fn check_restart(
         None => Ok(blocked),
         Some(unplaced) => Err(Fault::Conflict(format!(
             "nothing was restarted: a restart starts each new instance beside the old one, and {unplaced}. To \
-             restart in place, run `nodectl stop {name}` and then `nodectl start {name}`; {RECREATE_ADVICE}",
+             restart in place, run `nodectl app stop {name}` and then `nodectl app start {name}`; {RECREATE_ADVICE}",
             name = app.app
         ))),
     }

@@ -275,7 +275,7 @@ fn nothing_before(state: &ClusterState, app: &App) -> Fault {
     let key = &app.key;
     if app.deployment.is_some() {
         return Fault::Conflict(format!(
-            "app {key} has no previous release: cancel the current rollout with `nodectl abort {key}`"
+            "app {key} has no previous release: cancel the current rollout with `nodectl rollout abort {key}`"
         ));
     }
 

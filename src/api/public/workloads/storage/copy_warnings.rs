@@ -31,7 +31,7 @@ pub(crate) fn live_copy(
 
     Some(format!(
         "volume {} {cause}, so its copy is not a snapshot and a database in it may be inconsistent: \
-         run `nodectl stop {app}` first, or write a dump into the volume",
+         run `nodectl app stop {app}` first, or write a dump into the volume",
         qualified(&record.key)
     ))
 }

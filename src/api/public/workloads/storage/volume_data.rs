@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
-/// `nodectl stop` returns before the instance has ended; this covers ordinary grace periods.
+/// `nodectl app stop` returns before the instance has ended; this covers ordinary grace periods.
 const STOP_WAIT: Duration = Duration::from_secs(60);
 
 #[nodectl_macros::async_impl]

@@ -59,7 +59,7 @@ fn withdrawn_standbys(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec
 pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<String> {
     let warning = |Task { id, volumes, created_by, .. }: Task| {
         format!(
-            "warning: the command {id} of {created_by} has mounted volume {app}/{}, so its instance cannot start before that ends: `nodectl task cancel {id}` ends it",
+            "warning: the command {id} of {created_by} has mounted volume {app}/{}, so its instance cannot start before that ends: `nodectl job task cancel {id}` ends it",
             volumes.join(", ")
         )
     };

@@ -181,7 +181,7 @@ impl World {
             && (is_standby || is_covered)
     }
 
-    /// `nodectl recover` on a server whose log lacks the latest changes.
+    /// `nodectl cluster recover` on a server whose log lacks the latest changes.
     fn recover(&mut self) {
         if self.servers.iter().any(|server| server.data.is_none()) || !self.roles.is_writable() {
             return;

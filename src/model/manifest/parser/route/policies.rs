@@ -61,7 +61,7 @@ fn tls(field: &Field<'_>) -> Option<TlsMode> {
         "off" | "false" => Some(TlsMode::Off),
         _ => {
             field.fail(
-                "must be \"auto\" (ACME), \"on-demand\", \"manual\" (a certificate from `nodectl cert add`) or \"off\"",
+                "must be \"auto\" (ACME), \"on-demand\", \"manual\" (a certificate from `nodectl ingress cert add`) or \"off\"",
             );
             None
         }
