@@ -10,8 +10,6 @@ use nodectl_model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// More voters make a cluster slower, not safer.
-pub const VOTERS_MAX: usize = 5;
 /// A voter that is down this long is replaced. Longer than a reboot.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(60);
 /// A learner within this many entries of the end of the log can vote without delaying commits.

@@ -2,7 +2,6 @@
 
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::{Action, Rejection};
 
@@ -22,7 +21,7 @@ pub async fn write_settings(
     write_settings_with(store, vault, by, writes, None).await
 }
 
-/// As [`write_settings`], with `next` in the same command. Below level 5, it follows in a command of its own.
+/// As [`write_settings`], with `next` in the same command.
 pub async fn write_settings_with(
     store: &dyn Store,
     vault: &Vault,
@@ -62,13 +61,5 @@ async fn try_write(
     let state = store.view().state;
     let changes: Result<_, _> = writes.iter().map(|write| vault.seal_setting(&state, write)).collect();
     let changes = changes.map_err(|error| StoreError::Failed(error.to_string()))?;
-    let write = Action::ChangeSettings(changes);
-    let last = match next {
-        Some(next) if state.feature_level < LEVEL_5 => {
-            store.propose(by, write).await?;
-            next.clone()
-        }
-        _ => write.followed_by(next.cloned()),
-    };
-    store.propose(by, last).await.map(drop)
+    store.propose(by, Action::ChangeSettings(changes).followed_by(next.cloned())).await.map(drop)
 }

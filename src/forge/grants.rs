@@ -165,7 +165,7 @@ fn plan_withdrawal(
 /// A stopped app gets its release without a rollout.
 fn replacement(state: &ClusterState, base: &Release) -> Result<Action, Fault> {
     let release = without_withdrawn(state, base)?.unwrap_or_else(|| base.clone());
-    let basis = state.basis_of(base).map(|basis| Basis { keeps_stopped: true, ..basis });
+    let basis = Some(Basis { keeps_stopped: true, ..state.basis_of(base) });
     Ok(Action::Deploy {
         app: release.app,
         image: release.image,

@@ -33,7 +33,7 @@ pub struct Command {
     pub audit: Option<super::audit::AuditBatch>,
     /// The record of a client's request id; see `cluster/requests.rs`. The command is rejected if it exists.
     pub request_key: Option<String>,
-    /// Makes `apply` check the holds of operations. `None` below level 6, and in simulations.
+    /// Makes `apply` check the holds of operations. `None` in logs below level 6, and in simulations.
     pub actor: Option<super::operation::Actor>,
 }
 
@@ -339,19 +339,6 @@ impl NodeFacts {
 pub struct Report {
     pub instance: InstanceId,
     pub observed: Observed,
-}
-
-impl Action {
-    /// Records a node's reports, without the fields that `feature_level` would refuse.
-    pub fn observe(node: NodeId, mut reports: Vec<Report>, feature_level: u32) -> Self {
-        if feature_level < crate::cluster::features::LEVEL_7 {
-            for report in &mut reports {
-                report.observed.portless_ip = None;
-                report.observed.kept_layers.clear();
-            }
-        }
-        Action::Observe { node, reports }
-    }
 }
 
 /// The image that a name refers to in the cluster.

@@ -164,19 +164,6 @@ pub struct Notice {
     pub fact: Option<Fact>,
 }
 
-impl Action {
-    /// Removes the facts of its notices, which a server before feature level 7 would not read.
-    pub fn remove_facts(&mut self) {
-        match self {
-            Action::Record { notices, .. } => notices.iter_mut().for_each(|notice| notice.fact = None),
-            Action::ChangeDatabase { steps, .. } | Action::Transaction { steps, .. } => {
-                steps.iter_mut().for_each(Action::remove_facts);
-            }
-            _ => {}
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
     Deployed,
@@ -203,12 +190,12 @@ pub enum EventKind {
     Job,
     Uptest,
     Alert,
-    /// A change of a database's members or their roles. Not in [`EventKind::ALL`], whose length is released.
+    /// A change of a database's members or their roles.
     Database,
 }
 
 impl EventKind {
-    pub const ALL: [EventKind; 22] = [
+    pub const ALL: [EventKind; 23] = [
         EventKind::Deployed,
         EventKind::DeploymentAdvanced,
         EventKind::DeploymentEnded,
@@ -231,11 +218,12 @@ impl EventKind {
         EventKind::Job,
         EventKind::Uptest,
         EventKind::Alert,
+        EventKind::Database,
     ];
 
     /// The inverse of `as_str`; `None` for a name that this version doesn't know.
     pub fn from_name(name: &str) -> Option<EventKind> {
-        EventKind::ALL.into_iter().chain([EventKind::Database]).find(|kind| kind.as_str() == name)
+        EventKind::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
 
     pub fn as_str(self) -> &'static str {
@@ -298,10 +286,5 @@ impl EventRing {
     /// that is not full has evicted none. For the last evicted event this is a false positive.
     pub fn forgot_after(&self, index: u64, sub: u32) -> bool {
         self.events.len() >= KEPT && self.events.front().is_some_and(|e| (index, sub) < (e.index, e.sub))
-    }
-
-    /// The oldest index that is still kept: a resume from before it has a gap.
-    pub fn oldest_index(&self) -> Option<u64> {
-        self.events.front().map(|e| e.index)
     }
 }

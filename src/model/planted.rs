@@ -54,26 +54,14 @@ pub enum Bug {
     ForgetsDeadlines,
     /// Apps waiting for capacity are not replanned when it becomes available.
     ForgetsWhatWaits,
-}
+    /// A rollout waits for instances that only a down node could run.
+    WaitsForDownNodes,
 
-/// A bug in the rules for volumes. Separate from [`Bug`], which is released and cannot gain variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeBug {
     /// A slot is placed while an instance of another process has its volume.
     IgnoresOtherProcesses,
     /// An instance is stopped although its successor has no place.
     StopsWithoutPlace,
-}
 
-/// Like [`is_planted`], for a [`VolumeBug`].
-#[inline]
-pub fn is_volume_bug_planted(bug: VolumeBug) -> bool {
-    switch::planted_volume_bug() == Some(bug)
-}
-
-/// A bug in the holds and suspensions of operations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OperationBug {
     /// A project's deploy replaces a hotfix that was deployed after its start.
     ReplacesHotfix,
     /// An import is accepted although an operation is about to replace the data.
@@ -82,71 +70,24 @@ pub enum OperationBug {
     SuspendsLikeStop,
 }
 
-/// Like [`is_planted`], for an [`OperationBug`].
-#[inline]
-pub fn is_operation_bug_planted(bug: OperationBug) -> bool {
-    switch::planted_operation_bug() == Some(bug)
+#[cfg(debug_assertions)]
+thread_local! {
+    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
 /// Whether the bug is planted in this thread.
-#[inline]
+#[cfg(debug_assertions)]
 pub fn is_planted(bug: Bug) -> bool {
-    switch::planted() == Some(bug)
-}
-
-#[cfg(debug_assertions)]
-pub use switch::{plant, plant_operation_bug, plant_volume_bug};
-
-#[cfg(debug_assertions)]
-mod switch {
-    use super::{Bug, OperationBug, VolumeBug};
-    use std::cell::Cell;
-
-    thread_local! {
-        static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
-        static PLANTED_VOLUME_BUG: Cell<Option<VolumeBug>> = const { Cell::new(None) };
-        static PLANTED_OPERATION_BUG: Cell<Option<OperationBug>> = const { Cell::new(None) };
-    }
-
-    pub fn planted_operation_bug() -> Option<OperationBug> {
-        PLANTED_OPERATION_BUG.get()
-    }
-
-    /// Like [`plant`], for an [`OperationBug`].
-    pub fn plant_operation_bug(bug: Option<OperationBug>) {
-        PLANTED_OPERATION_BUG.set(bug);
-    }
-
-    pub fn planted_volume_bug() -> Option<VolumeBug> {
-        PLANTED_VOLUME_BUG.get()
-    }
-
-    /// Like [`plant`], for a [`VolumeBug`].
-    pub fn plant_volume_bug(bug: Option<VolumeBug>) {
-        PLANTED_VOLUME_BUG.set(bug);
-    }
-
-    pub fn planted() -> Option<Bug> {
-        PLANTED.get()
-    }
-
-    /// Plants a bug in this thread, or none.
-    pub fn plant(bug: Option<Bug>) {
-        PLANTED.set(bug);
-    }
+    PLANTED.get() == Some(bug)
 }
 
 #[cfg(not(debug_assertions))]
-mod switch {
-    pub const fn planted() -> Option<super::Bug> {
-        None
-    }
+pub const fn is_planted(_: Bug) -> bool {
+    false
+}
 
-    pub const fn planted_operation_bug() -> Option<super::OperationBug> {
-        None
-    }
-
-    pub const fn planted_volume_bug() -> Option<super::VolumeBug> {
-        None
-    }
+/// Plants a bug in this thread, or none.
+#[cfg(debug_assertions)]
+pub fn plant(bug: Option<Bug>) {
+    PLANTED.set(bug);
 }

@@ -9,7 +9,6 @@ use crate::kinds::{Declaration, STEP_TIMEOUT, Undo};
 use crate::node_mode;
 use crate::{Effect, Error};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::handover::TIMEOUT as HANDOVER_TIMEOUT;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
@@ -247,7 +246,7 @@ fn switch_over(attempt: &mut Attempt, mut plan: NodeRestart, node: &Node) -> Res
 /// Returns the instances that are still moving. The node does the same at a clean shutdown, but another supervisor
 /// than systemd may not give it the time.
 fn hand_over(attempt: &mut Attempt, node: &Node) -> Result<Vec<String>, Error> {
-    if attempt.state.feature_level < LEVEL_7 || attempt.state.nodes.len() < 2 {
+    if attempt.state.nodes.len() < 2 {
         return Ok(Vec::new());
     }
 

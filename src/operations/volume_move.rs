@@ -11,7 +11,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::trash::{StagedCopy, VolumeChange};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Change, ChangeKind};
@@ -266,11 +265,8 @@ fn switch(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progress, Error
 
     let mut copies = Vec::new();
     for volume in &plan.volumes {
-        // From level 6, the hold has kept every writer out, so a change to the app does not outdate the copy.
-        let app_modified = match attempt.state.feature_level >= LEVEL_6 {
-            true => attempt.state.users_modified(&volume.key),
-            false => volume.app_modified,
-        };
+        // The hold has kept every writer out, so a change to the app does not outdate the copy.
+        let app_modified = attempt.state.users_modified(&volume.key);
         copies.push(StagedCopy { record: volume.copy_on(plan.destination), app_modified });
     }
     let actions = vec![

@@ -141,11 +141,11 @@ impl Handle {
         Ok(outcome.into_result()?)
     }
 
-    fn encode(&self, call: &PendingCall<'_>, mut command: Command) -> Result<Encoded, ProposeError> {
-        self.shared_view().state.check_records(&command.action).map_err(Rejection::from)?;
-        if self.shared_view().state.feature_level < features::LEVEL_7 {
-            command.action.remove_facts();
-        }
+    fn encode(&self, call: &PendingCall<'_>, command: Command) -> Result<Encoded, ProposeError> {
+        let view = self.shared_view();
+        view.state.check_floor(&command.action)?;
+        view.state.check_records(&command.action).map_err(Rejection::from)?;
+
         let command = Encoded::new(&Command { call: Some(call.name), ..command });
         if command.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge {

@@ -178,7 +178,6 @@ mod tests {
     use super::*;
     use crate::testing::World;
     use nodectl_model::app::AppSpec;
-    use nodectl_model::cluster::features::LEVEL_5;
     use nodectl_model::command::{Action, ChangeKind};
     use nodectl_model::ids::ProcessName;
     use nodectl_model::operation::{Author, Operation};
@@ -192,7 +191,6 @@ mod tests {
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         world.add_node("node-1", "a", capacity);
         world.add_node("node-2", "b", capacity);
-        world.state.feature_level = LEVEL_5;
 
         let web = ProcessSpec { count: 2, ..ProcessSpec::default() };
         let processes = [(ProcessName::new("web").unwrap(), web)].into();

@@ -39,7 +39,6 @@ pub mod volume_move;
 mod work_queue;
 
 pub use extent::wanted;
-pub use placement::in_place::RECREATE_ADVICE;
 pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};

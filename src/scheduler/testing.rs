@@ -5,6 +5,7 @@ use crate::plan::{Plan, plan};
 use crate::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
+use nodectl_model::cluster::features;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Command, NodeFacts, Outcome, Report, Touched};
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName, Zone};
@@ -40,6 +41,11 @@ impl Default for World {
 
 impl World {
     pub fn new() -> Self {
+        Self::at_level(features::NEWEST)
+    }
+
+    /// For tests of how `apply` replays the log of an earlier release.
+    pub fn at_level(level: u32) -> Self {
         let mut world = World {
             state: ClusterState::default(),
             now: Timestamp::from_unix_ms(1_000_000_000),
@@ -49,6 +55,7 @@ impl World {
             reports: Vec::new(),
         };
         world.act(Action::InitCluster { cluster_id: 1, timing: Default::default() });
+        world.act(Action::RaiseFeatureLevel { level });
         world
     }
 

@@ -5,7 +5,6 @@ use crate::placement::destination::{self, Purpose};
 use crate::volume_move::{companions, group_obstacle, is_wanted, tie_to_node};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, NodeName, TenantName};
 use nodectl_model::instance::Instance;
@@ -177,9 +176,6 @@ fn outlook<'a>(
     let (due, delayed): (Vec<&Node>, Vec<&Node>) =
         candidates.into_iter().partition(|other| is_retry_due(&failures_on(other.id), now));
 
-    if let Err(refusal) = state.require_level(LEVEL_5, "a live move") {
-        return Outlook::Stays(refusal.to_string());
-    }
     if node.status != NodeStatus::Up {
         return Outlook::Stays(format!("{} is down", node.name));
     }
@@ -243,7 +239,6 @@ mod tests {
 
         world.add_node("node-2", "b", capacity);
         world.add_node("node-3", "a", capacity);
-        world.state.feature_level = LEVEL_5;
         set_draining(&mut world, node, true);
         (world, node)
     }

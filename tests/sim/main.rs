@@ -8,7 +8,7 @@
 //! true. Then everything heals, and must become as wanted (`healed.rs`). In some seeds a minority
 //! then goes down for good, and apps must still be changed (`outage.rs`).
 //!
-//! At feature level 6, the leader also drives the real operations and standbys (`operations/`).
+//! In some seeds, the leader also drives the real operations and standbys (`operations/`).
 //!
 //! A run is a function of its seed. To look at one:
 //! `NODECTL_SIM_SEED=42 cargo test --test sim -- --nocapture` prints every event;

@@ -24,8 +24,6 @@ use std::sync::Arc;
 
 /// The first phases of these seeds have stateless apps, volumes and priorities, in that order.
 const SEEDS: [Range<u64>; 3] = [1_500_000..1_600_000, 2_300_000..2_400_000, 3_300_000..3_400_000];
-/// At feature level 4, where a rollout waits for every instance.
-const LEVEL_4_SEEDS: Range<u64> = 1_600_000..1_600_020;
 const DEFAULT_SEEDS: u64 = 12;
 
 const CHANGES: usize = 6;
@@ -34,13 +32,8 @@ const SETTLE_MS: u64 = 400_000;
 const FULL_NODE_INSTANCE_MB: u64 = 900;
 
 impl World {
-    pub fn outage_feature_level(&self) -> Option<u32> {
-        let is_current = SEEDS.iter().any(|seeds| seeds.contains(&self.seed));
-        is_current.then_some(5).or(LEVEL_4_SEEDS.contains(&self.seed).then_some(4))
-    }
-
     pub fn has_outage(&self) -> bool {
-        self.outage_feature_level().is_some()
+        SEEDS.iter().any(|seeds| seeds.contains(&self.seed))
     }
 }
 
@@ -324,14 +317,18 @@ fn changes_finish_while_a_minority_stays_down() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
 fn rollout_that_waits_for_a_down_node_is_noticed() {
     if !crate::skipped::runs_slow_tests() {
         return;
     }
 
     // Every fourth seed has one instance on each node.
-    let failure =
-        LEVEL_4_SEEDS.step_by(4).find_map(|seed| crate::run::run(seed, false).err()).expect("a failure");
+    nodectl_model::planted::plant(Some(nodectl_model::planted::Bug::WaitsForDownNodes));
+    let failure = SEEDS[0].clone().step_by(4).take(5).find_map(|seed| crate::run::run(seed, false).err());
+    nodectl_model::planted::plant(None);
+
+    let failure = failure.expect("a failure");
     println!("{}", failure.message);
     assert_eq!(failure.invariant, "outage");
 }

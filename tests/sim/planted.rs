@@ -4,7 +4,7 @@
 use crate::run::run;
 use crate::scenarios::volumes::{DEFAULT_SEEDS, FIRST_SEED};
 use crate::scenarios::{late_leases, operations};
-use nodectl_model::planted::{Bug, OperationBug, VolumeBug, plant, plant_operation_bug, plant_volume_bug};
+use nodectl_model::planted::{Bug, plant};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.
 const WITHIN: u64 = 199;
@@ -39,8 +39,6 @@ struct Planted;
 impl Drop for Planted {
     fn drop(&mut self) {
         plant(None);
-        plant_volume_bug(None);
-        plant_operation_bug(None);
     }
 }
 
@@ -64,10 +62,10 @@ fn planted_volume_bugs_are_noticed() {
     }
 
     for (bug, invariant) in
-        [(VolumeBug::IgnoresOtherProcesses, "one_writer"), (VolumeBug::StopsWithoutPlace, "successor")]
+        [(Bug::IgnoresOtherProcesses, "one_writer"), (Bug::StopsWithoutPlace, "successor")]
     {
         let _planted = Planted;
-        plant_volume_bug(Some(bug));
+        plant(Some(bug));
         let failure = (FIRST_SEED..FIRST_SEED + DEFAULT_SEEDS).find_map(|seed| run(seed, false).err());
         assert_eq!(failure.map(|failure| failure.invariant), Some(invariant), "{bug:?}");
     }
@@ -81,12 +79,12 @@ fn planted_operation_bugs_are_noticed() {
     }
 
     for (bug, invariant, seeds) in [
-        (OperationBug::AcceptsImport, "lasts", operations::IMPORT_SEEDS),
-        (OperationBug::ReplacesHotfix, "lasts", operations::SEEDS),
-        (OperationBug::SuspendsLikeStop, "resumes", operations::SEEDS),
+        (Bug::AcceptsImport, "lasts", operations::IMPORT_SEEDS),
+        (Bug::ReplacesHotfix, "lasts", operations::SEEDS),
+        (Bug::SuspendsLikeStop, "resumes", operations::SEEDS),
     ] {
         let _planted = Planted;
-        plant_operation_bug(Some(bug));
+        plant(Some(bug));
         let mut failures = seeds.take(49).filter_map(|seed| Some((seed, run(seed, false).err()?)));
         let noticed = failures.find(|(_, failure)| failure.invariant == invariant);
         let (seed, failure) = noticed.unwrap_or_else(|| panic!("{bug:?} was not noticed by {invariant}"));

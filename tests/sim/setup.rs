@@ -7,6 +7,7 @@ use crate::rng::Rng;
 use crate::scenarios::lost_servers;
 use crate::server::Server;
 use crate::world::{World, WorldEvent};
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::Action;
 use nodectl_model::ids::Zone;
 use nodectl_model::resources::Resources;
@@ -60,16 +61,8 @@ pub fn world(seed: u64) -> World {
     world.log.term = 1;
     world.log.leader = Some(0);
     world.append("node-1", Action::InitCluster { cluster_id: 1, timing: Default::default() });
+    world.append("node-1", Action::RaiseFeatureLevel { level: NEWEST });
 
-    if world.has_bad_nodes() {
-        world.append("node-1", Action::RaiseFeatureLevel { level: 2 });
-    }
-    if world.has_volumes() {
-        world.append("node-1", Action::RaiseFeatureLevel { level: 3 });
-    }
-    if let Some(level) = world.outage_feature_level() {
-        world.append("node-1", Action::RaiseFeatureLevel { level });
-    }
     if world.has_operations() {
         world.set_up_operations();
     }

@@ -6,7 +6,6 @@ use nodectl_model::app::standby::{Phase, SealedRound, Standby};
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -51,7 +50,6 @@ impl Run {
                 Resources { cpu_milli: 4000, memory_bytes: 8 << 30, ..Default::default() },
             );
         }
-        world.state.feature_level = LEVEL_5;
         let spec = nodectl_model::manifest::parse("nodectl.toml", MANIFEST).unwrap().spec;
         world.deploy("shop", spec, false).into_result().unwrap();
 
@@ -360,7 +358,6 @@ fn standby_is_not_promotable_if_one_of_its_volumes_has_a_newer_copy() {
 #[test]
 fn standby_of_a_lost_volume_goes_to_the_trash_when_a_backup_takes_its_place() {
     let mut run = Run::new(1);
-    run.world.state.feature_level = LEVEL_6;
     let standby = run.standby();
     run.set(standby.source, NodeStatus::Down);
     let restored = VolumeRecord { node: standby.node, created_at: run.world.now, ..run.volumes().remove(0) };

@@ -138,7 +138,7 @@ impl v1::agents_server::Agents for Api {
         let reports: Result<Vec<Report>, _> =
             request.into_inner().reports.into_iter().map(Report::try_from).collect();
         let reports = reports.map_err(|error| Fault::Invalid(error.to_string()))?;
-        let action = Action::observe(node, reports, self.store.view().state.feature_level);
+        let action = Action::Observe { node, reports };
         self.store.propose("node", action).await.map_err(Fault::from)?;
         Ok(Response::new(v1::Nothing {}))
     }
@@ -202,7 +202,6 @@ impl v1::agents_server::Agents for Api {
         findings.extend(newer.into_iter().filter(|(_, text)| !text.is_empty()));
 
         let feature_level = self.store.view().state.feature_level;
-        findings.retain(|kind, _| kind.is_stored_at(feature_level));
         let stored_network = feature_level >= LEVEL_3;
 
         let will_collect = findings.contains_key(&Kind::DiskPressure);

@@ -6,7 +6,6 @@ use super::arrival;
 use crate::store::{Store, StoreError};
 use nodectl_base::outbound::{self, names, tls};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::records::ACME_ALLOWANCE;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection};
@@ -44,8 +43,7 @@ pub(super) enum Refusal {
 /// Returns whether a certificate for `host` is on its way. `proxy` is this node's HTTP listener.
 pub async fn admit(store: &dyn Store, proxy: SocketAddr, has_local_ca: bool, host: &str) -> bool {
     let state = store.view().state;
-    if state.feature_level < LEVEL_3 || state.is_rehearsal() || acme_directory(&state, has_local_ca).is_none()
-    {
+    if state.is_rehearsal() || acme_directory(&state, has_local_ca).is_none() {
         return false;
     }
     if let Some(is_coming) = progress(&state, host) {

@@ -37,7 +37,6 @@ use crate::vault::Vault;
 use lifecycle::Tracker;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::Handle;
@@ -69,10 +68,10 @@ pub(crate) async fn run(raft: Handle, vault: Vault, usage: History, term: u64) {
     }
 }
 
-/// The current term, if this server leads and the cluster supports alerts.
+/// The current term, if this server leads.
 fn active_term(raft: &Handle) -> Option<u64> {
     let leadership = *raft.leadership().borrow();
-    (leadership.is_leader && raft.view().state.feature_level >= LEVEL_2).then_some(leadership.term)
+    leadership.is_leader.then_some(leadership.term)
 }
 
 /// The in-memory state of one term.

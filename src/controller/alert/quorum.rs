@@ -10,7 +10,6 @@ use super::{AUTHOR, TICK, lifecycle};
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::condition::Condition;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::command::Action;
 use nodectl_model::ids::RaftId;
 use nodectl_model::time::Timestamp;
@@ -68,7 +67,7 @@ impl Outage {
     fn report(raft: &Handle, state: &ClusterState, missing: &[u64], now: Timestamp) -> Option<Self> {
         let voters = raft.metrics().voters;
         let reporter = voters.iter().copied().filter(|id| !missing.contains(id)).min()?;
-        if reporter != raft.raft_id() || state.feature_level < LEVEL_2 {
+        if reporter != raft.raft_id() {
             return None;
         }
 

@@ -30,7 +30,6 @@ fn settle(world: &mut World) {
 fn deploying(rest: &str) -> World {
     let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 });
-    world.act(Action::RaiseFeatureLevel { level: 7 }).into_result().unwrap();
     world.deploy("db", spec(1, ""), false).into_result().unwrap();
     world.deploy("shop", spec(1, rest), false).into_result().unwrap();
     settle(&mut world);

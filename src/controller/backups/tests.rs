@@ -15,7 +15,6 @@ use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{STORE_KEY, Store, Subject};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -55,7 +54,6 @@ impl Cluster {
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
         world.add_node("node-1", "a", capacity);
         world.add_node("node-2", "a", capacity);
-        world.state.feature_level = LEVEL_4;
 
         let text = format!("app = 'shop'\n[process.db]\nvolumes = [{volumes}]");
         world.deploy("shop", nodectl_model::manifest::parse("nodectl.toml", &text).unwrap().spec, false);

@@ -1,7 +1,6 @@
 //! Records what the members report beside their roles: the progress of settings, full disks and shortages. Pure.
 
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::database::failover::Inputs;
@@ -12,9 +11,6 @@ use nodectl_model::database::{Change, Database};
 use nodectl_model::event::{EventKind, Fact, Notice};
 
 pub(super) fn plan(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
-    if state.feature_level < LEVEL_4 {
-        return None;
-    }
     plan_full_disks(state, database, inputs)
         .or_else(|| plan_parameters(state, database, inputs))
         .or_else(|| plan_shortages(state, database, inputs))

@@ -56,9 +56,6 @@ fn change_roles(world: &mut World, change: impl FnOnce(&mut Roles)) {
 /// Three nodes, with the primary in slot 1.
 fn serving() -> World {
     let mut world = World::new();
-    for level in [2, 3] {
-        world.act(Action::RaiseFeatureLevel { level }).into_result().unwrap();
-    }
     for name in ["a", "b", "c"] {
         add_node(&mut world, name);
     }
@@ -183,9 +180,6 @@ fn database_survives_the_loss_of_any_one_member() {
 /// The database of [`serving`], shrunk to the member in slot 3.
 fn shrunk() -> World {
     let mut world = serving();
-    for level in [4, 5] {
-        world.act(Action::RaiseFeatureLevel { level }).into_result().unwrap();
-    }
     let incarnation = world.state.incarnation;
     change_roles(&mut world, |roles| {
         roles.primary = Some(member(3));

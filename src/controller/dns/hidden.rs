@@ -7,7 +7,6 @@ use super::{AFTER_FAILURE, Client, POLL_INTERVAL, write};
 use crate::services;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
@@ -41,8 +40,7 @@ pub(super) async fn run(raft: &Handle, client: Option<&Client>) {
         let is_same =
             seen.settings.ptr_eq(&state.settings) && seen.apps.ptr_eq(&state.apps) && delay.is_zero();
         let is_due = round_at <= Instant::now();
-        // An older leader would delete these names' records.
-        if (is_same && !is_due) || state.feature_level < LEVEL_4 {
+        if is_same && !is_due {
             continue;
         }
 

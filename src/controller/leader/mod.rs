@@ -30,7 +30,6 @@ use crate::vault::Vault;
 use crate::volume_sizes::{self, VolumeMeter};
 use crate::{acme, alert, autoscale, dns, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3, LEVEL_5, LEVEL_7};
 use nodectl_raft::Handle;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ pub struct Server {
 /// Starts the loops of every server, standalone or in a cluster.
 pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
     let Server { raft, vault, usage, ledger, has_local_ca, proxy } = server;
-    let leader = LeaderWatch::of_raft(&raft).at_level(LEVEL_2);
+    let leader = LeaderWatch::of_raft(&raft);
 
     // Follows the leadership itself, in steps that the simulator also drives.
     let counts = crate::usage::CanaryCounts { ledger, usage: usage.clone() };
@@ -64,7 +63,7 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
 
     let store = raft.clone();
     let start = move |_| rewind::run(store.clone());
-    let rewinds = LeaderWatch::of_raft(&raft).at_level(LEVEL_3).across_rewinds().also_in_rehearsal();
+    let rewinds = LeaderWatch::of_raft(&raft).across_rewinds().also_in_rehearsal();
     spawn_while_leader(tasks, "cluster time", Policy::Essential, rewinds, start);
 
     let (store, history) = (raft.clone(), usage.clone());
@@ -77,7 +76,7 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
 
     let (store, keys) = (raft.clone(), vault.clone());
     let start = move |_| dns::run(store.clone(), keys.clone());
-    spawn_while_leader(tasks, "dns", Policy::Essential, leader.clone().at_level(LEVEL_3), start);
+    spawn_while_leader(tasks, "dns", Policy::Essential, leader.clone(), start);
 
     let (store, keys) = (raft.clone(), vault.clone());
     let start = move |term| alert::run(store.clone(), keys.clone(), usage.clone(), term);
@@ -103,7 +102,7 @@ pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, image
 
     let store = raft.clone();
     let start = move |_| nodes::voters::run(store.clone());
-    spawn_while_leader(tasks, "voters", Policy::Essential, leader.clone(), start);
+    spawn_while_leader(tasks, "voters", Policy::Essential, leader.clone().also_below_floor(), start);
 
     let store = raft.clone();
     let start = move |_| replicas::repair::run(store.clone(), images.clone());
@@ -111,19 +110,13 @@ pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, image
 
     let (store, others) = (raft.clone(), peers.clone());
     let start = move |_| nodes::absence::run(store.clone(), others.clone());
-    spawn_while_leader(tasks, "lost nodes", Policy::Essential, leader.clone().at_level(LEVEL_3), start);
+    spawn_while_leader(tasks, "lost nodes", Policy::Essential, leader.clone(), start);
 
     let store = raft.clone();
     let start = move |_| nodes::disposal::run(store.clone());
-    spawn_while_leader(
-        tasks,
-        "disposable workers",
-        Policy::Essential,
-        leader.clone().at_level(LEVEL_7),
-        start,
-    );
+    spawn_while_leader(tasks, "disposable workers", Policy::Essential, leader.clone(), start);
 
-    let (store, leader) = (raft.clone(), leader.at_level(LEVEL_2));
+    let store = raft.clone();
     let start = move |_| nodes::reachability::run(store.clone(), peers.clone());
     spawn_while_leader(tasks, "reachability", Policy::Essential, leader.clone(), start);
 
@@ -146,20 +139,20 @@ pub fn spawn_key_loop(
 
 /// Starts the loop that places floating addresses.
 pub fn spawn_address_loop(tasks: &mut Tasks, store: Arc<dyn Store>, hosts: Arc<dyn Hosts>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| addresses::run(store.clone(), hosts.clone());
     spawn_while_leader(tasks, "floating addresses", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that makes and restores backups.
 pub fn spawn_backup_loop(tasks: &mut Tasks, backups: Backups) {
-    let leader = LeaderWatch::of_store(backups.store.clone()).at_level(LEVEL_3).also_in_rehearsal();
+    let leader = LeaderWatch::of_store(backups.store.clone()).also_in_rehearsal();
     spawn_while_leader(tasks, "backups", Policy::Essential, leader, move |_| backups.clone().run());
 }
 
 /// Starts the loop that backs up, restores and forks Postgres databases.
 pub fn spawn_archive_loop(tasks: &mut Tasks, archiver: Archiver) {
-    let leader = LeaderWatch::of_store(archiver.store.clone()).at_level(LEVEL_3).also_in_rehearsal();
+    let leader = LeaderWatch::of_store(archiver.store.clone()).also_in_rehearsal();
     spawn_while_leader(tasks, "database archives", Policy::Essential, leader, move |_| {
         archiver.clone().run()
     });
@@ -167,7 +160,7 @@ pub fn spawn_archive_loop(tasks: &mut Tasks, archiver: Archiver) {
 
 /// Starts the loops that run scheduled jobs and clean up after tasks.
 pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<dyn Executors>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);
+    let leader = LeaderWatch::of_store(store.clone());
     let jobs = jobs::Jobs { store, executors };
 
     let sweeper = jobs.clone();
@@ -179,7 +172,7 @@ pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<
 
 /// Starts the loop that decides the roles of database members.
 pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Arc<dyn Members>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| databases::run(store.clone(), members.clone());
     spawn_while_leader(tasks, "database roles", Policy::Essential, leader.also_in_rehearsal(), start);
 }
@@ -187,27 +180,27 @@ pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Ar
 /// Starts the loop that advances stored operations. Those that a rehearsal has restored do not continue.
 pub fn spawn_operation_loop(tasks: &mut Tasks, store: Arc<dyn Store>, performer: Arc<dyn Performer>) {
     spawn_standby_loop(tasks, store.clone(), performer.clone());
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_5).across_rewinds();
+    let leader = LeaderWatch::of_store(store.clone()).across_rewinds();
     let start = move |term| operations::run(store.clone(), performer.clone(), term);
     spawn_while_leader(tasks, "operations", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 fn spawn_standby_loop(tasks: &mut Tasks, store: Arc<dyn Store>, performer: Arc<dyn Performer>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_5);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| operations::standbys::run(store.clone(), performer.clone());
     spawn_while_leader(tasks, "volume standbys", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that runs the periodic restore drills.
 pub fn spawn_drill_loop(tasks: &mut Tasks, store: Arc<dyn Store>, driller: Arc<dyn Driller>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| drills::run(store.clone(), driller.clone());
     spawn_while_leader(tasks, "drills", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that measures volumes for quotas.
 pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: Arc<dyn VolumeMeter>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| volume_sizes::run(store.clone(), meter.clone());
     spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader.also_in_rehearsal(), start);
 }
@@ -215,7 +208,7 @@ pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: A
 /// Starts the loop that measures volumes and databases for their charts, if this server stores a history.
 pub fn spawn_gauge_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: Arc<dyn Meter>, usage: &History) {
     let Some(history) = usage.store() else { return };
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| gauges::run(store.clone(), meter.clone(), history.clone());
     spawn_while_leader(tasks, "gauges", Policy::Essential, leader.also_in_rehearsal(), start);
 }
@@ -227,7 +220,7 @@ pub fn spawn_service_loop(
     sinks: Arc<dyn LogSinks>,
     ports: Arc<dyn HostPorts>,
 ) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store.clone());
     let declared = store.clone();
     let start = move |_| outside::run(declared.clone(), ports.clone());
     spawn_while_leader(tasks, "outside servers", Policy::Essential, leader.clone(), start);
@@ -244,20 +237,20 @@ pub fn spawn_repository_loop<F>(
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
-    let leader = LeaderWatch::of_store(store).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(store);
     spawn_while_leader(tasks, "repositories", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that judges new releases by their responses.
 pub fn spawn_answer_loop(tasks: &mut Tasks, store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: History) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_7);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |term| answers::run(store.clone(), pages.clone(), usage.clone(), term);
     spawn_while_leader(tasks, "release answers", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that repeats uptests.
 pub fn spawn_uptest_loop(tasks: &mut Tasks, store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
-    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);
+    let leader = LeaderWatch::of_store(store.clone());
     let start = move |_| uptests::run(store.clone(), tester.clone());
     spawn_while_leader(tasks, "uptests", Policy::Essential, leader.also_in_rehearsal(), start);
 }

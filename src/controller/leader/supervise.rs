@@ -44,13 +44,14 @@ pub(crate) fn spawn_while_leader<F>(
     });
 }
 
-/// Tells whether a leader loop should run. In a rehearsal it should not, unless it opts out of the gate.
+/// Tells whether a leader loop should run. In a rehearsal or below the feature floor it should not, unless it
+/// opts in.
 #[derive(Clone)]
 pub(crate) struct LeaderWatch {
     store: Arc<dyn Store>,
     /// `None` if the store must be polled.
     leadership: Option<watch::Receiver<Leadership>>,
-    feature_level: u32,
+    runs_below_floor: bool,
     stops_at_rewind: bool,
     runs_in_rehearsal: bool,
 }
@@ -60,7 +61,7 @@ impl LeaderWatch {
         Self {
             store: Arc::new(raft.clone()),
             leadership: Some(raft.leadership()),
-            feature_level: 0,
+            runs_below_floor: false,
             stops_at_rewind: true,
             runs_in_rehearsal: false,
         }
@@ -68,12 +69,18 @@ impl LeaderWatch {
 
     /// Follows [`Store::leader`], by which a leader that has lost its quorum no longer counts.
     pub fn of_store(store: Arc<dyn Store>) -> Self {
-        Self { store, leadership: None, feature_level: 0, stops_at_rewind: true, runs_in_rehearsal: false }
+        Self {
+            store,
+            leadership: None,
+            runs_below_floor: false,
+            stops_at_rewind: true,
+            runs_in_rehearsal: false,
+        }
     }
 
-    /// Also waits until the cluster has reached `feature_level`.
-    pub fn at_level(self, feature_level: u32) -> Self {
-        Self { feature_level, ..self }
+    /// For a loop that changes only the membership.
+    pub fn also_below_floor(self) -> Self {
+        Self { runs_below_floor: true, ..self }
     }
 
     /// For a loop that changes nothing outside the cluster, or checks the gate itself.
@@ -102,7 +109,8 @@ impl LeaderWatch {
     fn term(&self) -> Option<u64> {
         self.leading_term().filter(|_| {
             let state = self.store.view().state;
-            state.feature_level >= self.feature_level && (self.runs_in_rehearsal || !state.is_rehearsal())
+            (self.runs_below_floor || !state.is_below_floor())
+                && (self.runs_in_rehearsal || !state.is_rehearsal())
         })
     }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::jobs::{Command, Swept};
 use crate::store::{Leader, StoreError, Watch};
+use nodectl_model::cluster::features::FLOOR;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::{Digest, NodeId, RaftId};
 use nodectl_model::task::Outcome;
@@ -20,7 +21,7 @@ struct FakeStore(Mutex<(Leader, View)>);
 impl FakeStore {
     fn leading() -> Arc<Self> {
         let store = Arc::new(Self::default());
-        store.set(1, true, LEVEL_2);
+        store.set(1, true, FLOOR);
         store
     }
 
@@ -127,14 +128,14 @@ async fn loop_restarts_with_each_term_and_stops_with_the_leadership() {
     let (term, dropped) = soon(starts.recv()).await.unwrap();
     assert_eq!(term, 1);
 
-    store.set(2, true, LEVEL_2);
+    store.set(2, true, FLOOR);
     soon(dropped).await.unwrap_err();
     let (term, dropped) = soon(starts.recv()).await.unwrap();
     assert_eq!(term, 2);
 
-    store.set(3, false, LEVEL_2);
+    store.set(3, false, FLOOR);
     soon(dropped).await.unwrap_err();
-    store.set(4, true, LEVEL_2);
+    store.set(4, true, FLOOR);
     let (term, dropped) = soon(starts.recv()).await.unwrap();
     assert_eq!(term, 4);
 
@@ -144,16 +145,16 @@ async fn loop_restarts_with_each_term_and_stops_with_the_leadership() {
 }
 
 #[tokio::test]
-async fn loop_waits_for_its_feature_level() {
+async fn loop_waits_for_the_feature_floor_unless_it_opts_out() {
     let (store, (mut tasks, _failures)) = (FakeStore::leading(), Tasks::new());
-    store.set(1, true, LEVEL_2 - 1);
+    store.set(1, true, FLOOR - 1);
     let leader = LeaderWatch::of_store(store.clone());
-    let mut gated = spawn_observed(&mut tasks, leader.clone().at_level(LEVEL_2));
+    let mut gated = spawn_observed(&mut tasks, leader.clone());
     // Spawned second, so its start shows that the gated loop has seen term 1.
-    let mut ungated = spawn_observed(&mut tasks, leader);
+    let mut ungated = spawn_observed(&mut tasks, leader.also_below_floor());
     assert_eq!(soon(ungated.recv()).await.unwrap().0, 1);
 
-    store.set(2, true, LEVEL_2);
+    store.set(2, true, FLOOR);
     assert_eq!(soon(gated.recv()).await.unwrap().0, 2);
 }
 
@@ -172,6 +173,6 @@ async fn loop_waits_for_the_end_of_a_rehearsal_unless_it_opts_out() {
     assert_eq!(soon(ungated.recv()).await.unwrap().0, 1);
 
     // A state without the mark.
-    store.set(2, true, LEVEL_2);
+    store.set(2, true, FLOOR);
     assert_eq!(soon(gated.recv()).await.unwrap().0, 2);
 }

@@ -4,7 +4,6 @@
 use crate::store::{Store, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -21,7 +20,7 @@ const BALANCER_NOTICE_MS: u64 = 12_000;
 /// There is no quorum.
 pub async fn hand_over(store: &dyn Store, id: NodeId, may_leave: bool) -> Result<HandOverReply, StoreError> {
     let known = store.view().state;
-    if known.feature_level < LEVEL_7 || known.nodes.len() < 2 {
+    if known.is_below_floor() || known.nodes.len() < 2 {
         return Ok(HandOverReply::default());
     }
 

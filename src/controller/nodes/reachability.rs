@@ -78,7 +78,7 @@ pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
             let lag = history.lag(stored_index, metrics.last_log_index, Instant::now());
             // A new leader has no history, and must not report a recovery that it has not seen.
             let is_behind = lag.is_some_and(|lag| lag >= LAG_MAX || node.has_finding(Kind::ServerBehind));
-            if is_behind && Kind::ServerBehind.is_stored_at(state.feature_level) {
+            if is_behind {
                 let text = "does not store the cluster's changes, so it cannot help to form a quorum";
                 findings.insert(Kind::ServerBehind, text.into());
             }
@@ -200,7 +200,7 @@ impl ProbeRound<'_> {
 
     /// Whether `from` reaches the target's proxy port; `None` if `from` could not be asked.
     async fn probe<'n>(&self, from: &'n Node, target: &Node) -> Option<(&'n Node, bool)> {
-        let addresses = target.hop_addresses(self.store.shared_view().state.feature_level);
+        let addresses = target.hop_addresses();
         if from.id == self.peers.node {
             return Some((from, probe::is_open(&addresses, self.timeout).await));
         }

@@ -2,7 +2,6 @@
 //! `model::operation::holds` has the rules.
 
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::{Command, Rejection};
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Actor, Aspect, Subject};
@@ -21,14 +20,15 @@ pub fn actor() -> Actor {
     Actor { operation: OPERATION.try_with(String::clone).ok() }
 }
 
-/// Returns the command to propose. From level 6 it names its actor, so that `apply` repeats the check.
+/// Returns the command to propose. It names its actor, so that `apply` repeats the check. The log of a cluster
+/// below the floor may have no place for the name.
 ///
 /// # Errors
 /// Another operation holds one of its subjects.
 pub fn admit(state: &ClusterState, command: Command) -> Result<Command, Rejection> {
     let actor = actor();
     state.check_holds(&command.action, &actor)?;
-    Ok(Command { actor: (state.feature_level >= LEVEL_6).then_some(actor), ..command })
+    Ok(Command { actor: (!state.is_below_floor()).then_some(actor), ..command })
 }
 
 /// Checks a change that has no command, or not yet.

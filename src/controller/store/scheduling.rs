@@ -26,7 +26,7 @@ impl Store for RaftStore {
 
     fn leadership(&self) -> Leadership {
         let nodectl_raft::Leadership { term, is_leader } = *self.leadership.borrow();
-        Leadership { term, is_leader }
+        Leadership { term, is_leader: is_leader && !self.raft.shared_view().state.is_below_floor() }
     }
 
     fn now(&self) -> Timestamp {

@@ -7,7 +7,6 @@ use super::volume::VolumeRecord;
 use super::{App, ProcessSpec, Release};
 use crate::ClusterState;
 use crate::backup::Backup;
-use crate::cluster::features::{LEVEL_4, LEVEL_5};
 use crate::cluster::records::DRILL;
 use crate::cluster::settings::SettingChange;
 use crate::database::Database;
@@ -215,7 +214,7 @@ impl ClusterState {
     pub fn drill_companions(&self, target: &DrillTarget) -> Vec<DrillTarget> {
         let key = &target.release.app;
         let project = target.release.spec.project_name();
-        if project.is_none() || self.feature_level < LEVEL_5 {
+        if project.is_none() {
             return Vec::new();
         }
 
@@ -334,7 +333,7 @@ impl ClusterState {
         let apps = self.apps.values().filter(|app| !app.stopped && !app.removing && app.serving.is_some());
         let is_periodic = |target: &DrillTarget| {
             if self.postgres(&target.release.app).is_some() {
-                return self.feature_level >= LEVEL_4 && target.backups().next().is_some();
+                return target.backups().next().is_some();
             }
 
             let specs = &target.spec().backups;

@@ -5,7 +5,6 @@
 
 use super::{App, AppSpec, DeploymentStatus, Release};
 use crate::ClusterState;
-use crate::cluster::features::{LEVEL_3, LEVEL_4};
 use crate::ids::{Digest, ProcessName, ReleaseNumber};
 use crate::manifest::edit::merge;
 use std::collections::BTreeSet;
@@ -162,7 +161,7 @@ impl ClusterState {
 
     /// The metadata of a new release that copies the variables of `release`.
     pub fn metadata_for_copy(&self, release: &Release) -> Metadata {
-        let variables_of = (self.feature_level >= LEVEL_4).then(|| release.variables_of());
+        let variables_of = Some(release.variables_of());
         Metadata { warnings: Vec::new(), variables_of, ..Metadata::clone(&release.spec.metadata) }
     }
 
@@ -172,10 +171,10 @@ impl ClusterState {
         deploying.or(app.serving).or(app.target).and_then(|number| self.release(&app.key, number))
     }
 
-    /// The basis of a release that keeps the edits of `release`. `None` while older servers would drop it.
-    pub fn basis_of(&self, release: &Release) -> Option<Basis> {
+    /// The basis of a release that keeps the edits of `release`.
+    pub fn basis_of(&self, release: &Release) -> Basis {
         let edited = self.edited_keys(release).cloned().unwrap_or_default();
-        (self.feature_level >= LEVEL_3).then(|| Basis { release: release.number, edited, ..Basis::default() })
+        Basis { release: release.number, edited, ..Basis::default() }
     }
 
     /// The edits that a release contains.

@@ -4,7 +4,6 @@
 //! level 5 do not record the difference, so they reserve in full until their manifest is deployed with a change.
 
 use super::{AppSpec, ProcessSpec};
-use crate::cluster::features::LEVEL_5;
 
 pub const DEFAULT_LIMIT_BYTES: u64 = 256_000_000;
 /// About what a small web process uses when idle.
@@ -35,12 +34,11 @@ impl ProcessSpec {
 }
 
 /// Gives the default reservation to each process and job that states no memory.
-pub fn apply_defaults(spec: &mut AppSpec, feature_level: u32) {
+pub fn apply_defaults(spec: &mut AppSpec) {
     let jobs = spec.jobs.iter_mut().map(|job| &mut job.process);
     for process in spec.processes.values_mut().chain(jobs) {
-        let applies = feature_level >= LEVEL_5 && process.has_default_memory();
         let origin = process.container.memory_origin.unwrap_or(Origin::Default);
-        process.container.memory_origin = applies.then_some(origin);
+        process.container.memory_origin = process.has_default_memory().then_some(origin);
     }
 }
 
@@ -63,7 +61,6 @@ pub fn keep_old_reservations(spec: &mut AppSpec, base: &AppSpec) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::features::LEVEL_4;
     use crate::manifest::{self, edit::Draft};
 
     fn parse(web: &str, job: &str) -> manifest::Manifest {
@@ -91,11 +88,11 @@ mod tests {
             ("memory_reservation = '100MB'", "memory = '32MB'", vec![64, 100, 32]),
         ] {
             let mut manifest = parse(web, job);
-            apply_defaults(&mut manifest.spec, LEVEL_5);
+            apply_defaults(&mut manifest.spec);
             assert_eq!(reserved_mb(&manifest.spec), expected, "{web}, {job}");
 
             let mut exported = Draft::new(&manifest.app, "shop:1", &manifest.spec, false).parse().unwrap();
-            apply_defaults(&mut exported.spec, LEVEL_5);
+            apply_defaults(&mut exported.spec);
             assert_eq!(reserved_mb(&exported.spec), expected, "exported: {web}, {job}");
         }
     }
@@ -104,10 +101,11 @@ mod tests {
     fn older_releases_keep_their_reservations() {
         let mut old = parse("", "memory = '256MB'").spec;
         let mut new = old.clone();
-        apply_defaults(&mut old, LEVEL_4);
+        let jobs = old.jobs.iter_mut().map(|job| &mut job.process);
+        old.processes.values_mut().chain(jobs).for_each(|process| process.container.memory_origin = None);
         assert_eq!(reserved_mb(&old), [256, 256, 256]);
 
-        apply_defaults(&mut new, LEVEL_5);
+        apply_defaults(&mut new);
         keep_old_reservations(&mut new, &old);
         assert_eq!(new, old);
     }

@@ -5,7 +5,6 @@
 
 use super::{Deployment, DeploymentStatus};
 use crate::ClusterState;
-use crate::cluster::features::LEVEL_7;
 use crate::cluster::records::DEPLOY_BEGAN;
 use crate::cluster::settings::SettingChange;
 use crate::command::Rejection;
@@ -51,9 +50,9 @@ impl Condition {
     }
 
     /// The change that must be in the same command as the deploy.
-    pub fn record(self, state: &ClusterState, key: &AppKey) -> Option<SettingChange> {
+    pub fn record(self, state: &ClusterState, key: &AppKey) -> SettingChange {
         let began_at_index = self.began_at_index.min(state.index);
-        (state.feature_level >= LEVEL_7).then(|| SettingChange::json(record_key(key), &began_at_index))
+        SettingChange::json(record_key(key), &began_at_index)
     }
 
     fn began_after(self, state: &ClusterState, other: &Deployment) -> bool {

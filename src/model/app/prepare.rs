@@ -3,58 +3,11 @@
 use super::AppSpec;
 use super::variants::{Platforms, without_cpu_variant};
 use crate::ClusterState;
-use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7};
 use crate::cluster::node::NodeStatus;
 use crate::command::{ImageRecord, Rejection};
 use crate::ids::{AppKey, AppName, TenantName};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-
-/// Adds the image's variants and provenance to `spec`, and refuses options that an older server would misread.
-pub fn complete(state: &ClusterState, spec: &mut AppSpec, record: &ImageRecord) -> Result<(), Rejection> {
-    spec.images = if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
-    if state.feature_level < LEVEL_3 {
-        // An older server would drop the mark from its copy of the release.
-        let processes = spec.processes.values_mut();
-        processes.for_each(|process| process.placement.pins_default_reschedule = false);
-    }
-    if state.feature_level < LEVEL_7 {
-        // Older versions accept `tcp = true`, but cannot store it.
-        spec.processes.values_mut().for_each(|process| process.health.only_connects = false);
-    }
-    spec.provenance.clone_from(&record.provenance);
-    if spec.routes.iter().any(|route| route.options.ask.is_some()) {
-        // An older server would read it as a route for every host.
-        state.require_level(LEVEL_3, "tls = \"on-demand\"")?;
-    }
-    if spec.routes.iter().any(|route| route.options.reuse_connections.is_some()) {
-        state.require_level(LEVEL_4, "reuse_connections = false")?;
-    }
-    let mut arguments = spec.all_processes().flat_map(|process| {
-        let check = match &process.health.check {
-            super::Check::Command { command } => Some(command),
-            _ => None,
-        };
-        let hook = process.stop.pre_stop.as_ref().map(|hook| &hook.command);
-        process.command.iter().chain(&process.container.entrypoint).chain(check).chain(hook).flatten()
-    });
-    if arguments.any(|word| word.starts_with("${secret:")) {
-        state.require_level(LEVEL_5, "a secret as an argument")?;
-    }
-    if spec.routes.iter().any(|route| route.options.target_port.is_some()) {
-        state.require_level(LEVEL_5, "target_port in a route")?;
-    }
-    if spec.routes.iter().any(|route| route.options.buffer_requests || route.options.buffer_responses) {
-        state.require_level(LEVEL_6, "buffer_requests or buffer_responses in a route")?;
-    }
-    if spec.routes.iter().any(|route| route.options.forward_auth.is_some()) {
-        state.require_level(LEVEL_6, "forward_auth in a route")?;
-    }
-    if spec.routes.iter().any(|route| route.options.error_html.is_some()) {
-        state.require_level(LEVEL_6, "error_html in a route")?;
-    }
-    Ok(())
-}
 
 /// Different sources, and different versions of a stack, can give the same image. A deploy names only the digest,
 /// so the app's own newest build of it decides which of them the release records.

@@ -5,7 +5,7 @@
 
 use super::Effects;
 use crate::cluster::Maintenance;
-use crate::cluster::features::{LEVEL_5, LEVEL_6};
+use crate::cluster::features::LEVEL_6;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, HolderChange, ImageRecord, Reply};
 use crate::event::EventKind;
@@ -38,8 +38,7 @@ impl ClusterState {
             let awaits_deploy = now.since(record.loaded_at) < AWAITS_DEPLOY_FOR
                 && released_at.get(&record.digest).is_none_or(|at| *at < record.loaded_at)
                 && removal.is_none_or(|removal| removal.updated_at < record.loaded_at);
-            let may_forget = self.feature_level >= LEVEL_5 && is_cache_name(name, record);
-            if !may_forget || awaits_deploy || kept.contains(&record.digest) {
+            if !is_cache_name(name, record) || awaits_deploy || kept.contains(&record.digest) {
                 kept.extend(record.all_images().cloned());
             }
         }

@@ -11,7 +11,7 @@ use crate::command::{Rejection, Reply};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, NodeId, ProcessKey, ProcessName};
 use crate::instance::{Desired, Instance, Phase};
-use crate::planted::{VolumeBug, is_volume_bug_planted};
+use crate::planted::{Bug, is_planted};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::sync::Arc;
@@ -78,8 +78,7 @@ impl ClusterState {
         spec: &ProcessSpec,
         slot: u32,
     ) -> bool {
-        let is_overlooked =
-            is_volume_bug_planted(VolumeBug::IgnoresOtherProcesses) && instance.process != *process;
+        let is_overlooked = is_planted(Bug::IgnoresOtherProcesses) && instance.process != *process;
         if is_overlooked || instance.observed.phase == Phase::Stopped {
             return false;
         }

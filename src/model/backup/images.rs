@@ -5,7 +5,6 @@
 
 use super::Subject;
 use crate::ClusterState;
-use crate::cluster::features::LEVEL_6;
 use crate::cluster::settings::SettingChange;
 use crate::ids::Digest;
 use crate::operation::Plan;
@@ -56,9 +55,6 @@ impl ClusterState {
 
     /// The changes after the cluster's backup `id` was made with the images `saved`.
     pub fn stored_image_changes(&self, id: &str, saved: &BTreeSet<Digest>) -> Vec<SettingChange> {
-        if self.feature_level < LEVEL_6 {
-            return Vec::new();
-        }
         let wanted = self.project_backup_images();
         let mut changes: Vec<SettingChange> =
             wanted.intersection(saved).map(|image| SettingChange::set(key(image), id)).collect();

@@ -5,7 +5,6 @@
 //! collects that evidence, and [`ClusterState::judge_absence`] decides.
 
 use super::condition::Kind;
-use super::features::LEVEL_3;
 use super::node::{Node, NodeStatus};
 use super::node_event;
 use crate::app::ProcessSpec;
@@ -71,8 +70,7 @@ impl ProcessSpec {
 impl ClusterState {
     /// Whether the servers should try to connect to `node`, because the result could shorten a wait.
     pub fn needs_absence_probe(&self, node: &Node, now: Timestamp) -> bool {
-        self.feature_level >= LEVEL_3
-            && node.down_since.is_some_and(|since| now.since(since) < RESCHEDULE_DELAY)
+        node.down_since.is_some_and(|since| now.since(since) < RESCHEDULE_DELAY)
             && node.health.absence.is_none()
             // Connections failed while it was up, so they prove nothing now.
             && !node.has_finding(Kind::NodeUnreachable)
@@ -81,8 +79,7 @@ impl ClusterState {
 
     /// Whether a stop of `node` has to be recorded, so that it is not taken for a loss.
     pub fn needs_stop_record(&self, node: NodeId) -> bool {
-        self.feature_level >= LEVEL_3
-            && self.nodes.len() > 1
+        self.nodes.len() > 1
             && self.nodes.get(&node).is_some_and(|node| node.health.absence != Some(Absence::Planned))
             && self.has_wanted_instances(node)
     }

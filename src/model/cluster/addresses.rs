@@ -3,7 +3,6 @@
 //! Logins, tokens, connections between nodes, DNS and advice all start from [`public_ips`]. Both of its sources are
 //! labels, which nodes of every version store.
 
-use super::features::LEVEL_7;
 use super::node::{Node, NodeStatus};
 use crate::ClusterState;
 use crate::ingress::serving::{ADDRESS_LABEL, parse_addresses};
@@ -62,11 +61,7 @@ impl Node {
     }
 
     /// As [`Node::mesh_addresses`], for its proxy.
-    pub fn hop_addresses(&self, feature_level: u32) -> Vec<String> {
-        // An older node would close every listed address to its containers.
-        if feature_level < LEVEL_7 {
-            return self.hops.clone();
-        }
+    pub fn hop_addresses(&self) -> Vec<String> {
         with_public(&self.hops, &self.public_ips())
     }
 

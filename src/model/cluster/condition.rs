@@ -4,7 +4,6 @@
 //! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
-use super::features::{LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_7};
 use super::node_event;
 use crate::app::volume::{VolumeKey, start_failure};
 use crate::apply::Effects;
@@ -80,8 +79,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kinds of version 0.2. The length is part of the released type; [`Kind::all`] has every kind.
-    pub const ALL: [Kind; 10] = [
+    pub const ALL: [Kind; 33] = [
         Kind::QuorumLost,
         Kind::NodeDown,
         Kind::NodeUnreachable,
@@ -92,35 +90,30 @@ impl Kind {
         Kind::DiskPressure,
         Kind::DuplicateIdentity,
         Kind::ClockSkew,
+        Kind::VolumeMissing,
+        Kind::OutsideServiceFailing,
+        Kind::DnsFailing,
+        Kind::NotifyFailing,
+        Kind::BackupStoreFailing,
+        Kind::AcmeFailing,
+        Kind::SignInFailing,
+        Kind::ReceiverFailing,
+        Kind::LogSinkFailing,
+        Kind::RepositoryFailing,
+        Kind::CommitStatusFailing,
+        Kind::BuildFailed,
+        Kind::AddressUnavailable,
+        Kind::NodeFlapping,
+        Kind::AddressChanged,
+        Kind::PortUnavailable,
+        Kind::MemoryPressure,
+        Kind::DiskFull,
+        Kind::DiskFloor,
+        Kind::ServerBehind,
+        Kind::ContainerNetwork,
+        Kind::KeysNotWrapped,
+        Kind::Rehearsal,
     ];
-
-    pub fn all() -> impl Iterator<Item = Kind> {
-        Kind::ALL.into_iter().chain([
-            Kind::VolumeMissing,
-            Kind::OutsideServiceFailing,
-            Kind::DnsFailing,
-            Kind::NotifyFailing,
-            Kind::BackupStoreFailing,
-            Kind::AcmeFailing,
-            Kind::SignInFailing,
-            Kind::ReceiverFailing,
-            Kind::LogSinkFailing,
-            Kind::RepositoryFailing,
-            Kind::CommitStatusFailing,
-            Kind::BuildFailed,
-            Kind::AddressUnavailable,
-            Kind::NodeFlapping,
-            Kind::AddressChanged,
-            Kind::PortUnavailable,
-            Kind::MemoryPressure,
-            Kind::DiskFull,
-            Kind::DiskFloor,
-            Kind::ServerBehind,
-            Kind::ContainerNetwork,
-            Kind::KeysNotWrapped,
-            Kind::Rehearsal,
-        ])
-    }
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -161,7 +154,7 @@ impl Kind {
     }
 
     pub fn from_name(name: &str) -> Option<Kind> {
-        Kind::all().find(|kind| kind.as_str() == name)
+        Kind::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
 
     pub fn severity(self) -> &'static str {
@@ -249,17 +242,6 @@ impl Kind {
             Kind::KeysNotWrapped => "stop the node, run `nodectl node keys wrap` on it, and start it again",
             Kind::ClockSkew => "synchronize its clock with NTP",
             Kind::Rehearsal => "only if it is to replace the original, run `nodectl backups set --take-over`",
-        }
-    }
-
-    /// Whether every server of a cluster at `feature_level` can read a finding of this kind in the log.
-    pub fn is_stored_at(self, feature_level: u32) -> bool {
-        match self {
-            Kind::ContainerNetwork => feature_level >= LEVEL_3,
-            Kind::DiskFull | Kind::DiskFloor | Kind::ServerBehind => feature_level >= LEVEL_7,
-            Kind::MemoryPressure => feature_level >= LEVEL_4,
-            Kind::AddressChanged | Kind::PortUnavailable => feature_level >= LEVEL_5,
-            _ => true,
         }
     }
 

@@ -15,11 +15,11 @@ use crate::state::ClusterState;
 const TOLERANCE_DIVISOR: u64 = 20;
 
 impl ClusterState {
-    /// The command that records a node's report of its disk capacity, if one is needed and allowed.
+    /// The command that records a node's report of its disk capacity, if one is needed.
     pub fn plan_disk_capacity(&self, node: NodeId, bytes: u64) -> Option<Maintenance> {
         let stored_bytes = self.nodes.get(&node)?.capacity.disk_bytes;
         let has_changed = stored_bytes.abs_diff(bytes) > stored_bytes / TOLERANCE_DIVISOR;
-        (has_changed && self.feature_level >= LEVEL_7).then_some(Maintenance::SetDiskCapacity { node, bytes })
+        has_changed.then_some(Maintenance::SetDiskCapacity { node, bytes })
     }
 
     /// A restart does not lower the disk capacity, since the free space lacks what sized volumes already use.

@@ -31,18 +31,6 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// The part that a cluster at this feature level stores.
-    pub fn stored_at(mut self, level: u32) -> Self {
-        if level < super::features::LEVEL_5 {
-            self.ipv6_addresses.clear();
-        }
-        if level < super::features::LEVEL_6 {
-            self.networks = None;
-            self.subnet = Allocation::Unset;
-        }
-        self
-    }
-
     /// Whether these stored endpoints have everything in `report`.
     pub fn matches_report(&self, report: &Self) -> bool {
         *self == Self { subnet: self.subnet, ..report.clone() }

@@ -4,10 +4,14 @@
 //! level that every node supports, and commands that need a higher one are refused before they reach
 //! the log (`proto::levels`). A node's level follows from the version that it reports: a separate
 //! field would itself be dropped by older servers.
+//!
+//! A cluster works only at [`FLOOR`] or above. Below it, servers accept only what leads to a higher level. Every log
+//! begins at level 1, so `apply` must still behave as each release did: the constants `LEVEL_n` are for that replay.
 
+use super::Maintenance;
 use super::node::{Node, NodeStatus};
 use crate::apply::Effects;
-use crate::command::{NodeFacts, Rejection, Reply};
+use crate::command::{Action, NodeFacts, Rejection, Reply};
 use crate::event::EventKind;
 use crate::state::ClusterState;
 
@@ -28,6 +32,16 @@ pub const LEVEL_6: u32 = 6;
 
 /// The commands and fields added in version 0.7.
 pub const LEVEL_7: u32 = 7;
+
+/// The commands and fields added in version 0.8.
+pub const LEVEL_8: u32 = 8;
+
+/// The level of the previous release, the only one from which a running cluster upgrades.
+pub const FLOOR: u32 = NEWEST - 1;
+
+/// The ways to upgrade a cluster that is below [`FLOOR`].
+pub const FLOOR_ADVICE: &str = "a running cluster upgrades only from nodectl 0.7: upgrade to 0.7 first, \
+    or install this version everywhere and restart all nodes together";
 
 /// The highest level that this binary supports.
 pub const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
@@ -50,6 +64,32 @@ fn required_version(level: u32) -> String {
 }
 
 impl ClusterState {
+    /// Whether the cluster's level is too old for this version. A state without a cluster has no level.
+    pub fn is_below_floor(&self) -> bool {
+        (1..FLOOR).contains(&self.feature_level)
+    }
+
+    /// Refuses an action that a cluster below the floor does not need.
+    ///
+    /// # Errors
+    /// Names the outdated nodes and the ways to upgrade.
+    pub fn check_floor(&self, action: &Action) -> Result<(), Rejection> {
+        if !self.is_below_floor() || is_needed_below_floor(action) {
+            return Ok(());
+        }
+
+        let level = self.feature_level;
+        let outdated = self.outdated_nodes(FLOOR).join(", ");
+        Err(Rejection::Conflict(if outdated.is_empty() {
+            format!("the cluster is about to leave feature level {level}: try again in a moment")
+        } else {
+            format!(
+                "the cluster accepts no changes, because old versions on {outdated} keep it at feature level \
+                 {level}; {FLOOR_ADVICE}; remove a lost node with `nodectl node rm`"
+            )
+        }))
+    }
+
     /// The level to raise the cluster to, if every node supports a higher one. Nodes that are down
     /// count too, because they replay the log when they return.
     pub fn next_feature_level(&self) -> Option<u32> {
@@ -82,10 +122,15 @@ impl ClusterState {
         nodes.filter(|node| node.status == NodeStatus::Up || !self.may_dispose_of(node))
     }
 
-    fn upgrade_advice(&self, level: u32) -> Option<String> {
+    fn outdated_nodes(&self, level: u32) -> Vec<&str> {
         let outdated = self.level_holders().filter(|node| supported_by(&node.version) < level);
         let mut names: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
         names.sort_unstable();
+        names
+    }
+
+    fn upgrade_advice(&self, level: u32) -> Option<String> {
+        let names = self.outdated_nodes(level);
         (!names.is_empty()).then(|| format!("upgrade {} to {}", names.join(", "), required_version(level)))
     }
 
@@ -104,10 +149,6 @@ impl ClusterState {
         self.feature_level = level;
         self.start_audit_chains();
         self.assign_subnets(fx);
-        if level >= LEVEL_5 {
-            // Their entries in the routing table depend on the level.
-            fx.touched.apps.extend(self.apps.keys().cloned());
-        }
         if !self.nodes.is_empty() {
             fx.event(
                 EventKind::NodeChanged,
@@ -137,10 +178,38 @@ impl ClusterState {
     }
 }
 
+/// Whether the action belongs to membership, to the nodes' own reports, or to an operator's access.
+fn is_needed_below_floor(action: &Action) -> bool {
+    match action {
+        Action::Transaction { steps, .. } => steps.iter().all(is_needed_below_floor),
+        Action::Maintain(change) => matches!(
+            change,
+            Maintenance::ClaimIdentity { .. }
+                | Maintenance::RefuseDuplicate { .. }
+                | Maintenance::RecordStop { .. }
+                | Maintenance::SetFindings { .. }
+        ),
+        Action::RaiseFeatureLevel { .. }
+        | Action::RegisterNode(_)
+        | Action::NewIncarnation { .. }
+        | Action::Reincarnate { .. }
+        | Action::SetNodeStatus { .. }
+        | Action::RemoveNode { .. }
+        | Action::Join { .. }
+        | Action::SetRecoveryKey { .. }
+        | Action::Observe { .. }
+        | Action::CreateToken(_)
+        | Action::RevokeToken { .. }
+        | Action::Login { .. }
+        | Action::Audit(_) => true,
+        _ => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Action, Command};
+    use crate::command::Command;
     use crate::ids::NodeId;
 
     fn apply(state: &mut ClusterState, action: Action) -> Result<Reply, String> {
@@ -160,6 +229,29 @@ mod tests {
             assert_eq!(supported_by(version), level, "{version}");
         }
         assert_eq!(supported_by(env!("CARGO_PKG_VERSION")), NEWEST);
+    }
+
+    #[test]
+    fn below_the_floor_only_membership_may_change() {
+        let mut state = ClusterState::default();
+        apply(&mut state, Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
+        apply(&mut state, Action::RaiseFeatureLevel { level: 6 }).unwrap();
+        apply(&mut state, register(1, "0.8.0")).unwrap();
+        apply(&mut state, register(2, "0.6.0")).unwrap();
+        let change = Action::ChangeSettings(Vec::new());
+
+        assert_eq!(
+            state.check_floor(&change).unwrap_err().to_string(),
+            "the cluster accepts no changes, because old versions on node-2 keep it at feature level 6; \
+             a running cluster upgrades only from nodectl 0.7: upgrade to 0.7 first, or install this version \
+             everywhere and restart all nodes together; remove a lost node with `nodectl node rm`"
+        );
+        assert!(state.check_floor(&register(2, "0.7.0").followed_by(Some(change.clone()))).is_err());
+        assert_eq!(state.check_floor(&register(2, "0.7.0")), Ok(()));
+
+        apply(&mut state, register(2, "0.7.0")).unwrap();
+        apply(&mut state, Action::RaiseFeatureLevel { level: 7 }).unwrap();
+        assert_eq!(state.check_floor(&change), Ok(()));
     }
 
     #[test]

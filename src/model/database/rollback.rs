@@ -22,8 +22,7 @@ impl ClusterState {
     /// The release as a container gets it now: without a replaced password or a detached database. `None` if that is
     /// the stored release. A new variable waits for a rollout, which can be reverted if it breaks the app.
     pub fn release_to_start(&self, release: &Release) -> Option<Release> {
-        if self.feature_level < LEVEL_5 || self.databases.is_empty() || release.spec.all_secrets().is_empty()
-        {
+        if self.databases.is_empty() || release.spec.all_secrets().is_empty() {
             return None;
         }
         let mut present = self.resolve_databases(&release.app, &release.spec).ok()?;

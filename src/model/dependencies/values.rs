@@ -308,7 +308,7 @@ impl ClusterState {
             image: release.image.clone(),
             image_name: release.image_name.clone(),
             hash: format!("{}{}", release.hash_without_values(), spec.hash_suffix()),
-            spec: Arc::new(AppSpec { basis: self.basis_of(&release), ..spec }),
+            spec: Arc::new(AppSpec { basis: Some(self.basis_of(&release)), ..spec }),
             force: false,
             reset_scale: false,
             reads: BTreeMap::new(),

@@ -40,7 +40,7 @@ pub enum IngressOption {
 }
 
 impl IngressOption {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Domain,
         Self::DomainTls,
         Self::DashboardHost,
@@ -54,12 +54,8 @@ impl IngressOption {
         Self::AcmeProfile,
         Self::AcmeEabKid,
         Self::OnDemandRate,
+        Self::ApiAddresses,
     ];
-
-    /// [`Self::ALL`], whose length is released, and the later options.
-    pub fn all() -> impl Iterator<Item = Self> {
-        Self::ALL.into_iter().chain([Self::ApiAddresses])
-    }
 
     /// The key of the setting.
     pub fn key(self) -> &'static str {
@@ -86,8 +82,8 @@ impl IngressOption {
     }
 
     pub fn named(name: &str) -> Result<Self, String> {
-        Self::all().find(|option| option.name() == name).ok_or_else(|| {
-            let names: Vec<&str> = Self::all().map(Self::name).collect();
+        Self::ALL.into_iter().find(|option| option.name() == name).ok_or_else(|| {
+            let names: Vec<&str> = Self::ALL.into_iter().map(Self::name).collect();
             match nearest(name, names.iter().copied()) {
                 Some(suggestion) => format!("unknown ingress option {name:?}: did you mean {suggestion}?"),
                 None => format!("unknown ingress option {name:?}: use one of {}", names.join(", ")),

@@ -80,10 +80,6 @@ impl ClusterState {
         !self.is_rehearsal() && (self.setting(PROVIDER).is_some() || self.setting(NOTIFY).is_some())
     }
 
-    pub fn takes_clients(&self, node: &Node) -> bool {
-        node.status == NodeStatus::Up && !node.witness && !node.draining && !self.is_leaving(node.id)
-    }
-
     /// The nodes for a load balancer. Empty if none is up, and then the last choice should stay.
     pub fn serving_nodes(&self) -> Vec<&Node> {
         self.serving_among(Node::is_public)

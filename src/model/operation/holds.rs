@@ -15,7 +15,7 @@ use crate::ClusterState;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Command, Rejection};
 use crate::ids::{AppKey, AppName, NodeName};
-use crate::planted::{OperationBug, is_operation_bug_planted};
+use crate::planted::{Bug, is_planted};
 
 /// The proposer of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl ClusterState {
     /// Whether a later command has deployed, removed or stopped the app, so that the operation must leave it alone.
     pub fn is_overridden(&self, operation: &Operation, app: &AppKey) -> bool {
         let has_override = |aspect| self.setting(&operation.override_key(&app.app, aspect)).is_some();
-        (has_override(Aspect::Code) && !is_operation_bug_planted(OperationBug::ReplacesHotfix))
+        (has_override(Aspect::Code) && !is_planted(Bug::ReplacesHotfix))
             || (has_override(Aspect::Stop) && self.app(app).is_some_and(|app| app.stopped))
     }
 
@@ -79,7 +79,7 @@ impl ClusterState {
 
         for operation in self.active_operations() {
             for subject in subjects {
-                if is_operation_bug_planted(OperationBug::AcceptsImport)
+                if is_planted(Bug::AcceptsImport)
                     && matches!(subject, Subject::App(_, Aspect::Volumes | Aspect::Contents))
                 {
                     continue;

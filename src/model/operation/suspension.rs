@@ -6,13 +6,12 @@
 use super::DATA;
 use crate::ClusterState;
 use crate::apply::Effects;
-use crate::cluster::features::LEVEL_6;
 use crate::cluster::records::Record;
 use crate::cluster::settings::{Setting, SettingChange};
 use crate::command::{Action, Rejection, Reply};
 use crate::ids::{AppKey, AppName, InstanceId, NodeId, ProcessName, TenantName};
 use crate::instance::{Desired, Phase};
-use crate::planted::{OperationBug, is_operation_bug_planted};
+use crate::planted::{Bug, is_planted};
 use crate::resources::Resources;
 use crate::tenant::reservation::Reservation;
 use serde::{Deserialize, Serialize};
@@ -52,10 +51,9 @@ impl Place {
 }
 
 impl ClusterState {
-    /// The action with which the operation with this id suspends or resumes an app. Below level 6, it is a plain
-    /// stop or start.
+    /// The action with which the operation with this id suspends or resumes an app.
     pub fn suspension_action(&self, operation: &str, app: &AppKey, suspended: bool) -> Action {
-        if self.feature_level < LEVEL_6 || is_operation_bug_planted(OperationBug::SuspendsLikeStop) {
+        if is_planted(Bug::SuspendsLikeStop) {
             return Action::SetStopped { app: app.clone(), stopped: suspended };
         }
         Action::SetSuspended { app: app.clone(), operation: operation.to_owned(), suspended }

@@ -4,7 +4,6 @@ use super::{Declaration, OutsideService, RECORDS, Route, Server, guard, record_k
 use crate::ClusterState;
 use crate::app::secret::named;
 use crate::app::{AppSpec, RouteSpec};
-use crate::cluster::features::{LEVEL_6, LEVEL_7};
 use crate::cluster::records::OUTSIDE_SERVICE;
 use crate::cluster::settings::SettingChange;
 use crate::command::Rejection;
@@ -27,11 +26,7 @@ impl ClusterState {
         declaration: Declaration,
         found: Vec<Server>,
     ) -> Result<Vec<SettingChange>, Rejection> {
-        self.require_level(LEVEL_6, "an outside service")?;
         let routes = declaration.check()?;
-        if declaration.tcp_port().is_some() {
-            self.require_level(LEVEL_7, "an outside TCP service")?;
-        }
         for server in &found {
             guard::check_server(self, &declaration, server.address)
                 .map_err(|reason| server.refusal(&reason))?;
@@ -47,11 +42,10 @@ impl ClusterState {
 
         let record = record_key(key);
         let (number, created_at_ms) = match self.read(&OUTSIDE_SERVICE, &record)? {
-            // A client of version 0.6 drops the port from every declaration that it changes.
             Some(old) if old.declaration.tcp_port().is_some() && declaration.tcp_port().is_none() => {
                 return Err(Rejection::Conflict(format!(
-                    "{key} is a TCP service, and cannot become an HTTP service: keep its TCP port, which needs \
-                     nodectl 0.7 or later, or remove the service first"
+                    "{key} is a TCP service, and cannot become an HTTP service: keep its TCP port, or remove \
+                     the service first"
                 )));
             }
             Some(old) => (old.number, old.created_at_ms),

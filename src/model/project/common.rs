@@ -35,15 +35,12 @@ impl Changed {
     /// snapshot install. The cost is proportional to the change, and no change tracking is needed.
     pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
         let mut changed = Changed::default();
-        if crate::ingress::domain_differs(old, new) || old.feature_level != new.feature_level {
+        if crate::ingress::domain_differs(old, new) {
             changed.apps.extend(new.apps.keys().cloned());
         }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
-        if old.feature_level != new.feature_level {
-            changed.nodes.extend(new.nodes.keys().copied());
-        }
 
         // An outside service loses a server whose address a node has gained.
         if !changed.nodes.is_empty() {
@@ -145,7 +142,7 @@ impl CommonTable {
         }
 
         for id in &changed.nodes {
-            match state.nodes.get(id).map(|node| peer(node, state.feature_level)) {
+            match state.nodes.get(id).map(|node| peer(node)) {
                 None => drop(self.nodes.remove(id)),
                 Some(new) if self.nodes.get(id).is_some_and(|old| **old == new) => {}
                 Some(new) => drop(self.nodes.insert(*id, Arc::new(new))),

@@ -12,7 +12,6 @@ use super::app::secret::SecretId;
 use super::app::trash;
 use super::app::volume::VolumeRecord;
 use super::app::{App, AppSpec, ProcessSpec, Release, Stage, Strategy};
-use super::cluster::features::LEVEL_5;
 use super::cluster::node::{Node, NodeStatus};
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion};
 use super::instance::{Desired, Instance, Phase};
@@ -275,7 +274,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         callers: state.caller_policy(key),
         egress: state.egress_ranges(app),
         slots: instances::named_slots(state, app),
-        direct: (state.feature_level >= LEVEL_5).then(|| direct_rules(spec)),
+        direct: Some(direct_rules(spec)),
     };
     if let Some(database) = state.postgres(key) {
         databases::route_by_role(state, database, &mut services, &mut internal.slots);
@@ -351,13 +350,13 @@ fn is_wanted(app: &App, process: &ProcessName, spec: &ProcessSpec) -> bool {
 
 fn peers(state: &ClusterState, own: NodeId) -> BTreeMap<NodeId, Peer> {
     let others = state.nodes.iter().filter(|(id, _)| **id != own);
-    others.map(|(id, node)| (*id, peer(node, state.feature_level))).collect()
+    others.map(|(id, node)| (*id, peer(node))).collect()
 }
 
 /// A node as the others' tables list it.
-pub(super) fn peer(node: &Node, feature_level: u32) -> Peer {
+pub(super) fn peer(node: &Node) -> Peer {
     Peer {
-        hops: node.hop_addresses(feature_level),
+        hops: node.hop_addresses(),
         zone: node.zone.clone(),
         up: node.status == NodeStatus::Up,
         endpoints: node.health.endpoints.for_peers(),

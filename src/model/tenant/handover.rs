@@ -14,7 +14,7 @@ impl ClusterState {
     /// Whether `giver` has a route of `taker` now, and shares none with it once both have these specs.
     pub fn is_route_handover(&self, giver: (&AppKey, &AppSpec), taker: (&AppKey, &AppSpec)) -> bool {
         let ((giver, giver_spec), (taker, taker_spec)) = (giver, taker);
-        let is_possible = self.feature_level >= LEVEL_3 && giver.tenant == taker.tenant && giver != taker;
+        let is_possible = giver.tenant == taker.tenant && giver != taker;
         let Some(app) = self.app(giver).filter(|_| is_possible) else { return false };
 
         let wanted = || taker_spec.routes.iter().filter(|route| is_exclusive(taker, route));
@@ -28,8 +28,7 @@ impl ClusterState {
         let overlaps =
             |spec: &AppSpec| claimed_ports(spec).any(|port| claimed_ports(taker).any(|it| it == port));
 
-        self.feature_level >= LEVEL_6
-            && project(taker).is_some()
+        project(taker).is_some()
             && project(taker) == project(giver_spec)
             && !overlaps(giver_spec)
             && self.app(giver).is_some_and(|app| self.current_releases(app).any(|it| overlaps(&it.spec)))

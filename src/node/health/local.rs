@@ -6,7 +6,6 @@ use crate::state::source::StateSource;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_runtime::Runtime;
@@ -92,10 +91,7 @@ impl Monitor {
                 reported = None;
             }
 
-            if self.check_network().await
-                || self.network.has_reached_level_5()
-                || self.network.is_subnet_pending()
-            {
+            if self.check_network().await {
                 reported = None;
             }
             // Until the cluster knows that this node wraps, it admits servers that do not.
@@ -107,8 +103,8 @@ impl Monitor {
             };
             if reported.as_ref().is_none_or(is_due) {
                 match self.report().await {
-                    Ok(stored_all) => {
-                        is_complete = stored_all;
+                    Ok(is_known) => {
+                        is_complete = is_known;
                         reported = Some((self.findings.clone(), Instant::now()));
                     }
                     Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
@@ -191,33 +187,31 @@ impl Monitor {
         true
     }
 
-    /// Stores the findings and endpoints. Returns whether the feature level allowed all of it.
+    /// Stores the findings and endpoints. Returns whether the cluster knows this node.
     async fn report(&self) -> anyhow::Result<bool> {
         let store = match &self.state_source {
             StateSource::Worker(link) => {
                 let capacity_bytes = self.disk_capacity_bytes;
-                return link
-                    .report_findings(&self.findings, &self.endpoints, self.wraps_keys, capacity_bytes)
-                    .await;
+                link.report_findings(&self.findings, &self.endpoints, self.wraps_keys, capacity_bytes)
+                    .await?;
+                return Ok(true);
             }
             StateSource::Server(store) => store,
         };
 
         let state = store.read().await?.state;
-        let stores_network = state.feature_level >= LEVEL_3;
-        let mut findings = self.findings.clone();
-        findings.retain(|kind, _| kind.is_stored_at(state.feature_level));
+        let findings = self.findings.clone();
 
         let (node, stored) = (self.node, state.nodes.get(&self.node));
         let mut actions = Vec::new();
         if stored.map(|node| node.findings_by(Observer::Node)).unwrap_or_default() != findings {
             actions.push(Maintenance::SetFindings { node, observer: Observer::Node, findings });
         }
-        let endpoints = self.endpoints.clone().stored_at(state.feature_level);
-        if stores_network && stored.is_none_or(|node| !node.health.endpoints.matches_report(&endpoints)) {
+        let endpoints = self.endpoints.clone();
+        if stored.is_none_or(|node| !node.health.endpoints.matches_report(&endpoints)) {
             actions.push(Maintenance::SetEndpoints { node, endpoints });
         }
-        if stores_network && stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {
+        if stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {
             actions.push(Maintenance::SetKeysWrapped { node, is_wrapped: self.wraps_keys });
         }
         actions.extend(self.disk_capacity_bytes.and_then(|bytes| state.plan_disk_capacity(node, bytes)));
@@ -230,6 +224,6 @@ impl Monitor {
             }
         }
 
-        Ok(state.feature_level >= LEVEL_7 && stored.is_some())
+        Ok(stored.is_some())
     }
 }

@@ -11,7 +11,6 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 /// Searches lack the newest lines for this long if a server is down.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -63,20 +62,12 @@ async fn fetch_from_all(archive: &Arc<Archive>, cluster: &Cluster) {
         let channel = cluster.dialer.channel(server);
         fetches.push(async move {
             while let Err(error) = fetch(archive, channel.clone()).await {
-                if error.downcast_ref::<Status>().is_some_and(|status| is_too_old(status.code())) {
-                    return;
-                }
                 tracing::debug!(%server, "could not fetch the copy of this node's logs: {error:#}");
                 tokio::time::sleep(RETRY_EVERY).await;
             }
         });
     }
     join_all(fetches).await;
-}
-
-/// A server that does not know a method denies it.
-fn is_too_old(code: Code) -> bool {
-    matches!(code, Code::Unimplemented | Code::PermissionDenied)
 }
 
 async fn fetch(archive: &Arc<Archive>, server: Channel) -> anyhow::Result<()> {

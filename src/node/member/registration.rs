@@ -67,17 +67,26 @@ impl Cluster {
                 let facts =
                     NodeFacts { raft_id: newest_raft_id(ours.flatten(), facts.raft_id), ..facts.clone() };
                 match store.propose("node", Action::RegisterNode(facts)).await {
-                    Ok(_) => return Ok(()),
+                    Ok(_) => break,
                     Err(error) => tracing::debug!(%error, "not registered yet"),
                 }
                 // If every address has changed, the leader may not reach this node until it learns the new
                 // one.
                 if self.register_at_hints().await {
-                    return Ok(());
+                    break;
                 }
             }
             tokio::time::sleep(RETRY_EVERY / 5).await;
         }
+
+        // The leader would raise the level a moment later, but a cluster below the floor refuses changes until then.
+        let state = store.view().state;
+        if let Some(level) = state.next_feature_level().filter(|_| state.is_below_floor())
+            && let Err(error) = store.propose("node", Action::RaiseFeatureLevel { level }).await
+        {
+            tracing::debug!(%error, level, "could not raise the feature level");
+        }
+        Ok(())
     }
 
     /// Registers through the previously known server addresses. Returns whether a server accepted.

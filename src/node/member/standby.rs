@@ -46,12 +46,7 @@ impl Cluster {
         let reply = self.servers.call_in_turn(POLL_TIMEOUT, |channel| async move {
             StandbysClient::with_interceptor(channel, WithSession(session)).poll(v1::Nothing {}).await
         });
-        match reply.await {
-            Ok(reply) => Ok(reply),
-            // A cluster with a server before 0.5 has no standbys. Such a server denies unknown services.
-            Err(status) if status.message().contains("may not call") => Ok(v1::StandbyReply::default()),
-            Err(status) => Err(status.into()),
-        }
+        Ok(reply.await?)
     }
 
     /// The settings come last, so that a crash leaves a worker that polls again.

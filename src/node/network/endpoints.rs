@@ -7,7 +7,6 @@ use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
 use nodectl_model::cluster::subnets::Allocation;
-use nodectl_model::routes::{RoutingTable, direct};
 use nodectl_proxy::Supervisor;
 use nodectl_runtime::network::{self, Network};
 use std::collections::BTreeSet;
@@ -28,8 +27,6 @@ pub(crate) struct HostNetwork {
     subnets: Option<Arc<Subnets>>,
     subnet_status: watch::Receiver<Status>,
     listeners: watch::Receiver<BTreeSet<SocketAddrV4>>,
-    /// `None` once a table has shown feature level 5.
-    tables: Option<watch::Receiver<Option<Arc<RoutingTable>>>>,
 }
 
 impl HostNetwork {
@@ -46,7 +43,7 @@ impl HostNetwork {
         let (sender, listeners) = watch::channel(public(http.iter().chain(added.borrow().keys())));
 
         let Some(firewall) = network.clone() else {
-            return Self { network, subnets, subnet_status, listeners, tables: None };
+            return Self { network, subnets, subnet_status, listeners };
         };
         tasks.spawn_until_shutdown("public ports", Policy::Finite, async move {
             let mut health = Health::new("opening the public ports to containers");
@@ -61,7 +58,7 @@ impl HostNetwork {
             }
         });
 
-        Self { network, subnets, subnet_status, listeners, tables: Some(proxy.tables()) }
+        Self { network, subnets, subnet_status, listeners }
     }
 
     pub async fn endpoints(&self) -> Result<Endpoints, network::Error> {
@@ -74,16 +71,6 @@ impl HostNetwork {
             None => None,
         };
         Ok(Endpoints { addresses, listeners, ipv6_addresses, networks, subnet: Allocation::Unset })
-    }
-
-    /// True once. The cluster has dropped the IPv6 addresses of earlier reports.
-    pub fn has_reached_level_5(&mut self) -> bool {
-        self.tables.take_if(|tables| tables.borrow().as_deref().is_some_and(direct::is_enabled)).is_some()
-    }
-
-    /// Whether the cluster may have dropped the networks of earlier reports, and waits for them.
-    pub fn is_subnet_pending(&self) -> bool {
-        self.subnets.as_ref().is_some_and(|subnets| subnets.is_pending())
     }
 
     /// The text of the `container-network` finding, if there is a problem.

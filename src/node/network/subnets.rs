@@ -6,7 +6,7 @@ use crate::state::source::StateSource;
 use ipnet::Ipv4Net;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
-use nodectl_model::cluster::features::LEVEL_6;
+use nodectl_model::cluster::features::FLOOR;
 use nodectl_model::cluster::subnets::{Allocation, HostNetworks};
 use nodectl_model::routes::RoutingTable;
 use nodectl_runtime::network::{self, Network, SubnetConflict};
@@ -136,7 +136,7 @@ impl Subnets {
             return own == Allocation::Pending;
         }
         match &self.source {
-            StateSource::Server(raft) => raft.view().state.feature_level >= LEVEL_6,
+            StateSource::Server(raft) => raft.view().state.feature_level >= FLOOR,
             StateSource::Worker(link) => link
                 .held()
                 .borrow()

@@ -121,10 +121,7 @@ async fn poll(context: &Context, cluster: &Cluster, may_leave: bool) -> Option<H
             let mut client = DeparturesClient::with_interceptor(channel, WithSession(session));
             client.hand_over(v1::HandOverRequest { may_leave }).await
         });
-        match reply.await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => Some(HandOverReply::default()),
-            reply => reply.ok(),
-        }
+        reply.await.ok()
     };
     timeout(limit, Box::pin(call)).await.ok()?
 }

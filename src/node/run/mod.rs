@@ -72,6 +72,7 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     upgrade::prepare_process();
+    upgrade::check_replaced_version()?;
     // Each instance takes three files, and a shell's soft limit is 1,024.
     nodectl_runtime::host::raise_file_limit();
     nodectl_runtime::cgroup::protection::lock_own_code();
@@ -184,7 +185,7 @@ async fn test_upgrade(options: &Options, started: Started) -> anyhow::Result<()>
     let Started { node, tasks, mut failures, .. } = started;
     let healthy = upgrading::healthy(&node.context.state_source, node.context.node, &node.context.supervisor);
     let result = tokio::select! {
-        () = healthy => upgrade::report_healthy(&options.data_dir).map_err(Into::into),
+        health = healthy => health.and_then(|()| Ok(upgrade::report_healthy(&options.data_dir)?)),
         failure = failures.recv() => Err(anyhow::anyhow!(failure.unwrap_or_default())),
     };
 

@@ -14,7 +14,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes once the node steadily reaches a quorum and its proxy serves a routing table.
-pub(super) async fn healthy(state_source: &StateSource, node: NodeId, proxy: &Supervisor) {
+///
+/// # Errors
+/// Other nodes keep the cluster below the feature floor.
+pub(super) async fn healthy(
+    state_source: &StateSource,
+    node: NodeId,
+    proxy: &Supervisor,
+) -> anyhow::Result<()> {
     let mut successes = 0;
     while successes < HEALTHY_CHECKS {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -22,6 +29,13 @@ pub(super) async fn healthy(state_source: &StateSource, node: NodeId, proxy: &Su
         let is_healthy = has_table && proxy.stats().await.is_ok() && state_source.confirm(node).await.is_ok();
         successes = if is_healthy { successes + 1 } else { 0 };
     }
+
+    let is_below_floor = match state_source {
+        StateSource::Server(raft) => raft.view().state.is_below_floor(),
+        StateSource::Worker(link) => link.is_below_floor().await,
+    };
+    anyhow::ensure!(!is_below_floor, upgrade::BelowFloor);
+    Ok(())
 }
 
 /// Completes when the node should stop for an upgrade. A leader first waits for its successor.

@@ -9,7 +9,6 @@ pub(crate) mod proxy_progress;
 pub mod publish;
 mod routes;
 pub(crate) mod source;
-mod whole_tables;
 pub(crate) mod worker;
 
 use crate::member::Cluster;

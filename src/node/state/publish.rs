@@ -11,34 +11,14 @@ use nodectl_model::routes::RoutingTable;
 use nodectl_proxy::ChangedEntries;
 use tokio::sync::watch;
 
-pub use super::whole_tables::{numbered, routes, with_sightings};
-
 /// A node's routing table and assignments.
 pub type Told = (RoutingTable, Assignments);
 
 /// Publishes this node's table and assignments from a server's own state to `to`, on every change, until the
 /// store closes. `served` is the version that the proxy has.
-pub async fn tables(
-    views: nodectl_raft::Subscription,
-    node: NodeId,
-    served: watch::Receiver<Option<ViewVersion>>,
-    to: watch::Sender<Option<Told>>,
-) -> anyhow::Result<()> {
-    let (_, no_fallback) = watch::channel(None);
-    tables_with_progress(
-        views,
-        no_fallback,
-        node,
-        served,
-        to,
-        ChangedEntries::default(),
-        watch::Sender::default(),
-    )
-    .await
-}
-
-/// As [`tables`], but prefers a newer table from `fallback`, and reports each view that it has processed to `progress`.
-pub(crate) async fn tables_with_progress(
+///
+/// It prefers a newer table from `fallback`, and reports each view that it has processed to `progress`.
+pub(crate) async fn tables(
     mut views: nodectl_raft::Subscription,
     mut fallback: Fallback,
     node: NodeId,

@@ -54,6 +54,8 @@ pub struct Link {
     /// Notified after each heartbeat, whose reply may have changed the choice of server.
     heartbeat_ended: Notify,
     reaches_leader: AtomicBool,
+    /// `None` until a server has answered a report of findings.
+    is_below_floor: watch::Sender<Option<bool>>,
 }
 
 type Client = AgentsClient<InterceptedService<Channel, WithSession>>;
@@ -108,6 +110,7 @@ impl Link {
             refused: CancellationToken::new(),
             registered: CancellationToken::new(),
             must_claim: Notify::new(),
+            is_below_floor: watch::Sender::new(None),
             heartbeat_ended: Notify::new(),
             reaches_leader: AtomicBool::new(false),
         }))
@@ -125,7 +128,7 @@ impl Link {
         }
     }
 
-    /// Decrypts [`WorkerState::edge`], which a 0.1 server leaves empty.
+    /// Decrypts [`WorkerState::edge`], which is empty before the first projection.
     pub fn open_edge(&self, sealed: &v1::SealedSecrets) -> Result<EdgeConfig, vault::Error> {
         if sealed.ciphertext.is_empty() {
             return Ok(EdgeConfig::default());
@@ -185,7 +188,7 @@ impl Link {
         endpoints: &Endpoints,
         wraps_keys: bool,
         disk_capacity_bytes: Option<u64>,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let reply = self.call_any_server(|mut client| {
             let mut findings = findings.clone();
             let message = v1::ReportFindingsRequest {
@@ -203,8 +206,15 @@ impl Link {
             async move { client.report_findings(message).await }
         });
 
-        let reply = reply.await?;
-        Ok(reply.stored_network && reply.stored_disk)
+        // Servers set this field from level 7. No other reply to a worker shows the level.
+        self.is_below_floor.send_replace(Some(!reply.await?.stored_disk));
+        Ok(())
+    }
+
+    /// Whether the cluster is below the feature floor. Waits for the node's first report of its findings.
+    pub(crate) async fn is_below_floor(&self) -> bool {
+        let mut answers = self.is_below_floor.subscribe();
+        answers.wait_for(Option::is_some).await.is_ok_and(|answer| *answer == Some(true))
     }
 
     /// This node's volumes, as a quorum confirms them now.
@@ -434,8 +444,6 @@ impl Link {
                     }
                     contested_since.get_or_insert_with(Instant::now);
                 }
-                // Servers of version 0.1 have no sessions.
-                Err(status) if status.code() == Code::Unimplemented => return true,
                 Err(status) => tracing::debug!("identity not claimed yet: {}", status.message()),
             }
             self.cluster.servers.pause_about(CLAIM_INTERVAL).await;

@@ -26,8 +26,6 @@ pub(super) enum Error {
         "nodectl {version} does not support feature level {level}; a downgrade across levels is not possible"
     )]
     TooOld { version: String, level: u32 },
-    #[error("nodectl {0} cannot read wrapped keys: first run `nodectl node keys unwrap` on the node")]
-    CannotUnwrap(String),
     #[error("cannot replace the installed binary: {0}")]
     Install(io::Error),
     #[error("could not read the staged binary: {0}")]
@@ -55,12 +53,7 @@ pub(super) async fn sha256(path: &Path) -> io::Result<String> {
 }
 
 /// Checks that the file at `path` is the expected one and can replace this node's binary.
-pub(super) async fn check(
-    path: &Path,
-    expected_sha256: &str,
-    feature_level: u32,
-    wraps_keys: bool,
-) -> Result<(), Error> {
+pub(super) async fn check(path: &Path, expected_sha256: &str, feature_level: u32) -> Result<(), Error> {
     let found = sha256(path).await?;
     if found != expected_sha256 {
         return Err(Error::Digest { expected: expected_sha256.into(), found });
@@ -72,13 +65,9 @@ pub(super) async fn check(
     }
 
     let version = version(path).await?;
-    // Binaries below level 2 cannot do a test run.
-    let level = feature_level.max(features::LEVEL_2);
+    let level = feature_level.max(features::FLOOR);
     if features::supported_by(&version) < level {
         return Err(Error::TooOld { version, level });
-    }
-    if wraps_keys && features::supported_by(&version) < features::LEVEL_3 {
-        return Err(Error::CannotUnwrap(version));
     }
 
     installed_path().and_then(|path| temporary_beside(&path)).map(drop).map_err(Error::Install)

@@ -22,6 +22,7 @@ pub(crate) use service::Service;
 pub use supervisor::{SUPERVISOR_VERB, supervisor_main};
 pub(crate) use supervisor::{exec_node, exec_supervisor, prepare_process};
 
+use nodectl_model::cluster::features::{self, FLOOR, FLOOR_ADVICE};
 use nodectl_runtime::SealedExe;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -61,6 +62,17 @@ pub(crate) async fn wait_for_restart_request() {
 /// Whether this process only tests a new binary.
 pub(crate) fn is_test_run() -> bool {
     std::env::var_os(TEST_RUN).is_some()
+}
+
+/// The failure of a test run on a cluster below the feature floor. The old binary then returns.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster is below feature level {FLOOR}, and {FLOOR_ADVICE}")]
+pub(crate) struct BelowFloor;
+
+/// Fails a test run that would replace a version below the floor. That needs no look at the cluster, so it can come
+/// before the node has touched its data or its proxy.
+pub(crate) fn check_replaced_version() -> Result<(), BelowFloor> {
+    if features::supported_by(&reported_version()) < FLOOR { Err(BelowFloor) } else { Ok(()) }
 }
 
 /// The program for the proxy and the shims. A test run is a copy in memory, which the proxy that it starts would

@@ -173,8 +173,7 @@ impl Upgrades for Service {
 }
 
 async fn check(data_dir: &Path, path: &Path, request: &UpgradeRequest) -> Result<(), Status> {
-    let wraps_keys = crate::keys::is_wrapped(data_dir);
-    let checked = candidate::check(path, &request.sha256, request.feature_level, wraps_keys).await;
+    let checked = candidate::check(path, &request.sha256, request.feature_level).await;
     checked.map_err(|error| Status::failed_precondition(error.to_string()))?;
 
     // Without its key service, the node would come back on neither binary.

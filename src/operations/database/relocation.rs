@@ -5,7 +5,6 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, Command, Rejection};
 use nodectl_model::database::failover::Inputs;
@@ -121,7 +120,6 @@ fn has_destination(state: &ClusterState, database: &Database, from: NodeId) -> b
 
 /// A quota may refuse the second member for a long time, which must not fill the log.
 fn check_move(state: &ClusterState, database: &Database) -> Result<(), Rejection> {
-    state.require_level(LEVEL_5, "moving a database")?;
     let command = Command::new(state.now, "controller", database.begin_move());
     state.clone().apply(state.index + 1, &command).0.into_result().map(drop)
 }

@@ -18,7 +18,6 @@ use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::backup::{Subject, source};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::operation::{Plan, ProjectData, SwapTarget, VolumeSwap};
@@ -307,7 +306,7 @@ fn note_undo(attempt: &mut Attempt, project: &AppKey, swap: &VolumeSwap) -> Resu
     for SwapTarget { key, node, replaces, .. } in &swap.targets {
         if let Some(volume) = placement::undo_entry(state, swap, key) {
             *needed.entry(*node).or_default() += placement::size_bytes(state, volume);
-        } else if *replaces != 0 && is_undone_from_trash(state, swap, key) {
+        } else if *replaces != 0 && is_undone_from_trash(swap, key) {
             if state.undo_command(key).is_none() {
                 attempt.operation.note(format!(
                     "warning: the replaced data of {key} is out of reach, and the undo needs it: see `nodectl volume ls --deleted`"
@@ -335,9 +334,8 @@ fn note_undo(attempt: &mut Attempt, project: &AppKey, swap: &VolumeSwap) -> Resu
 }
 
 /// Whether the restore of the undo backup, which lacks the volume, takes it from the trash.
-fn is_undone_from_trash(state: &ClusterState, swap: &VolumeSwap, key: &VolumeKey) -> bool {
-    state.feature_level >= LEVEL_7
-        && swap.undo.as_ref().is_some_and(|undo| undo.omitted_volumes.contains(&key.to_string()))
+fn is_undone_from_trash(swap: &VolumeSwap, key: &VolumeKey) -> bool {
+    swap.undo.as_ref().is_some_and(|undo| undo.omitted_volumes.contains(&key.to_string()))
 }
 
 /// A node that cannot be reached deletes its copies later by itself.

@@ -4,7 +4,6 @@ use crate::effect::{NodeEffect, Round, VolumeEffect};
 use crate::{Effect, Error, Reply, node_leave, start, volume_move};
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{AppSpec, ProcessSpec};
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::command::Action;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::operation::{Operation, Plan, Status};
@@ -25,7 +24,6 @@ fn leaving_world(force: bool) -> World {
     world.deploy("db", AppSpec { processes, ..AppSpec::default() }, false);
     settle(&mut world);
     world.add_node("node-2", "a", capacity);
-    world.state.feature_level = LEVEL_5;
 
     let plan = Plan::NodeLeave(node_leave::plan(&world.state, &world.state.nodes[&node], force));
     let author = super::upgrade_at(0).author;

@@ -3,7 +3,6 @@
 use crate::effect::{BinaryStatus, NodeEffect};
 use crate::{Effect, Reply, start};
 use nodectl_model::cluster::disposable;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::ids::{NodeId, NodeName};
@@ -36,7 +35,6 @@ fn upgrade_after(changes: Vec<Action>) -> Operation {
     let mut world = World::new();
     world.act(disposable_worker(DISPOSABLE)).into_result().unwrap();
     world.act(Action::RegisterNode(NodeFacts::plain(ORDINARY, "fixed"))).into_result().unwrap();
-    world.state.feature_level = LEVEL_7;
 
     let plan = Plan::NodeRestart(NodeRestart {
         nodes: vec![name("spot"), name("fixed")],

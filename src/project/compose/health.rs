@@ -32,7 +32,7 @@ impl Service<'_> {
             Some(command) => {
                 let (mut health, grace_ms) = settings(check, &command)?;
                 let start_interval = start_interval(check, self.app.process_name == "web")?;
-                if let Some(ms) = start_interval.filter(|_| !self.context.target.has_old_nodes()) {
+                if let Some(ms) = start_interval {
                     health["start_interval"] = duration(ms);
                 }
                 self.process["health"] = health;

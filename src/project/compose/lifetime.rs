@@ -106,9 +106,7 @@ impl Service<'_> {
 
         match stated {
             None | Some(Restart::NO) => (Restart::Always, None),
-            Some(policy @ Restart::OnFailure { .. }) if !self.context.target.has_old_nodes() => {
-                (policy, None)
-            }
+            Some(policy @ Restart::OnFailure { .. }) => (policy, None),
             Some(_) => (Restart::Always, Some("it is not restarted; a failure stops the deploy")),
         }
     }
@@ -123,10 +121,6 @@ impl Service<'_> {
         match stated {
             Some(Restart::Always) => (Restart::Always, None),
             None if is_server || !extension["once"].is_null() => (Restart::Always, None),
-            _ if self.context.target.has_old_nodes() => {
-                let change = "it is always restarted until every node is upgraded; for a task, set x-nodectl: {once: true}";
-                (Restart::Always, Some(change))
-            }
             Some(policy) => (policy, None),
             None if was_restarted => (
                 Restart::ON_FAILURE,

@@ -36,7 +36,7 @@ impl Service<'_> {
     pub fn set_resources(&mut self) {
         let source = self.source;
         // A one-shot holds its reservation only briefly, and new defaults would run a deployed one again.
-        let can_reserve_less = !self.context.target.has_old_nodes() && !self.app.is_one_shot;
+        let can_reserve_less = !self.app.is_one_shot;
         if can_reserve_less && ["cpu", "cpu_max"].iter().all(|key| self.process.get(*key).is_none()) {
             self.process["cpu"] = RESERVED_CPU.into();
         }
@@ -77,7 +77,7 @@ impl Service<'_> {
         let may_burst = !self.app.is_one_shot
             && extension["job"].is_null()
             && extension["deploy"]["release_command"].is_null()
-            && !matches!(self.context.target, Target::Cluster(it) if it.has_old_nodes || it.has_memory_quota);
+            && !matches!(self.context.target, Target::Cluster(it) if it.has_memory_quota);
 
         let values = entries(&source["environment"]).filter_map(|(_, value)| value.as_str());
         let heaps = values.flat_map(str::split_whitespace).filter_map(|word| word.strip_prefix("-Xmx"));

@@ -82,10 +82,6 @@ pub struct Deployed {
     pub restarted: BTreeSet<String>,
     /// The app, the name and the path of each mounted volume.
     pub mounts: BTreeSet<(String, String, String)>,
-    /// The cluster has nodes of version 0.3, and refuses the manifest keys that those lack.
-    pub has_old_nodes: bool,
-    /// The cluster has nodes of version 0.4 or earlier.
-    pub lacks_udp: bool,
     /// The tenant has a quota, which counts memory limits.
     pub has_memory_quota: bool,
     /// The node is this machine, so a path that is missing here is missing there.
@@ -136,16 +132,6 @@ struct Context<'a> {
     /// By service.
     apps: &'a BTreeMap<String, String>,
     volumes: &'a volumes::Volumes,
-}
-
-impl Target<'_> {
-    fn lacks_udp(self) -> bool {
-        matches!(self, Self::Cluster(deployed) if deployed.lacks_udp)
-    }
-
-    fn has_old_nodes(self) -> bool {
-        matches!(self, Self::Cluster(deployed) if deployed.has_old_nodes)
-    }
 }
 
 impl Source {

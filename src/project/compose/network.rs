@@ -99,9 +99,6 @@ impl Service<'_> {
         };
 
         match entry.published {
-            _ if entry.is_udp && self.context.target.lacks_udp() => {
-                Unsupported(format!("UDP port {port} is unreachable until all nodes run nodectl 0.5"))
-            }
             Some(first) if entry.is_udp && !entry.is_local && !self.app.is_one_shot => {
                 self.publish_udp(entry, first, is_web)
             }

@@ -220,10 +220,7 @@ impl Service<'_> {
                 }
             },
             "deploy.resources.reservations.cpus" => ("cpu", format!("{}m", cpu_milli(value)?.max(1)).into()),
-            "mem_reservation" | "deploy.resources.reservations.memory" => {
-                let is_ignored = self.context.target.has_old_nodes();
-                return Ok(if is_ignored { Changed("the whole limit is reserved".into()) } else { Kept });
-            }
+            "mem_reservation" | "deploy.resources.reservations.memory" => return Ok(Kept),
             _ => return Ok(keys::without_equivalent(key, value)),
         };
         self.process[name] = limit;

@@ -292,7 +292,6 @@ impl Decider<'_> {
         let is_written = mounts.iter().any(|(_, mount)| !is_true(&mount["read_only"]));
         (is_written || self.has_synced_volume(mounts))
             && mounts.iter().all(|(_, mount)| mount["x-nodectl"] != "files")
-            && !self.target.has_old_nodes()
     }
 
     fn has_synced_volume(&self, mounts: &[(&str, &Value)]) -> bool {

@@ -383,16 +383,6 @@ impl Handle {
         added.map(drop).map_err(propose_error)
     }
 
-    /// Replaces a member's recorded address.
-    ///
-    /// # Errors
-    /// As [`Handle::add_learner`].
-    pub async fn set_member(&self, raft_id: u64, member: Member) -> Result<(), ProposeError> {
-        let nodes = BTreeMap::from([(raft_id, member)]);
-        let change = openraft::ChangeMembers::SetNodes(nodes);
-        self.inner.raft.change_membership(change, true).await.map(drop).map_err(propose_error)
-    }
-
     /// Replaces the set of voters. Removed voters remain as learners.
     ///
     /// # Errors

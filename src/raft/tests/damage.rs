@@ -5,6 +5,7 @@ use super::super::types::open_entry;
 use super::super::{Config, Error, Handle, open};
 use super::support::deploy;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::Action;
 use openraft::EntryPayload;
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ async fn real_store(dir: &Path) -> ClusterState {
         .propose("test", Action::InitCluster { cluster_id: 7, timing: Default::default() })
         .await
         .expect("made");
+    store.propose("test", Action::RaiseFeatureLevel { level: NEWEST }).await.expect("raised");
 
     for n in 0..200u64 {
         let payload_bytes = [1, 100, 700, 9000][n as usize % 4];

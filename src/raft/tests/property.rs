@@ -122,7 +122,7 @@ fn action() -> impl Strategy<Value = Action> {
 fn actions(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Action>> {
     vec(action(), count).prop_map(|mut actions| {
         actions.insert(0, Action::InitCluster { cluster_id: 7, timing: Default::default() });
-        actions.insert(1, Action::RaiseFeatureLevel { level: nodectl_model::cluster::features::LEVEL_2 });
+        actions.insert(1, Action::RaiseFeatureLevel { level: nodectl_model::cluster::features::NEWEST });
         actions
     })
 }

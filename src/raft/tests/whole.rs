@@ -3,6 +3,7 @@
 use super::super::open::open_store;
 use super::super::{Closed, Config, Error, ProposeError, open, snapshot};
 use super::support::{app_key, deploy};
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection, Reply};
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ async fn acknowledged_writes_survive_restart() {
         .propose("test", Action::InitCluster { cluster_id: 7, timing: Default::default() })
         .await
         .expect("the cluster is made");
+    store.propose("test", Action::RaiseFeatureLevel { level: NEWEST }).await.expect("raised");
 
     for n in 0..20 {
         store.propose("test", deploy(&format!("app-{}", n % 3), n, 40_000)).await.expect("deployed");
@@ -53,7 +55,7 @@ async fn store_with_another_raft_id_is_rejected() {
 async fn a_command_that_would_replace_an_unreadable_record_is_not_proposed() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
-    store.propose("test", Action::RaiseFeatureLevel { level: 2 }).await.expect("no node holds it back");
+    store.propose("test", Action::RaiseFeatureLevel { level: NEWEST }).await.expect("no node holds it back");
     let write = |value: &str| Action::ChangeSettings(vec![SettingChange::set("backup/store", value)]);
     store.propose("test", write("?")).await.expect("the key is absent");
 

@@ -4,7 +4,6 @@ use super::*;
 use crate::testing::{World, key};
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::volume::Mount;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::{Maintenance, disposable};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{NodeId, ProcessName};
@@ -19,7 +18,6 @@ fn one_node(is_disposable: bool) -> World {
     let mut world = World::new();
     let labels = [(disposable::LABEL.to_owned(), is_disposable.to_string())].into();
     world.join("first", "a", CAPACITY, labels, "", false);
-    world.state.feature_level = LEVEL_7;
     world
 }
 

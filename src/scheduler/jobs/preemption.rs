@@ -6,7 +6,6 @@ use super::{Assigned, JobKey};
 use nodectl_model::ClusterState;
 use nodectl_model::app::priority::{LOW, NORMAL, Rank};
 use nodectl_model::app::volume::Source;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, ProcessKey};
 use nodectl_model::instance::{Desired, Instance};
@@ -49,7 +48,7 @@ pub fn pending_victims(state: &ClusterState) -> Vec<Victim> {
 
 pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item = &'a Assigned>) -> Victims {
     let mut by_node: BTreeMap<NodeId, Vec<Task<'a>>> = BTreeMap::new();
-    for assigned in assigned.filter(|assigned| !assigned.is_cancelled && state.feature_level >= LEVEL_3) {
+    for assigned in assigned.filter(|assigned| !assigned.is_cancelled) {
         let Some((_, job)) = state.job_in_release(&assigned.job, assigned.release) else { continue };
         let is_preemptible = assigned.outcome.is_none()
             && !job.is_everywhere()

@@ -8,7 +8,6 @@ use crate::extent;
 use nodectl_model::ClusterState;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::operation::Plan;
@@ -33,7 +32,7 @@ impl Companions {
         spec: &ProcessSpec,
         placed: &[Placed<'_>],
     ) -> Self {
-        let applies = state.feature_level >= LEVEL_5 && !spec.placement.extent.follows_nodes();
+        let applies = !spec.placement.extent.follows_nodes();
         let Some(app) = state.app(key).filter(|_| applies) else { return Self::default() };
         let Some(release) = state.base_release(app) else { return Self::default() };
 

@@ -4,7 +4,6 @@
 use crate::context::Context;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::placement::Extent;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName};
 
 /// The instance that a slot has now.
@@ -28,11 +27,6 @@ pub(crate) fn node_with_data(
     slot: u32,
     occupant: Occupant,
 ) -> Option<NodeId> {
-    // In a cluster of mixed versions, the next leader might not start the successor of a stopped instance.
-    if ctx.state.feature_level < LEVEL_6 {
-        return None;
-    }
-
     // A per-node or per-zone process does not count a cordoned node once its instance there has stopped.
     if spec.placement.extent != Extent::Count && occupant != Occupant::None {
         return None;

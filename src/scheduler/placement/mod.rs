@@ -5,7 +5,6 @@ pub(super) mod cordon;
 pub(super) mod destination;
 pub(super) mod filter;
 pub(super) mod forecast;
-pub(super) mod in_place;
 pub(super) mod placer;
 pub(super) mod pool;
 pub(super) mod refusal;

@@ -24,7 +24,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Extent;
 use nodectl_model::app::priority::Rank;
 use nodectl_model::app::{App, ProcessSpec, Release};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -70,7 +69,7 @@ impl<'a> Contender<'a> {
             || app.split.as_ref().is_some_and(|split| split.wanted.contains_key(&number));
         // Such a deployment starts nothing unless all of it fits, so victims might stop in vain.
         let is_all_or_none = spec.placement.all_zones && app.deployment.is_some();
-        let may_preempt = state.feature_level >= LEVEL_3 && is_current && !is_all_or_none;
+        let may_preempt = is_current && !is_all_or_none;
 
         (may_preempt && !app.stopped && !app.removing && !spec.once).then(|| Self {
             app,

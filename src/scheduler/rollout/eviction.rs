@@ -11,7 +11,6 @@ use crate::placement::forecast::pool_with_reservations;
 use crate::placement::pool::Pool;
 use nodectl_model::app::placement::Extent;
 use nodectl_model::app::{Deployment, ProcessSpec};
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::time::Timestamp;
@@ -126,8 +125,7 @@ fn movable_spec<'a>(ctx: &Context<'a>, instance: &Instance) -> Option<&'a Proces
     let is_pinned = spec.once || spec.stops_first() || spec.placement.extent == Extent::Everywhere;
     // The memory limit is the same on every node.
     let hit_limit = matches!(instance.observed.last_exit, Some(Exit::OutOfMemory { .. }));
-    let is_enabled = ctx.state.feature_level >= LEVEL_2;
-    (is_enabled && !is_pinned && !hit_limit && is_on_live_node(ctx, instance)).then_some(spec)
+    (!is_pinned && !hit_limit && is_on_live_node(ctx, instance)).then_some(spec)
 }
 
 fn is_on_live_node(ctx: &Context<'_>, instance: &Instance) -> bool {

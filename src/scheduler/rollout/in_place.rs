@@ -13,7 +13,6 @@ use crate::placement::filter::{self, No, Offer};
 use crate::placement::pool::Pool;
 use crate::placement::requirements::PlacementRequirements;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::reason::Reason;
 use nodectl_model::resources::Resources;
@@ -29,7 +28,7 @@ pub(crate) fn plan_stop<'a>(
 ) -> Option<Stop<'a>> {
     let state = ctx.state;
     let is_rolling = !process.recreate && !process.stops_first && goal.held.is_none();
-    if state.feature_level < LEVEL_5 || !is_rolling || process.old.is_empty() || pool.fits(requirements) {
+    if !is_rolling || process.old.is_empty() || pool.fits(requirements) {
         return None;
     }
     if process.stopping.iter().any(|instance| is_up(state, instance)) {

@@ -10,7 +10,6 @@ use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use nodectl_model::app::variants::Platforms;
 use nodectl_model::app::volume::{Mount, SHARED_SLOT};
 use nodectl_model::app::{ProcessSpec, Release, Stage, Strategy};
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -149,7 +148,7 @@ impl<'a> Process<'a> {
             release: goal.place.map(|release| release.number),
             wanted,
             excused: 0,
-            is_final: ctx.state.feature_level >= LEVEL_5 && goal.deployment.is_none() && goal.held.is_none(),
+            is_final: goal.deployment.is_none() && goal.held.is_none(),
             most: count(goal.held).max(wanted).saturating_add(if paused { surge } else { 0 }),
             paused,
             kept_for,

@@ -9,10 +9,10 @@ use super::process::Process;
 use crate::context::Context;
 use crate::placement::filter::{self, Offer};
 use nodectl_model::app::Stage;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::NodeId;
 use nodectl_model::instance::{Desired, Instance};
+use nodectl_model::planted::{Bug, is_planted};
 use nodectl_model::reason::SHORTFALL_SEPARATOR;
 use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,8 @@ const UNLIMITED: Resources = Resources { cpu_milli: u64::MAX, memory_bytes: u64:
 
 /// Sets [`Process::excused`] for the processes of one goal.
 pub(super) fn excuse<'a>(ctx: &Context<'a>, goal: &Goal<'a>, processes: &mut [Process<'a>]) {
-    // A leader of an older version would wait for the instances that this one gave up.
-    if ctx.state.feature_level < LEVEL_5 || goal.held.is_some() || matches!(goal.part, Part::Command { .. }) {
+    if is_planted(Bug::WaitsForDownNodes) || goal.held.is_some() || matches!(goal.part, Part::Command { .. })
+    {
         return;
     }
 

@@ -195,7 +195,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         if self.deployment.stage == Stage::Trial && self.is_complete() {
             return format!(
                 "not promoted within {allowed} s: it was ready and waiting for `nodectl \
-                 promote {key}` (raise deadline, or remove auto_promote = false)"
+                 rollout promote {key}` (raise deadline, or remove auto_promote = false)"
             );
         }
 

@@ -17,7 +17,7 @@ use nodectl_model::app::volume::SHARED_SLOT;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
 use nodectl_model::instance::Instance;
-use nodectl_model::planted::{VolumeBug, is_volume_bug_planted};
+use nodectl_model::planted::{Bug, is_planted};
 use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,7 +113,7 @@ impl Succession {
                     self.growth.extend(ids().take(1).map(|id| (id, growth)));
                 }
                 None if !process.stops_first && process.excused > 0 && placed >= process.required() => {}
-                None if is_volume_bug_planted(VolumeBug::StopsWithoutPlace) => {}
+                None if is_planted(Bug::StopsWithoutPlace) => {}
                 None => {
                     self.kept.extend(ids());
                     self.report(ctx, successor, || forecast.refusal(pool, &requirements, successor));

@@ -347,12 +347,7 @@ pub(crate) fn waits_for<'a>(
                 return (format!("{lacking} not yet placed"), None);
             }
 
-            let refusal = pool.refusal(&requirements);
-            let advice = match refusal.fits_in_place(state, process.app, process.name, deployment.release) {
-                true if !process.recreate => format!(" ({})", crate::RECREATE_ADVICE),
-                _ => String::new(),
-            };
-            return (format!("{lacking} can't be placed{advice}"), Some(refusal));
+            return (format!("{lacking} can't be placed"), Some(pool.refusal(&requirements)));
         }
     }
 

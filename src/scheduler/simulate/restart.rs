@@ -32,7 +32,6 @@ pub fn blocked_restarts(state: &ClusterState, key: &AppKey, restart: Action) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::explain::{Subject, why};
     use crate::testing::{World, key};
     use nodectl_model::app::{AppSpec, ProcessSpec};
     use nodectl_model::ids::ProcessName;
@@ -99,22 +98,5 @@ mod tests {
         world.apply(&plan);
         assert_eq!(world.state.instances().count(), 2);
         assert!(blocked(&world, None).is_empty());
-    }
-
-    #[test]
-    fn update_without_room_names_recreate_only_if_that_would_help() {
-        let explain = |memory_factor: u64| {
-            let mut world = world(1, spec(&["web"], Strategy::Rolling));
-            let mut next = spec(&["web"], Strategy::Rolling);
-            let web = next.processes.values_mut().next().unwrap();
-            web.command = Some(vec!["new".into()]);
-            web.memory_bytes *= memory_factor;
-            world.deploy("shop", next, false);
-            converge(&mut world);
-            why(&world.state, &Subject::App(key("shop")), world.now).to_string()
-        };
-
-        assert!(explain(1).contains("strategy = \"recreate\""), "{}", explain(1));
-        assert!(!explain(2).contains("recreate"), "{}", explain(2));
     }
 }

@@ -278,15 +278,15 @@ fn spec_of<'a>(world: &'a World, instance: &Instance) -> Option<&'a ProcessSpec>
 /// Checks every placement of the plan against the state after it was applied.
 fn check_places(world: &World, planned: &Plan) {
     for change in &planned.changes {
-        let ChangeKind::Place { app, process, release, generation, node, .. } = &change.kind else {
+        let ChangeKind::Place { app, process, release, generation, node, slot, .. } = &change.kind else {
             continue;
         };
 
         let node = &world.state.nodes[node];
-        assert!(
-            node.status == NodeStatus::Up && !node.draining && !node.cordoned,
-            "{change:#?} on {node:#?}"
-        );
+        let volume = world.state.volume(app, "data", *slot);
+        let has_data = volume.is_some_and(|it| it.node == node.id && it.modified < world.state.index);
+        let is_open = !node.draining && !node.cordoned;
+        assert!(node.status == NodeStatus::Up && (is_open || has_data), "{change:#?} on {node:#?}");
 
         let spec = &world.state.release(app, *release).expect("it is kept").spec.processes[process];
         let p = &spec.placement;

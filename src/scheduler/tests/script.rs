@@ -56,7 +56,6 @@ impl Script {
         let rest = &words[1..];
         match (words[0], rest) {
             ("node", [name, settings @ ..]) => self.node(name, settings),
-            ("level", [level]) => self.act(Action::RaiseFeatureLevel { level: number(level) as u32 }),
             ("deploy", [app, settings @ ..]) => self.deploy(app, settings),
             ("scale", [app, counts @ ..]) => {
                 let count = |word: &&str| {

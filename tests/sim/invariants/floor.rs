@@ -109,9 +109,6 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
 fn runnable(state: &ClusterState, app: &App, name: &ProcessName, release: &Release) -> u32 {
     let spec = &release.spec.processes[name];
     let wanted = app.count(name, spec);
-    if state.feature_level < 5 {
-        return wanted;
-    }
 
     let is_own = |i: &Instance| i.app == app.key && i.process == *name;
     let open = || state.nodes.values().filter(|node| node.accepts_instances());

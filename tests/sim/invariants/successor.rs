@@ -70,7 +70,7 @@ fn obstacle(state: &ClusterState, app: &App, old: &Instance) -> Option<String> {
         state.used_on(node.id).saturating_sub(own.fold(Resources::default(), Resources::saturating_add));
     let mut volumes = spec.volumes().filter_map(|volume| state.volume(&app.key, volume, old.slot));
     let has_all = spec.volume_keys(&app.key, old.slot).iter().all(|key| state.volumes.contains_key(key));
-    let may_return = state.feature_level >= 6 && (has_all || node.draining);
+    let may_return = has_all || node.draining;
     if !node.accepts_instances() && !may_return {
         Some(format!("{} accepts no instances", node.name))
     } else if !node.capacity.saturating_sub(others).covers(spec.need()) {

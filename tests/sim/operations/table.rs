@@ -8,7 +8,7 @@ use super::commands::{Command, actions};
 use super::plans::Kind;
 use super::{Cluster, Fault, Operations, Proposer, Violation};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_6;
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::{self, Action, NodeFacts, Rejection, Reply, Report};
 use nodectl_model::ids::{AppKey, NodeId, RaftId};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -117,20 +117,20 @@ fn new_leader_does_not_take_a_config_change_for_the_deploy_of_a_service() {
 #[test]
 #[cfg(debug_assertions)]
 fn table_notices_planted_bugs() {
-    use nodectl_model::planted::{OperationBug, plant_operation_bug};
+    use nodectl_model::planted::{Bug, plant};
     for (bug, kind, command, invariant) in [
-        (OperationBug::ReplacesHotfix, Kind::Deploy, Command::Hotfix, "lasts"),
-        (OperationBug::AcceptsImport, Kind::Upgrade, Command::Import, "lasts"),
-        (OperationBug::SuspendsLikeStop, Kind::Backup, Command::LowerQuota, "resumes"),
+        (Bug::ReplacesHotfix, Kind::Deploy, Command::Hotfix, "lasts"),
+        (Bug::AcceptsImport, Kind::Upgrade, Command::Import, "lasts"),
+        (Bug::SuspendsLikeStop, Kind::Backup, Command::LowerQuota, "resumes"),
     ] {
         let mut rows = MOMENTS.iter().filter(|run| run.kind == kind);
-        plant_operation_bug(Some(bug));
+        plant(Some(bug));
         let violation = rows.find_map(|run| {
             let mut run = run.clone();
             run.send(command, run.targets().last().unwrap());
             run.finish().err()
         });
-        plant_operation_bug(None);
+        plant(None);
         assert_eq!(violation.map(|it| it.invariant), Some(invariant), "{bug:?}");
     }
 }
@@ -222,7 +222,7 @@ impl Run {
         };
         run.cluster.now = Timestamp::from_unix_ms(crate::world::EPOCH_MS);
         run.commit(Action::InitCluster { cluster_id: 1, timing: Default::default() });
-        run.commit(Action::RaiseFeatureLevel { level: LEVEL_6 });
+        run.commit(Action::RaiseFeatureLevel { level: NEWEST });
         run.operations.set_up_cluster(&mut run.cluster);
 
         run.add_node(HOME);

@@ -10,7 +10,6 @@ use crate::sweep::Sweep;
 use crate::world::{World, WorldEvent};
 use nodectl_model::ClusterState;
 use nodectl_model::app::standby::Phase;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::instance::Instance;
@@ -33,7 +32,6 @@ impl World {
     }
 
     pub fn set_up_operations(&mut self) {
-        self.append("node-1", Action::RaiseFeatureLevel { level: LEVEL_6 });
         let mut operations = Operations::default();
         operations.set_up_cluster(self);
         for app in SERVICES.into_iter().chain([ORPHAN, SHOP, WIKI]) {

@@ -35,7 +35,7 @@ fn cluster(nodes: usize) -> World {
     world.log.term = 1;
     world.log.leader = Some(0);
     world.append("node-1", Action::InitCluster { cluster_id: 1, timing: Default::default() });
-    world.append("node-1", Action::RaiseFeatureLevel { level: 3 });
+    world.append("node-1", Action::RaiseFeatureLevel { level: nodectl_model::cluster::features::NEWEST });
     world.later(20, WorldEvent::Elect);
     world
 }

@@ -56,7 +56,6 @@ impl Api {
 
     pub(crate) async fn record_endpoints(&self, node: NodeId, endpoints: Endpoints) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
-        let endpoints = endpoints.stored_at(state.feature_level);
         if !member(&state, node)?.health.endpoints.matches_report(&endpoints) {
             self.store
                 .propose("node", Action::Maintain(Maintenance::SetEndpoints { node, endpoints }))
@@ -100,7 +99,7 @@ impl Api {
     pub(crate) async fn check_joiner(&self, state: &ClusterState, node: &Node) -> Option<String> {
         let timeout = probe::timeout_for(state.timing);
         let addresses = node.mesh_addresses();
-        let hops = node.hop_addresses(state.feature_level);
+        let hops = node.hop_addresses();
         let (mesh, hop) = tokio::join!(probe::is_open(&addresses, timeout), probe::is_open(&hops, timeout));
         let closed = match (mesh, hop) {
             (true, true) => return None,

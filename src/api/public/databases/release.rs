@@ -58,7 +58,7 @@ impl EngineImage {
             image: self.record.digest.clone(),
             image_name: self.name.clone(),
             hash: content_hash(&self.record.digest, &spec),
-            spec: Arc::new(AppSpec { basis: base.and_then(|release| state.basis_of(release)), ..spec }),
+            spec: Arc::new(AppSpec { basis: base.map(|release| state.basis_of(release)), ..spec }),
             force: true,
             reset_scale: false,
             reads: BTreeMap::new(),

@@ -146,8 +146,8 @@ pub(crate) fn rebased_edits(base: &Release, spec: &AppSpec) -> Vec<Edit> {
 /// The basis of a deploy that has read the edits of the app's current release.
 pub(crate) fn basis(state: &ClusterState, key: &AppKey, from: SpecFrom) -> Option<Basis> {
     let is_manifest = matches!(from, SpecFrom::Manifest { .. });
-    let basis = state.basis_of(state.base_release(state.app(key)?)?)?;
-    (!is_manifest || state.feature_level >= LEVEL_4).then_some(Basis { is_manifest, ..basis })
+    let basis = state.basis_of(state.base_release(state.app(key)?)?);
+    Some(Basis { is_manifest, ..basis })
 }
 
 /// The warnings among a deploy's notes.
@@ -217,7 +217,7 @@ impl Api {
         let rebased_edits = merge::rebase(&key.app, &unedited, &merged.kept, image);
         merged.kept.extend(of_image);
 
-        memory::apply_defaults(&mut merged.spec, state.feature_level);
+        memory::apply_defaults(&mut merged.spec);
         memory::keep_old_reservations(&mut merged.spec, &old.spec);
         state.resolve_shared_volumes(key, &mut merged.spec)?;
         let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {

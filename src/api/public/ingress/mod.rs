@@ -137,7 +137,7 @@ impl Api {
         let report = self.ingress_report(state);
         let account_url =
             report.directory().and_then(|url| acme_account_url(self.vault.as_ref()?, state, url));
-        let set = IngressOption::all().filter(|option| option.get(state).is_some());
+        let set = IngressOption::ALL.into_iter().filter(|option| option.get(state).is_some());
         v1::IngressOptions {
             set_names: set.map(|option| option.name().to_owned()).collect(),
             values: report.options(),

@@ -285,7 +285,7 @@ impl<'a> IngressReport<'a> {
         let entry = |option: IngressOption| {
             (option.name().to_owned(), option.get(self.state).unwrap_or(default(option)).to_owned())
         };
-        IngressOption::all().map(entry).collect()
+        IngressOption::ALL.into_iter().map(entry).collect()
     }
 
     pub(super) fn directory(&self) -> Option<&str> {

@@ -250,7 +250,7 @@ impl Api {
         let rebuilt_from = Some(original.unwrap_or_else(|| base.image.clone()));
         spec.provenance = Some(Arc::new(Provenance { rebuilt_from, ..provenance.clone() }));
         spec.images = record.by_platform();
-        memory::apply_defaults(&mut spec, state.feature_level);
+        memory::apply_defaults(&mut spec);
         memory::keep_old_reservations(&mut spec, &base.spec);
 
         privileges::check_confinement(state, &base.app, &spec)?;
@@ -301,7 +301,7 @@ impl Api {
 
 /// Keeps the app's edits and counts, and leaves a stopped app stopped.
 fn deploy_action(state: &ClusterState, base: &Release, image: &Digest, spec: &AppSpec) -> Action {
-    let basis = state.basis_of(base).map(|basis| Basis { keeps_stopped: true, ..basis });
+    let basis = Some(Basis { keeps_stopped: true, ..state.basis_of(base) });
     Action::Deploy {
         app: base.app.clone(),
         image: image.clone(),

@@ -7,7 +7,7 @@ use crate::commands::deployments::deploy::SourceArguments;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
-use nodectl_model::cluster::features::{LEVEL_4, LEVEL_5, LEVEL_6};
+use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
@@ -62,8 +62,6 @@ pub async fn run(
     let volumes = manage::list_volumes(client).await?;
     let deployed = Deployed {
         is_local: !client.is_far()?,
-        has_old_nodes: cluster.feature_level < LEVEL_4,
-        lacks_udp: cluster.feature_level < LEVEL_5,
         has_memory_quota: cluster.has_memory_quota,
         ..deployed(&source.name, apps, &volumes)
     };

@@ -116,7 +116,7 @@ pub fn rule_names() -> impl Iterator<Item = &'static str> {
         ZONE_DOWN,
         CERTIFICATE_EXPIRY,
     ];
-    let conditions = Kind::all().map(Kind::as_str).filter(|name| !APP_RULES.contains(name));
+    let conditions = Kind::ALL.into_iter().map(Kind::as_str).filter(|name| !APP_RULES.contains(name));
     APP_RULES.into_iter().chain(others).chain(conditions)
 }
 

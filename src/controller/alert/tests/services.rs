@@ -113,7 +113,6 @@ fn unhealthy_server_of_a_declared_service_raises_an_alert() {
     use nodectl_model::outside::{Declaration, status_key};
 
     let mut cluster = Cluster::new();
-    cluster.world.state.feature_level = nodectl_model::cluster::features::LEVEL_6;
     let declaration = Declaration { addresses: vec!["old.test".into()], ..Declaration::default() };
     let found = declaration.parse_addresses().unwrap()[0].servers(vec!["192.0.2.7".parse().unwrap()]);
     for change in cluster.world.state.plan_declare_service(&key("old"), declaration, found).unwrap() {

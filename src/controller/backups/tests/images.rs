@@ -2,13 +2,11 @@
 
 use super::*;
 use nodectl_model::backup::project::ProjectBackup;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::Digest;
 
 #[test]
 fn stored_image_leaves_the_nodes_and_its_backup_stays_until_no_project_needs_it() {
     let mut cluster = Cluster::new("'data:/data'");
-    cluster.world.state.feature_level = LEVEL_6;
     cluster.world.state.recovery_key = Some([1; 32]);
     cluster.work();
     let id = cluster.snapshots[&Subject::Cluster][0].id.clone();
@@ -40,7 +38,6 @@ fn stored_image_leaves_the_nodes_and_its_backup_stays_until_no_project_needs_it(
 #[test]
 fn nodes_keep_an_image_whose_backup_is_not_in_the_store() {
     let mut cluster = Cluster::new("'data:/data'");
-    cluster.world.state.feature_level = LEVEL_6;
 
     let image = Digest::new(&format!("sha256:{:064}", 77)).unwrap();
     let backup =

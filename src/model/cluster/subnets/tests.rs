@@ -27,8 +27,9 @@ impl Cluster {
         self.apply(Action::RegisterNode(NodeFacts { version: "0.6.0".into(), ..facts })).unwrap();
 
         let addresses = [Ipv4Addr::new(192, 0, 2, number)].into();
-        let endpoints = Endpoints { addresses, networks: Some(networks), ..Endpoints::default() };
-        let endpoints = endpoints.stored_at(self.0.feature_level);
+        // A log below level 6 has no networks.
+        let networks = (self.0.feature_level >= 6).then_some(networks);
+        let endpoints = Endpoints { addresses, networks, ..Endpoints::default() };
         self.apply(Action::Maintain(Maintenance::SetEndpoints { node, endpoints })).unwrap();
     }
 

@@ -141,15 +141,11 @@ pub(crate) async fn run_at(channel: tonic::transport::Channel, node_name: &str, 
     match client.run(narrow(job)).await {
         Ok(response) => split(response.into_inner()),
         Err(status) => {
-            let problem = match status.code() {
-                tonic::Code::PermissionDenied | tonic::Code::Unimplemented => {
-                    "is too old for backups: upgrade it"
-                }
-                tonic::Code::InvalidArgument => return Err(Failure::new(Kind::Invalid, status.message())),
-                _ => "stopped answering",
-            };
+            if status.code() == tonic::Code::InvalidArgument {
+                return Err(Failure::new(Kind::Invalid, status.message()));
+            }
             tracing::warn!(node = node_name, %status, "could not run a backup job on another node");
-            Err(Failure::new(Kind::Node, format!("node {node_name} {problem}")))
+            Err(Failure::new(Kind::Node, format!("node {node_name} stopped answering")))
         }
     }
 }

@@ -113,23 +113,6 @@ fn a_one_shot_of_version_0_3_keeps_its_manifest_and_so_does_not_run_again() {
 }
 
 #[test]
-fn a_cluster_with_old_nodes_gets_none_of_the_newer_keys() {
-    let text =
-        "services: {a: {image: a, restart: 'no', volumes: ['./a.conf:/a.conf'], healthcheck: {test: x}}}";
-    let fixture = Fixture::new(&[("compose.yaml", text), ("a.conf", "")]);
-    let new = fixture.deploy().app("a").text().unwrap();
-    let old = fixture
-        .deploy_over(&Deployed { has_old_nodes: true, ..Deployed::default() })
-        .app("a")
-        .text()
-        .unwrap();
-
-    for key in ["restart =", "sync =", "memory_reservation =", "start_interval ="] {
-        assert!(new.contains(key) && !old.contains(key), "{key}");
-    }
-}
-
-#[test]
 fn a_converted_service_gets_the_memory_limit_of_a_deployed_one() {
     let fixture = Fixture::of("services: {a: {image: a}}");
     assert_eq!(fixture.import().process("a").memory_bytes, 2 << 30);

@@ -1,13 +1,11 @@
 //! Tasks that give way to instances.
 
 use super::*;
-use nodectl_model::cluster::features::LEVEL_3;
 
 /// A run of 40 GB on node one, which is the only one that the job and the app `web` may use.
 fn cluster(job_keys: &str) -> Cluster {
     let mut cluster =
         Cluster::with_job(&format!("memory = '40GB'\nwhere.node = 'one'\ntimeout = '1m'\n{job_keys}"));
-    cluster.act(Action::RaiseFeatureLevel { level: LEVEL_3 });
     cluster.request();
     cluster.wait(1);
     cluster

@@ -107,7 +107,6 @@ fn deploy_shop(world: &mut World, text: &str) {
 fn world() -> World {
     let mut world = World::new();
     let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
-    world.act(Action::RaiseFeatureLevel { level: 3 });
     world.join("node-1", "a", capacity, Default::default(), "", false);
 
     let data_key = DataKey { id: 1, wrapped: ciphertext(), made_at: world.now };

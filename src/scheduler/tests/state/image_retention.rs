@@ -3,7 +3,6 @@
 use crate::testing::{World, key};
 use nodectl_model::app::variants::Variants;
 use nodectl_model::app::{AppSpec, ProcessSpec};
-use nodectl_model::cluster::features::{LEVEL_4, LEVEL_5, LEVEL_6};
 use nodectl_model::command::{Action, HolderChange, ImageRecord};
 use nodectl_model::ids::{Digest, NodeId, ProcessName};
 use nodectl_model::resources::Resources;
@@ -70,7 +69,6 @@ fn set_name(world: &mut World, name: &str, image: u8, is_pulled: bool) {
 /// Nine releases, each of a pulled tag.
 fn with_pulled_releases() -> World {
     let mut world = World::new();
-    world.state.feature_level = LEVEL_5;
     let processes = [(ProcessName::new("web").unwrap(), ProcessSpec::default())].into();
     let spec = Arc::new(AppSpec { processes, ..Default::default() });
     for image in 1..=9 {
@@ -100,9 +98,6 @@ fn only_names_that_a_user_gave_protect_old_images() {
     assert_eq!(world.state.evictable_images(now), [1, 3, 4].map(digest));
     let later = now.saturating_add(Duration::from_secs(3600));
     assert_eq!(world.state.evictable_images(later), [1, 3, 4, 0].map(digest));
-
-    world.state.feature_level = LEVEL_4;
-    assert!(world.state.evictable_images(later).is_empty());
 }
 
 #[test]
@@ -120,7 +115,6 @@ fn image_that_is_loaded_during_its_eviction_stays() {
 #[test]
 fn pulled_images_of_a_removed_app_await_no_deploy_until_they_are_pulled_again() {
     let mut world = with_pulled_releases();
-    world.state.feature_level = LEVEL_6;
     world.act(Action::RemoveApp { app: key("shop"), volumes: true });
     let plan = world.plan();
     world.apply(&plan);

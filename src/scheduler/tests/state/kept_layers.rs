@@ -17,7 +17,6 @@ fn cluster() -> World {
     for (name, memory_bytes) in [("node-1", 1 << 40), ("node-2", 1 << 32), ("node-3", 1 << 32)] {
         world.add_node(name, "a", Resources { cpu_milli: 8000, memory_bytes, disk_bytes: 1 << 40 });
     }
-    world.act(Action::RaiseFeatureLevel { level: 7 }).into_result().unwrap();
     world
 }
 

@@ -213,6 +213,6 @@ fn an_explanation_does_not_reveal_whether_another_tenant_has_an_app() {
     let mut foreign_app = App::clone(world.state.app(&key("db")).unwrap());
     foreign_app.key.tenant = TenantName::new("billing").unwrap();
     let with_app = world.state.explain_connection(&foreign_app, &key("db"));
-    assert_eq!(with_app, ClusterState::default().explain_connection(&foreign_app, &key("db")));
+    assert_eq!(with_app, World::new().state.explain_connection(&foreign_app, &key("db")));
     assert!(with_app.1[0].contains("`nodectl network allow db --from billing/db --tenant default`"));
 }

@@ -7,7 +7,6 @@ use nodectl_model::app::placement::Extent;
 use nodectl_model::app::volume::{Mount, Source, VolumeRecord};
 use nodectl_model::app::{AppSpec, ProcessSpec, Strategy};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::{Action, Command, Rejection, Reply};
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ProcessName, TenantName};
 use nodectl_model::operation::project_rollout::{ProjectRollout, Service, State};
@@ -37,7 +36,6 @@ fn spec(has_volume: bool) -> AppSpec {
 fn full_node(extent: Extent) -> World {
     let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 4000, memory_bytes: 2 << 30, disk_bytes: 64 << 30 });
-    world.state.feature_level = LEVEL_6;
     for app in APPS {
         let mut spec = spec(app == "db");
         spec.processes.values_mut().for_each(|process| process.placement.extent = extent);
@@ -293,7 +291,6 @@ fn release_with_fewer_instances_stops_none_if_it_has_no_place() {
 fn only_app(spec: AppSpec) -> World {
     let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 64 << 30 });
-    world.state.feature_level = LEVEL_6;
     world.deploy("db", spec, false);
     settle(&mut world);
     world
@@ -367,7 +364,7 @@ fn command_without_an_actor_replays_regardless_of_holds() {
 #[test]
 fn rollout_yields_to_a_hotfix_a_stop_or_a_removal_but_not_to_a_new_variable() {
     let state = full_node(Extent::Count).state;
-    let basis = state.basis_of(state.releases_of(&key("web")).next().unwrap());
+    let basis = Some(state.basis_of(state.releases_of(&key("web")).next().unwrap()));
     let set_stopped = |stopped| Action::SetStopped { app: key("web"), stopped };
     let service = Service {
         name: "web".into(),

@@ -3,7 +3,6 @@
 use super::host_claims::{self, act, end, key, set};
 use crate::testing::World;
 use nodectl_model::app::DeploymentStatus;
-use nodectl_model::cluster::features::{LEVEL_6, LEVEL_7};
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::cluster::subnets::Allocation;
@@ -23,7 +22,6 @@ const ROUTE: &str = "route = [{ host = 'shop.test', tls = 'auto', request_header
 fn world() -> World {
     let mut world = host_claims::world();
     world.add_node("one", "a", Resources::default());
-    world.state.feature_level = LEVEL_6;
     declare(&mut world, "old", legacy("", 0)).unwrap();
     world
 }
@@ -210,10 +208,8 @@ fn tcp(node: &str, addresses: &str) -> Declaration {
 }
 
 #[test]
-fn tcp_service_has_only_its_port_and_needs_level_7() {
+fn tcp_service_has_only_its_port() {
     let world = &mut world();
-    assert_refused(declare(world, "db", tcp("", "192.0.2.7")), "needs feature level 7");
-    world.state.feature_level = LEVEL_7;
     declare(world, "db", tcp("", "192.0.2.7 192.0.2.8:6432")).unwrap();
 
     let table = routing_table(&world.state, NodeId(1));
@@ -254,7 +250,6 @@ fn named_node_opens_its_own_addresses_but_no_port_of_nodectl() {
 #[test]
 fn port_that_its_node_reports_as_own_gets_no_connection() {
     let world = &mut world();
-    world.state.feature_level = LEVEL_7;
     remove(world).unwrap();
     declare(world, "old", tcp("one", "")).unwrap();
     assert_eq!(listed(world).node, Some(NodeId(1)));

@@ -15,7 +15,6 @@ fn world() -> World {
     let mut world = World::new();
     let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
     world.join("node-1", "a", capacity, Default::default(), "", false);
-    world.act(Action::RaiseFeatureLevel { level: 3 });
     world
 }
 
@@ -169,7 +168,6 @@ fn three_zones() -> World {
     let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
     world.add_node("node-2", "b", capacity);
     world.add_node("node-3", "c", capacity);
-    world.act(Action::RaiseFeatureLevel { level: 5 });
     world
 }
 
@@ -208,24 +206,6 @@ fn an_app_runs_beside_its_database() {
 }
 
 #[test]
-fn direct_paths_begin_when_no_node_can_return_to_an_older_version() {
-    use nodectl_model::project::common::{Changed, CommonTable};
-
-    let mut world = world();
-    deploy(&mut world, "db", "shop/db", "").unwrap();
-    let before = world.state.clone();
-    let mut table = CommonTable::of(&before);
-    let is_direct = |table: &CommonTable| {
-        table.table(nodectl_model::ids::NodeId(1), Default::default()).internal[&key("db")].direct.is_some()
-    };
-    assert!(!is_direct(&table));
-
-    assert!(world.act(Action::RaiseFeatureLevel { level: 5 }).touched.apps.contains(&key("db")));
-    table.follow(&world.state, &Changed::between(&before, &world.state));
-    assert!(is_direct(&table));
-}
-
-#[test]
 fn a_public_udp_port_keeps_its_app_and_its_node() {
     let mut world = three_zones();
     deploy(&mut world, "dns", "", "public_udp = 53").unwrap();
@@ -241,7 +221,6 @@ fn a_public_udp_port_keeps_its_app_and_its_node() {
 /// A project on node 1. The nodes are alike, except that node 2 lacks the label `disk`.
 fn project_with_spare_nodes(stateful: &str) -> World {
     let mut world = World::new();
-    world.state.feature_level = 5;
     let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
     let labels = || [("disk".to_owned(), "ssd".to_owned())].into();
     world.join("node-1", "a", capacity, labels(), "", false);
@@ -298,7 +277,6 @@ fn deploys_drains_standbys_and_restores_choose_the_same_node() {
         [("", NodeId(3)), ("pack = 'binpack'", NodeId(2)), ("prefer = { disk = 'ssd' }", NodeId(2))]
     {
         let mut world = world();
-        world.state.feature_level = 5;
         deploy(&mut world, "db", "", &format!("{PRIVATE}\nstandby = {{ every = '1m' }}\n{rule}")).unwrap();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         world.join("node-2", "b", capacity, [("disk".to_owned(), "ssd".to_owned())].into(), "", false);

@@ -3,6 +3,7 @@
 use crate::testing::{World, key};
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::{AppSpec, DeploymentStatus};
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{InstanceId, NodeId, ProcessName, ReleaseNumber};
@@ -20,13 +21,12 @@ struct Shop {
 impl Shop {
     /// v1 serves on one node, with `MODE=good`.
     fn at_level(level: u32, manifest: &'static str) -> Self {
-        let mut world = World::new();
+        let mut world = World::at_level(level);
         world.add_node(
             "node-1",
             "a",
             Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 },
         );
-        world.act(Action::RaiseFeatureLevel { level }).into_result().unwrap();
 
         let mut shop = Self { world, manifest };
         shop.release("MODE", "good");
@@ -35,7 +35,7 @@ impl Shop {
 
     /// v2 has just replaced v1, with `MODE=bad`.
     fn after_deploy(manifest: &'static str) -> Self {
-        let mut shop = Self::at_level(3, manifest);
+        let mut shop = Self::at_level(NEWEST, manifest);
         shop.release("MODE", "bad");
         shop
     }
@@ -79,7 +79,7 @@ impl Shop {
             image: base.image.clone(),
             image_name: base.image_name.clone(),
             hash: format!("{spec:?}"),
-            spec: AppSpec { basis: before.basis_of(base), ..spec }.into(),
+            spec: AppSpec { basis: Some(before.basis_of(base)), ..spec }.into(),
             force: true,
             reset_scale: false,
             reads: Default::default(),
@@ -230,7 +230,7 @@ fn revert_runs_no_release_command() {
 #[test]
 fn release_that_switches_volumes_or_drops_host_access_is_not_reverted() {
     for before in ["volumes = ['old:/data']", "userns = 'host'"] {
-        let mut shop = Shop::at_level(3, before);
+        let mut shop = Shop::at_level(NEWEST, before);
         shop.manifest = "";
         shop.release("MODE", "bad");
         assert_eq!(shop.serving_after_crashes(2, 3), 2, "{before}");
@@ -301,7 +301,7 @@ fn failed_rollout_undoes_only_the_changes_that_started_it() {
 
 #[test]
 fn variable_stays_if_the_app_was_down_before_its_change() {
-    let mut shop = Shop::at_level(7, "");
+    let mut shop = Shop::at_level(NEWEST, "");
     shop.crash_loop(&shop.running(1), 1, &Exit::Code(1));
     shop.change_variable("FIRST", "1");
     shop.fail_rollout();
@@ -310,7 +310,7 @@ fn variable_stays_if_the_app_was_down_before_its_change() {
 
 #[test]
 fn watch_does_not_return_to_a_release_that_was_crashing() {
-    let mut shop = Shop::at_level(7, "");
+    let mut shop = Shop::at_level(NEWEST, "");
     shop.crash_loop(&shop.running(1), 1, &Exit::Code(1));
     shop.world.report(shop.running(1)[0], |seen| seen.ready = true);
     shop.release("FIRST", "1");

@@ -12,7 +12,7 @@ use nodectl_model::tenant::self_service::{POLICY, Policy};
 use std::time::Duration;
 
 fn with_self_service() -> Cluster {
-    let mut cluster = Cluster::at_level_3(Quota::default());
+    let mut cluster = Cluster::new(Quota::default());
     let policy = Policy { is_on: true, reserved_names: [name("acme")].into(), ..Policy::default() };
     cluster.act(Action::ChangeSettings(vec![SettingChange::json(POLICY, &policy)])).unwrap();
     cluster
@@ -50,7 +50,7 @@ fn create(cluster: &mut Cluster, user: u128, tenant: &str) -> Outcome {
 
 #[test]
 fn self_service_is_off_by_default() {
-    let mut cluster = Cluster::at_level_3(Quota::default());
+    let mut cluster = Cluster::new(Quota::default());
     log_in(&mut cluster, 1, token("first", Role::Owner));
     assert_refused(create(&mut cluster, 1, "own"), "only for cluster administrators");
 }

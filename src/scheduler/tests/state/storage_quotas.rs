@@ -41,7 +41,7 @@ fn sized(megabytes: u64) -> String {
 
 #[test]
 fn a_build_is_refused_while_the_others_fill_the_quota() {
-    let mut cluster = Cluster::at_level_3(Quota { builds: Some(1), ..Quota::default() });
+    let mut cluster = Cluster::new(Quota { builds: Some(1), ..Quota::default() });
     let build = |id: &str, tenant: &str| Task {
         id: id.into(),
         tenant: tenant.into(),
@@ -65,7 +65,7 @@ fn a_build_is_refused_while_the_others_fill_the_quota() {
 
 #[test]
 fn an_image_counts_once_and_must_fit_in_place_of_the_one_it_replaces() {
-    let mut cluster = Cluster::at_level_3(images(100));
+    let mut cluster = Cluster::new(images(100));
     name_image(&mut cluster, "shop:1", "b", 60).unwrap();
     name_image(&mut cluster, "shop:latest", "b", 60).unwrap();
     assert_eq!(used(&cluster).image_bytes, 60 * MB);
@@ -84,7 +84,7 @@ fn an_image_counts_once_and_must_fit_in_place_of_the_one_it_replaces() {
 
 #[test]
 fn a_running_image_counts_without_its_name_but_does_not_block_its_successor() {
-    let mut cluster = Cluster::at_level_3(images(100));
+    let mut cluster = Cluster::new(images(100));
     name_image(&mut cluster, "shop:build", "a", 60).unwrap();
     cluster.deploy("shop", "").unwrap();
     remove_image(&mut cluster, "shop:build");
@@ -100,7 +100,7 @@ fn a_running_image_counts_without_its_name_but_does_not_block_its_successor() {
 
 #[test]
 fn volumes_count_from_the_deploy_until_they_are_deleted() {
-    let mut cluster = Cluster::at_level_3(Quota { volumes: Some(2), ..Quota::default() });
+    let mut cluster = Cluster::new(Quota { volumes: Some(2), ..Quota::default() });
     cluster.start_deploy("db", &format!("count = 2\n{DATA}")).unwrap();
     assert_refused(cluster.start_deploy("wiki", DATA), "the volume quota is 2, with 2 in use and 1 more");
     cluster.settle();
@@ -120,7 +120,7 @@ fn volumes_count_from_the_deploy_until_they_are_deleted() {
 
 #[test]
 fn a_volume_counts_with_its_size_or_its_data() {
-    let mut cluster = Cluster::at_level_3(volume_size(100));
+    let mut cluster = Cluster::new(volume_size(100));
     assert_refused(cluster.deploy("db", &format!("count = 2\n{}", sized(60))), "120 MB more requested");
     cluster.deploy("db", &sized(60)).unwrap();
 
@@ -135,7 +135,7 @@ fn a_volume_counts_with_its_size_or_its_data() {
 
 #[test]
 fn a_tenant_over_a_lowered_quota_can_redeploy_restart_and_roll_back() {
-    let mut cluster = Cluster::at_level_3(volume_size(100));
+    let mut cluster = Cluster::new(volume_size(100));
     cluster.deploy("db", &sized(90)).unwrap();
     cluster.deploy("db", &sized(50)).unwrap();
     cluster.set_quota(Quota { volumes: Some(0), image_bytes: Some(0), builds: Some(0), ..volume_size(10) });
@@ -151,7 +151,7 @@ fn a_tenant_over_a_lowered_quota_can_redeploy_restart_and_roll_back() {
 
 #[test]
 fn a_rebuild_needs_no_room_for_two_images() {
-    let mut cluster = Cluster::at_level_3(images(100));
+    let mut cluster = Cluster::new(images(100));
     name_image(&mut cluster, "shop:nodectl-build", "a", 60).unwrap();
     cluster.deploy("shop", "").unwrap();
 

@@ -53,21 +53,14 @@ pub(super) fn assert_refused(outcome: Outcome, reason: &str) {
 pub(super) struct Cluster(pub World);
 
 impl Cluster {
-    fn new(quota: Quota) -> Self {
+    pub(super) fn new(quota: Quota) -> Self {
         let mut cluster = Self(World::new());
         for (node, zone) in [("one", "a"), ("two", "a"), ("three", "b")] {
             let capacity = Resources { cpu_milli: 8000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 };
             cluster.0.add_node(node, zone, capacity);
         }
-        cluster.act(Action::RaiseFeatureLevel { level: 2 }).unwrap();
         cluster.change(TenantChange::Create { tenant: name("billing"), quota }).unwrap();
         cluster.change(TenantChange::Create { tenant: name("billing-eu"), quota }).unwrap();
-        cluster
-    }
-
-    pub(super) fn at_level_3(quota: Quota) -> Self {
-        let mut cluster = Self::new(quota);
-        cluster.0.state.feature_level = 3;
         cluster
     }
 
@@ -214,7 +207,10 @@ fn a_removed_tenant_leaves_nothing_and_accepts_nothing() {
 
     let state = &cluster.0.state;
     assert!(state.images.is_empty() && state.configs.is_empty());
-    assert_eq!(state.settings.keys().collect::<Vec<_>>(), ["oci/billing-eu/shop@tag/1", "tenant/billing-eu"]);
+    assert_eq!(
+        state.settings.keys().collect::<Vec<_>>(),
+        ["oci/billing-eu/shop@tag/1", "tenancy/removed/billing", "tenant/billing-eu"]
+    );
     assert_eq!(state.tokens.keys().collect::<Vec<_>>(), ["second"]);
     assert_eq!(cluster.roles().unwrap(), "billing-eu viewer");
 

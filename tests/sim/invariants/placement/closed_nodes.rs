@@ -23,9 +23,7 @@ impl Invariant for ClosedNodes {
             });
             let has_place =
                 || before.kept_places(&instance.app).iter().any(|place| place.node == instance.node);
-            let returns = before.feature_level >= 6
-                && before.outage_of(instance.node).is_none()
-                && (has_data || has_place());
+            let returns = before.outage_of(instance.node).is_none() && (has_data || has_place());
             if !returns && !node.is_some_and(|node| node.accepts_instances()) {
                 return Err(format!("{} was placed on {node:?}", instance.name()));
             }

@@ -18,7 +18,10 @@ impl Invariant for Doubles {
         let Fact::Committed { before, after, .. } = fact else { return Ok(()) };
         for new in placed(before, after) {
             let stays = |i: &Instance| {
-                after.nodes.get(&i.node).is_some_and(|n| n.status == NodeStatus::Up && !n.draining)
+                after.nodes.get(&i.node).is_some_and(|n| {
+                    let is_handed_over = n.health.handover.iter().any(|it| it.instances.contains(&i.id));
+                    n.status == NodeStatus::Up && !n.draining && !is_handed_over
+                })
             };
             let double = after.instances_of(&new.app).find(|i| {
                 i.id != new.id

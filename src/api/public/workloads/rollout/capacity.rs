@@ -12,7 +12,7 @@ use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, Digest, ProcessName};
 use nodectl_model::resources::{Bytes, Cpu, Resources};
 use nodectl_scheduler::simulate::{all_back, blocked_restarts};
-use nodectl_scheduler::{RECREATE_ADVICE, Remedy, Unplaced};
+use nodectl_scheduler::{Remedy, Unplaced};
 use std::sync::Arc;
 
 /// Applies the default memory reservation to a complete spec. Only a manifest tells whether an older release stated
@@ -24,7 +24,7 @@ pub(in crate::public::workloads) fn reserve_memory(
     image: &Digest,
     from: SpecFrom,
 ) {
-    memory::apply_defaults(spec, state.feature_level);
+    memory::apply_defaults(spec);
     let Some(base) = state.app(key).and_then(|app| target::base_of(state, app)) else { return };
 
     let mut as_before = spec.clone();
@@ -131,15 +131,6 @@ pub(crate) async fn check_capacity(
     }
 }
 
-/// Describes an unplaced instance of a planned deploy, with advice if the old instances are in its way.
-pub(crate) fn describe_unplaced(state: &ClusterState, unplaced: &Unplaced) -> String {
-    let Unplaced { app, process, release, refusal, .. } = unplaced;
-    match refusal.fits_in_place(state, app, process, *release) {
-        true => format!("{unplaced}; {RECREATE_ADVICE}"),
-        false => unplaced.to_string(),
-    }
-}
-
 /// Refuses a restart that lacks the capacity to finish. Returns the replacements that wait for something
 /// else, such as a cordoned node.
 pub(crate) async fn check_restart(
@@ -161,7 +152,8 @@ pub(crate) async fn check_restart(
         None => Ok(blocked),
         Some(unplaced) => Err(Fault::Conflict(format!(
             "nothing was restarted: a restart starts each new instance beside the old one, and {unplaced}. To \
-             restart in place, run `nodectl app stop {name}` and then `nodectl app start {name}`; {RECREATE_ADVICE}",
+             restart in place, run `nodectl app stop {name}` and then `nodectl app start {name}`; \
+             strategy = \"recreate\" under [deploy] makes room by stopping the old instances first",
             name = app.app
         ))),
     }

@@ -97,7 +97,7 @@ impl Api {
                 build_secrets,
             );
             let grant = grant.filter(|_| prepared.state.feature_level >= LEVEL_5);
-            let began = condition_of(&request).and_then(|it| it.record(&prepared.state, &prepared.app));
+            let began = condition_of(&request).map(|it| it.record(&prepared.state, &prepared.app));
             let records: Vec<_> = grant.into_iter().chain(began).collect();
             let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
             match self.propose_or_join(&prepared.action, next).await {
@@ -249,7 +249,8 @@ impl Api {
             kept.add_image(self, &state, &app, (&image_name, &record.digest));
         }
         state.check_trial_deploy(&resolved.spec, facts.is_static_site)?;
-        prepare::complete(&state, &mut resolved.spec, &record)?;
+        resolved.spec.images = record.by_platform();
+        resolved.spec.provenance.clone_from(&record.provenance);
         resolved.spec.deploy.auto_revert |= request.always_revert;
         use_stored_files(&mut resolved.spec, &request.stored_files)?;
         match preview {

@@ -197,7 +197,7 @@ impl Api {
             moves: others.map(|moved| place((moved.name.clone(), moved.to.to_string()))).collect(),
             places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
             stopped,
-            unplaced: unplaced.map(|unplaced| capacity::describe_unplaced(&state, unplaced)).collect(),
+            unplaced: unplaced.map(ToString::to_string).collect(),
             notes,
             supports_overrides: true,
             refuses_unplaced,

@@ -137,7 +137,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         image: current.image.clone(),
         image_name: current.image_name.clone(),
         spec: Arc::new(AppSpec {
-            basis: state.basis_of(&current),
+            basis: Some(state.basis_of(&current)),
             metadata: current.spec.metadata.inherited(),
             ..configured.spec
         }),

@@ -265,7 +265,7 @@ fn normalize_ingress(ingress: &mut Ingress, errors: &mut Errors<'_>) {
     let key_of = |option: IngressOption| option.name().replace('-', "_");
     for (key, value) in ingress.iter_mut() {
         let path = ["ingress", key.as_str()];
-        let normal = match IngressOption::all().find(|option| key_of(*option) == *key) {
+        let normal = match IngressOption::ALL.into_iter().find(|option| key_of(*option) == *key) {
             Some(_) if value.0.is_empty() => continue,
             Some(IngressOption::AcmeCa) => {
                 errors.check(&path, nodectl_pki::public::certificates_only(value.0.as_bytes()))
@@ -276,7 +276,7 @@ fn normalize_ingress(ingress: &mut Ingress, errors: &mut Errors<'_>) {
                 continue;
             }
             None => {
-                let known: Vec<String> = IngressOption::all().map(key_of).collect();
+                let known: Vec<String> = IngressOption::ALL.into_iter().map(key_of).collect();
                 errors.add(
                     &path,
                     format!("unknown key, expected one of `{}`, `{EAB_KEY_VARIABLE}`", known.join("`, `")),
