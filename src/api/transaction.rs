@@ -4,7 +4,6 @@ use crate::{Api, StoreError};
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::command::{Action, Command, Rejection, Reply};
 use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
@@ -34,11 +33,6 @@ impl Transaction {
     /// The state with the actions so far.
     pub fn state(&self) -> &ClusterState {
         &self.after
-    }
-
-    /// Whether the cluster's feature level allows several actions in one command.
-    pub fn is_atomic(&self) -> bool {
-        self.before.feature_level >= LEVEL_5
     }
 
     /// One action for all steps, followed by `last`.
@@ -72,11 +66,7 @@ impl Api {
         }
     }
 
-    /// Below feature level 5, the steps are committed one by one.
     pub(crate) async fn commit(&self, mut transaction: Transaction) -> Result<(), StoreError> {
-        if !transaction.is_atomic() {
-            return self.propose_all(transaction.steps).await;
-        }
         let Some(last) = transaction.steps.pop() else { return Ok(()) };
         self.propose_with_baselines(transaction.into_action(last)).await.map(drop)
     }

@@ -5,7 +5,6 @@ use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::forge::{CONNECTIONS, ENDED_PREVIEWS, PREVIEWS, PROGRESS, setting_key};
@@ -49,7 +48,6 @@ impl Forge {
         by: &str,
     ) -> Result<(), Fault> {
         let state = self.store.read().await?.state;
-        state.require_level(LEVEL_3, "a preview")?;
         let expires_at_ms = self.store.now().unix_ms.saturating_add(options.ttl_ms);
         let parent = parent.app.clone();
         let mut preview =

@@ -3,7 +3,7 @@
 use crate::v1::{AppStatus, DeploymentStatus};
 
 impl AppStatus {
-    /// The server's word. A server before 0.5 sends none, so it is derived.
+    /// The server's word, or the derived one before [`Self::update_state`].
     pub fn state_word(&self) -> &str {
         if self.state.is_empty() { self.derive_state() } else { &self.state }
     }

@@ -27,7 +27,6 @@ use nodectl_images::registry::catalog::Repository;
 use nodectl_images::registry::route::{Resource, Route};
 use nodectl_images::registry::{Code, Error, OciDigest};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{Digest, TenantName};
 use std::sync::Arc;
@@ -156,7 +155,6 @@ impl Registry {
         }
 
         let state = self.store.read().await.map_err(Fault::from)?.state;
-        state.require_level(LEVEL_2, "pushing images").map_err(Fault::from)?;
         if request.method != Method::DELETE && state.settings.len() >= MAX_SETTINGS {
             return Err(Code::TooLarge.error(format!(
                 "the registry has reached its limit of {MAX_SETTINGS} records: remove images and run `nodectl image gc`"

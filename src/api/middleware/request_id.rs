@@ -16,7 +16,6 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use nodectl_controller::store::request::Progress;
 use nodectl_controller::vault::Vault;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::requests;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -78,7 +77,8 @@ impl IdentifiedWrite {
         let Some((vault, progress)) = authorizer.vault.clone().zip(Progress::current()) else {
             return Ok(None);
         };
-        if authorizer.store.shared_view().state.feature_level < LEVEL_5 {
+        // The log of such a cluster may have no field for the id, and `node rm` must work there.
+        if authorizer.store.shared_view().state.is_below_floor() {
             return Ok(None);
         }
 

@@ -6,7 +6,6 @@ use crate::stream::Reply;
 use crate::{Api, Fault};
 use nodectl_model::cluster::Session;
 use nodectl_model::cluster::condition::{Kind, Observer};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::command::{Action, NodeFacts, Report};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project;
@@ -48,11 +47,9 @@ impl v1::agents_server::Agents for Api {
 
         // The certificate authenticates the caller, so its secrets can be sealed to the key it sent.
         let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
-        let takes_patches = request.get_ref().takes_patches;
-        let edge = super::edge_feed::EdgeFeed::new(request.into_inner().certificates);
+        let edge = super::edge_feed::EdgeFeed::new(request.into_inner().certificates.unwrap_or_default());
         let boxes = self.vault.clone().zip(key).map(|(vault, key)| projection::Boxes { vault, key, edge });
-        let parts =
-            projection::stream(node, self.store.watch(), self.projections.clone(), boxes, takes_patches);
+        let parts = projection::stream(node, self.store.watch(), self.projections.clone(), boxes);
         Ok(Response::new(self.until_stopped(parts)))
     }
 
@@ -201,28 +198,26 @@ impl v1::agents_server::Agents for Api {
         ];
         findings.extend(newer.into_iter().filter(|(_, text)| !text.is_empty()));
 
-        let feature_level = self.store.view().state.feature_level;
-        let stored_network = feature_level >= LEVEL_3;
-
         let will_collect = findings.contains_key(&Kind::DiskPressure);
-        self.record_findings(node, Observer::Node, findings).await?;
-        if stored_network {
+        // The worker repeats a report that was not stored.
+        let is_stored = !self.store.view().state.is_below_floor();
+        if is_stored {
+            self.record_findings(node, Observer::Node, findings).await?;
             self.record_endpoints(node, endpoints).await?;
             self.record_keys_wrapped(node, report.wraps_keys).await?;
+            if let Some(action) = report
+                .disk_capacity_bytes
+                .and_then(|bytes| self.store.view().state.plan_disk_capacity(node, bytes))
+            {
+                self.store.propose("node", Action::Maintain(action)).await.map_err(Fault::from)?;
+            }
         }
 
-        let state = self.store.view().state;
-        if let Some(action) =
-            report.disk_capacity_bytes.and_then(|bytes| state.plan_disk_capacity(node, bytes))
-        {
-            self.store.propose("node", Action::Maintain(action)).await.map_err(Fault::from)?;
-        }
-
-        let keep = will_collect.then(|| state.images_to_keep_under_pressure(node));
+        let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));
         Ok(Response::new(v1::ReportFindingsReply {
             keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
-            stored_network,
-            stored_disk: feature_level >= LEVEL_7,
+            stored_network: is_stored,
+            stored_disk: is_stored,
         }))
     }
 

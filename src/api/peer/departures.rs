@@ -37,7 +37,7 @@ impl v1::departures_server::Departures for Api {
     async fn leave(&self, request: Request<v1::OwnLeaveRequest>) -> Result<Response<v1::Operation>, Status> {
         let id = self.departing_node(&request)?;
         let v1::OwnLeaveRequest { force, operation_id } = request.into_inner();
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
 
         if !operation_id.is_empty() {
             let own = state

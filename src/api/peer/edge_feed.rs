@@ -2,34 +2,21 @@
 
 use nodectl_controller::vault::{BoxTo, Vault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ingress::certificate_set::{CertificateId, StoredChanges};
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
 
 /// The part of the edge that one worker has been sent.
-#[derive(Default)]
 pub(crate) struct EdgeFeed {
-    certificates: Held,
+    /// The certificates that the worker listed when it connected, until the first changes are sent.
+    listed: Option<BTreeSet<CertificateId>>,
     config: Option<EdgeConfig>,
 }
 
-#[derive(Default)]
-enum Held {
-    /// A worker of version 0.2 takes all certificates within each configuration.
-    #[default]
-    Nothing,
-    /// Those that the worker listed when it connected.
-    Listed(BTreeSet<CertificateId>),
-    /// Those of the previous state.
-    Previous,
-}
-
 impl EdgeFeed {
-    pub fn new(held: Option<v1::HeldCertificates>) -> Self {
-        let certificates = held.map_or(Held::Nothing, |held| Held::Listed(held.ids.into_iter().collect()));
-        Self { certificates, config: None }
+    pub fn new(held: v1::HeldCertificates) -> Self {
+        Self { listed: Some(held.ids.into_iter().collect()), config: None }
     }
 
     /// Adds the changes from `previous`, the state of the last call, to `part`.
@@ -41,34 +28,26 @@ impl EdgeFeed {
         previous: Option<&ClusterState>,
         state: &ClusterState,
     ) {
-        // Below level 3 the worker may be downgraded, and would find no certificates in its cache.
-        let takes_changes = state.feature_level >= LEVEL_3 && !matches!(self.certificates, Held::Nothing);
-        let is_first = takes_changes && matches!(self.certificates, Held::Listed(_));
-        let Some(mut config) = vault.edge_update(previous.filter(|_| !is_first), state, to.node) else {
+        let is_first = self.listed.is_some();
+        let Some(config) = vault.edge_update(previous.filter(|_| !is_first), state, to.node) else {
             return;
         };
 
-        if takes_changes {
-            let changes = vault.open_certificates(state, self.changes(previous, state));
-            if !changes.is_empty() {
-                part.certificate_changes = to.seal_certificates(&changes).inspect_err(warn).ok();
-            }
-            if self.config.as_ref() == Some(&config) {
-                return;
-            }
-            self.config = Some(config.clone());
-        } else {
-            let all = vault.open_certificates(state, StoredChanges::from_ids(BTreeSet::new(), state));
-            config.certificates = all.added.iter().map(|(_, served)| served.certificate.clone()).collect();
+        let changes = vault.open_certificates(state, self.changes(previous, state));
+        if !changes.is_empty() {
+            part.certificate_changes = to.seal_certificates(&changes).inspect_err(warn).ok();
         }
-        part.edge = to.seal_edge(&config).inspect_err(warn).ok();
+        if self.config.as_ref() != Some(&config) {
+            part.edge = to.seal_edge(&config).inspect_err(warn).ok();
+            self.config = Some(config);
+        }
     }
 
     fn changes(&mut self, previous: Option<&ClusterState>, state: &ClusterState) -> StoredChanges {
-        match (std::mem::replace(&mut self.certificates, Held::Previous), previous) {
-            (Held::Listed(ids), _) => StoredChanges::from_ids(ids, state),
-            (_, Some(previous)) => StoredChanges::between(previous, state),
-            (_, None) => StoredChanges::from_ids(BTreeSet::new(), state),
+        match (self.listed.take(), previous) {
+            (Some(ids), _) => StoredChanges::from_ids(ids, state),
+            (None, Some(previous)) => StoredChanges::between(previous, state),
+            (None, None) => StoredChanges::from_ids(BTreeSet::new(), state),
         }
     }
 }
@@ -90,11 +69,11 @@ mod tests {
     use nodectl_scheduler::testing::World;
 
     #[test]
-    fn a_worker_gets_only_changed_certificates_and_an_older_one_gets_all() {
+    fn a_worker_gets_only_changed_certificates() {
         let (vault, key, mut world) =
             (Vault::new(ClusterKey([7; 32])), NodeKey::from_bytes(&[9; 32]), World::new());
         world.act(Action::AddDataKey { key: vault.new_data_key(1, world.now), replaces: 0 });
-        world.state.feature_level = LEVEL_3;
+        world.state.feature_level = nodectl_model::cluster::features::NEWEST;
         let mut issue = |host: &str| {
             let certificate = Certificate { hosts: vec![host.into()], ..Certificate::default() };
             let write =
@@ -116,12 +95,11 @@ mod tests {
             (config.map(|config| config.certificates.len()), changes.unwrap_or_default().added.len())
         };
 
-        let mut feed = EdgeFeed::new(Some(v1::HeldCertificates::default()));
+        let mut feed = EdgeFeed::new(v1::HeldCertificates::default());
         assert_eq!(send(&mut feed, None, &two), (Some(0), 2));
         assert_eq!(send(&mut feed, Some(&two), &three), (None, 1));
 
         let ids = StoredChanges::from_ids(BTreeSet::new(), &two).added.iter().map(|(id, _)| *id).collect();
-        assert_eq!(send(&mut EdgeFeed::new(Some(v1::HeldCertificates { ids })), None, &three), (Some(0), 1));
-        assert_eq!(send(&mut EdgeFeed::new(None), Some(&two), &three), (Some(3), 0));
+        assert_eq!(send(&mut EdgeFeed::new(v1::HeldCertificates { ids }), None, &three), (Some(0), 1));
     }
 }

@@ -7,7 +7,6 @@ use super::identity::{SESSION_KEY, session_of};
 use crate::{Api, Fault};
 use nodectl_base::background;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::NodeId;
 use nodectl_proto::v1;
 use std::time::Duration;
@@ -34,8 +33,7 @@ impl Api {
     /// Sends the heartbeat on in the background, if this server is a follower and a worker has called it.
     pub(super) fn relay_heartbeat(&self, state: &ClusterState, request: &Request<v1::HeartbeatRequest>) {
         let leader = self.store.leader();
-        // An older leader would take the heartbeat for this server's own.
-        if leader.is_this || state.feature_level < LEVEL_6 {
+        if leader.is_this {
             return;
         }
         let Some(worker) = node_of(request).ok().filter(|caller| !is_server(state, *caller)) else { return };

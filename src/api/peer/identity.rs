@@ -3,7 +3,6 @@
 
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::{Maintenance, Session};
 use nodectl_model::command::{Action, NodeFacts};
@@ -17,15 +16,17 @@ pub const SESSION_KEY: &str = "nodectl-session";
 /// The metadata in which a worker sends its `KeySet::renewal_proof`.
 pub const RENEWAL_PROOF_KEY: &str = "nodectl-renewal-proof-bin";
 
-/// `None` for servers and for workers older than feature level 2.
+/// `None` for servers.
 pub(crate) fn session_of<T>(request: &Request<T>) -> Option<Session> {
     request.metadata().get(SESSION_KEY)?.to_str().ok()?.parse().ok().map(Session)
 }
 
 /// Whether the caller has a session that is not yet, or no longer, the holder.
 pub(crate) fn must_claim(state: &ClusterState, node: NodeId, session: Option<Session>) -> bool {
-    state.feature_level >= LEVEL_2
-        && state.nodes.get(&node).zip(session).is_some_and(|(node, session)| !node.is_held_by(session))
+    let Some((node, session)) = state.nodes.get(&node).zip(session) else { return false };
+    // The log of a cluster from before sessions cannot store a claim, and its workers must still register.
+    let takes_claims = node.health.holder.is_some() || !state.is_below_floor();
+    takes_claims && !node.is_held_by(session)
 }
 
 /// Refuses a caller whose identity is held by another session.

@@ -12,7 +12,6 @@ use futures_util::Stream;
 use nodectl_controller::vault::{BoxTo, Opened, Vault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretId;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::{NodeId, ViewVersion};
 use nodectl_model::project::shared::Shared;
 use nodectl_model::project::{Assignments, view_version};
@@ -66,18 +65,16 @@ pub fn stream(
     watch: Box<dyn Watch>,
     projections: Projections,
     boxes: Option<Boxes>,
-    takes_patches: bool,
 ) -> impl Stream<Item = Result<v1::Projection, Fault>> {
-    let last_sent =
-        LastSent { node, last: None, boxes, boxed: None, baseline: takes_patches.then(Baseline::default) };
-    futures_util::stream::unfold(Some((last_sent, watch, projections)), next)
+    let last_sent = LastSent { node, last: None, boxes, boxed: None };
+    futures_util::stream::unfold(Some((last_sent, Baseline::default(), watch, projections)), next)
 }
 
-type Following = (LastSent, Box<dyn Watch>, Projections);
+type Following = (LastSent, Baseline, Box<dyn Watch>, Projections);
 
 /// Waits for a view with changes that affect the node, and returns those changes.
 async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
-    let (mut last_sent, mut watch, projections) = following?;
+    let (mut last_sent, mut baseline, mut watch, projections) = following?;
     loop {
         if let Some((common, _)) = &last_sent.last {
             tokio::time::sleep(gather_time(common.shared.state().nodes.len())).await;
@@ -94,8 +91,9 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
             let gone = Fault::Denied("this node is no longer a member of the cluster".into());
             return Some((Err(gone), None));
         }
-        if let Some(part) = last_sent.part(common) {
-            return Some((Ok(part), Some((last_sent, watch, projections))));
+        if let Some(mut part) = last_sent.part(common) {
+            baseline.pack(&mut part);
+            return Some((Ok(part), Some((last_sent, baseline, watch, projections))));
         }
     }
 }
@@ -115,8 +113,6 @@ struct LastSent {
     /// The secret versions that were sent last.
     boxed: Option<BTreeSet<(SecretId, u64)>>,
     last: Option<(Arc<Common>, ViewVersion)>,
-    /// `None` if the worker takes no patches.
-    baseline: Option<Baseline>,
 }
 
 impl LastSent {
@@ -165,14 +161,6 @@ impl LastSent {
             || part.edge.is_some()
             || part.certificate_changes.is_some()
             || part.secrets.is_some();
-
-        // Patches also tell the worker that it may keep its cache in a format that 0.5 cannot read.
-        if has_changed
-            && state.shared.state().feature_level >= LEVEL_6
-            && let Some(baseline) = &mut self.baseline
-        {
-            baseline.pack(&mut part);
-        }
         has_changed.then_some(part)
     }
 
@@ -260,7 +248,7 @@ mod tests {
         let id = world.state.instances().next().expect("placed").id;
         let projections = Projections::default();
         let [mut last_sent, mut last_sent_other] =
-            [node, other].map(|node| LastSent { node, last: None, boxes: None, boxed: None, baseline: None });
+            [node, other].map(|node| LastSent { node, last: None, boxes: None, boxed: None });
         let mut project = |world: &World| {
             let common = projections.at(&world.state);
             (last_sent.part(common.clone()), last_sent_other.part(common))
@@ -332,8 +320,12 @@ mod tests {
         let other = *nodes.iter().find(|node| **node != on).expect("there are two");
         let projections = Projections::default();
         let last_sent = |node| {
-            let boxes = Boxes { vault: vault.clone(), key: own_key.public(), edge: EdgeFeed::default() };
-            LastSent { node, last: None, boxes: Some(boxes), boxed: None, baseline: None }
+            let boxes = Boxes {
+                vault: vault.clone(),
+                key: own_key.public(),
+                edge: EdgeFeed::new(Default::default()),
+            };
+            LastSent { node, last: None, boxes: Some(boxes), boxed: None }
         };
 
         let (mut own, mut others) = (last_sent(on), last_sent(other));
@@ -369,23 +361,9 @@ mod tests {
     }
 
     #[test]
-    fn patches_need_level_6_and_a_worker_that_takes_them() {
-        for (level, takes_patches, expected) in [(6, true, true), (5, true, false), (6, false, false)] {
-            let (mut world, node, _) = world();
-            world.state.feature_level = level;
-            let baseline = takes_patches.then(Baseline::default);
-            let mut last_sent = LastSent { node, last: None, boxes: None, boxed: None, baseline };
-
-            let part = last_sent.part(Projections::default().at(&world.state)).expect("all");
-            assert_eq!(part.patches.is_some(), expected);
-            assert_eq!(part.assignments.is_none(), expected);
-        }
-    }
-
-    #[test]
     fn a_worker_without_a_key_is_given_no_secrets() {
         let (world, node, _) = world();
-        let mut last_sent = LastSent { node, last: None, boxes: None, boxed: None, baseline: None };
+        let mut last_sent = LastSent { node, last: None, boxes: None, boxed: None };
         assert!(last_sent.part(Projections::default().at(&world.state)).expect("all").secrets.is_none());
     }
 

@@ -5,7 +5,6 @@ use futures_util::future::join_all;
 use nodectl_controller::addresses::Hosts;
 use nodectl_model::ClusterState;
 use nodectl_model::address::{ADDRESSES_MAX, EVER_USED, FloatingAddress, NodeRequest, Target, parse_ip};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::records::ADDRESS;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -65,7 +64,6 @@ impl Api {
         let target =
             Target::parse(&request.address, &request.interface, request.routed).map_err(Fault::Invalid)?;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "a floating address")?;
         state.check_outside_effect("hold floating addresses")?;
         if self.dialer.is_none() {
             return Err(Fault::Conflict(

@@ -8,7 +8,6 @@ use crate::auth;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::dependencies::change::{Change, VALUES_MAX, ValueEdit};
 use nodectl_model::dependencies::requests::{self, RequestKey, Status as Answer, full_name};
@@ -145,7 +144,6 @@ impl Api {
         values: Vec<SealedValue>,
     ) -> Result<v1::DependencyList, Fault> {
         let before = self.view(false).await?.state;
-        before.require_level(LEVEL_3, "a dependency request")?;
 
         let action = Action::ChangeDependency { change: Box::new(change.clone()), values };
         let reply = self.store.propose(&self.by(), action).await?;

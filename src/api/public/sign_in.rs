@@ -5,7 +5,6 @@ use crate::oidc;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::sign_in::{ADMINISTRATORS, EVERYONE, PROVIDER, Provider, ROLES, parse_group};
@@ -58,7 +57,6 @@ impl Api {
     }
 
     async fn write_sign_in(&self, write: SettingWrite) -> Settings {
-        self.find(|view| view.state.require_level(LEVEL_3, "sign-in").map_err(Fault::from)).await?;
         self.write_settings(vec![write]).await?;
         Ok(Response::new(describe(&self.store.view().state)))
     }

@@ -11,7 +11,6 @@ use crate::{Api, Fault, exec, tenant};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::TenantName;
 use nodectl_model::instance::Instance;
 use nodectl_model::internal::tcp_services;
@@ -88,7 +87,6 @@ impl Api {
     ) -> Result<(ClusterState, TenantName, Target), Fault> {
         let (tenant, target) = (tenant(tenant_name)?, target::parse(written)?);
         let state = self.await_restart(&tenant, &target).await?;
-        state.require_level(LEVEL_3, "port-forward and cp")?;
         Ok((state, tenant, target))
     }
 

@@ -135,6 +135,8 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         facts.raft_id = (id == 1).then_some(nodectl_model::ids::RaftId(1));
         store.apply("test", Action::RegisterNode(facts)).unwrap();
     }
+    let level = nodectl_model::cluster::features::NEWEST;
+    store.apply("test", Action::RaiseFeatureLevel { level }).unwrap();
 
     let token = Token {
         id: "t".into(),

@@ -259,7 +259,6 @@ async fn status_watch_sends_only_changes() {
 #[tokio::test]
 async fn ready_app_with_a_missing_authenticator_is_critical() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_6);
     let manifest = "app = 'wiki'\n[[route]]\nhost = 'wiki.test'\nforward_auth = 'http://guard.internal/'";
     let problem = "routes with forward_auth answer 503, because the authenticator guard does not exist";
     let wiki = async || {
@@ -471,7 +470,7 @@ async fn scale_beyond_free_capacity_requires_the_wait_option() {
         ..Default::default()
     };
 
-    let before = world.store.state().index;
+    let before = world.store.state().apps;
     let refused = world.apps().scale(scale(false)).await.expect_err("4 GB are free");
     let text = refused.message();
     assert!(text.starts_with("shop/web.2 can't be placed"), "{text}");
@@ -479,7 +478,7 @@ async fn scale_beyond_free_capacity_requires_the_wait_option() {
         text.ends_with("nothing was changed: use --yes to leave them pending until there is capacity"),
         "{text}"
     );
-    assert_eq!(world.store.state().index, before);
+    assert_eq!(world.store.state().apps, before);
 
     // Instances that are about to stop do not count against capacity.
     world.apps().stop(app("big")).await.expect("stops");

@@ -1,8 +1,7 @@
 //! Several deploys that are planned as a whole.
 
-use super::{World, node_facts};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
-use nodectl_model::command::{Action, NodeFacts};
+use super::World;
+use nodectl_model::command::Action;
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::project::routing_table;
 use nodectl_model::tenant::change::TenantChange;
@@ -24,13 +23,6 @@ fn counted(app: &str, count: u32) -> String {
     format!("app = '{app}'\nprocess.web.count = {count}")
 }
 
-async fn world() -> World {
-    let world = World::new().await;
-    world.propose(Action::RegisterNode(NodeFacts { version: "0.3.0".into(), ..node_facts() }));
-    world.propose(Action::RaiseFeatureLevel { level: LEVEL_3 });
-    world
-}
-
 /// The apps in order, each with the apps whose routes it takes, or the error.
 async fn plan(world: &World, manifests: &[String]) -> String {
     let batch = manifests.iter().map(|text| request(text)).collect();
@@ -43,7 +35,7 @@ async fn plan(world: &World, manifests: &[String]) -> String {
 
 #[tokio::test]
 async fn quota_covers_the_whole_batch_and_apps_that_shrink_come_first() {
-    let world = world().await;
+    let world = World::new().await;
     let quota = Quota { instances: Some(4), ..Quota::default() };
     world.propose(Action::ChangeTenant(TenantChange::SetQuota {
         tenant: TenantName::default_tenant(),
@@ -61,7 +53,7 @@ async fn quota_covers_the_whole_batch_and_apps_that_shrink_come_first() {
 
 #[tokio::test]
 async fn routes_move_to_their_new_app_before_the_old_one_drops_them() {
-    let world = world().await;
+    let world = World::new().await;
     world.deployed(&routed("a", "one.test")).await;
     world.deployed(&routed("b", "two.test")).await;
 
@@ -78,16 +70,8 @@ async fn routes_move_to_their_new_app_before_the_old_one_drops_them() {
 }
 
 #[tokio::test]
-async fn below_level_3_the_app_that_gives_up_a_route_comes_first() {
-    let world = World::new().await;
-    world.deployed(&routed("b", "one.test")).await;
-
-    assert_eq!(plan(&world, &[routed("a", "one.test"), counted("b", 1)]).await, "b() a()");
-}
-
-#[tokio::test]
 async fn route_stays_with_its_giver_until_a_new_app_serves() {
-    let world = world().await;
+    let world = World::new().await;
     let targets = || {
         let table = routing_table(&world.store.state(), NodeId(1));
         let rules = table.rules.iter().filter(|rule| rule.host.as_deref() == Some("one.test"));
@@ -115,8 +99,6 @@ async fn route_stays_with_its_giver_until_a_new_app_serves() {
 #[tokio::test]
 async fn of_two_overlapping_commands_the_one_that_began_later_wins() {
     let world = World::new().await;
-    world.propose(Action::RegisterNode(NodeFacts { version: "0.7.0".into(), ..node_facts() }));
-    world.propose(Action::RaiseFeatureLevel { level: LEVEL_7 });
     let begin = || {
         let state = world.store.state();
         let deployment = state.deployments_of(&key("a")).last().map_or(0, |it| it.id.0);

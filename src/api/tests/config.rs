@@ -317,7 +317,6 @@ async fn config_change_is_not_saved_if_its_release_is_unschedulable() {
 #[tokio::test]
 async fn rollback_restores_own_variables_and_names_shared_ones() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_3);
     changed(&world, change(set("common"), &[("SHARED", "old")], false)).await;
     world.deployed("app = \"shop\"\nconfig = [\"common\"]\n[process.web]\nport = 80\n").await;
     changed(&world, change(set("common"), &[("SHARED", "hush")], false)).await;

@@ -6,7 +6,6 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5};
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::database::Credential;
 use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
@@ -20,7 +19,6 @@ use tonic::transport::Channel;
 
 async fn world() -> World {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_3);
     for (name, variable) in [
         ("postgres:18", "PG_VERSION=18.1-1.pgdg13+2"),
         ("postgres:18.2", "PG_VERSION=18.2-1.pgdg13+1"),
@@ -118,7 +116,7 @@ async fn refused_creation_leaves_nothing_behind() {
     let world = world().await;
     world.deployed("app = 'shop'").await;
     let tenant = TenantName::default_tenant();
-    let quota = Quota { memory_bytes: Some(600_000_000), ..Quota::default() };
+    let quota = Quota { memory_bytes: Some(400_000_000), ..Quota::default() };
     world.propose(Action::ChangeTenant(TenantChange::SetQuota { tenant, quota }));
 
     let main = creating("postgres", "main");
@@ -157,9 +155,6 @@ async fn attachment_precedes_the_first_deploy_and_outlives_manifests() {
     world.settle();
     assert_eq!(variable(&world, "DATABASE_URL"), None);
     assert_eq!(spec(&world, "shop").env["A"], "1");
-
-    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
-    assert_refused(world.apps().rollback(rollback).await, "database main, which was detached");
 }
 
 #[tokio::test]
@@ -228,7 +223,6 @@ async fn manifest_names_databases_and_their_variables() {
 #[tokio::test]
 async fn rollback_keeps_the_present_attachments() {
     let world = world().await;
-    world.store.change(|state| state.feature_level = LEVEL_4);
     let roll_back = async |release| {
         let request = v1::RollbackRequest { app: "shop".into(), release, ..Default::default() };
         let reply = world.apps().rollback(request).await;
@@ -270,7 +264,7 @@ async fn minor_upgrade_rolls_and_growth_restarts_nothing() {
     let grown = databases(&world).update(to_members(3)).await.unwrap().into_inner();
     assert_eq!((grown.changed, grown.deployment), (true, 0));
     assert!(!databases(&world).update(to_image("postgres:18")).await.unwrap().into_inner().changed);
-    assert_refused(databases(&world).update(to_members(1)).await, "shrinking a database");
+    assert_refused(databases(&world).update(to_members(1)).await, "no running primary");
     assert_refused(databases(&world).update(to_image("postgres:17")).await, "--into NEW");
 
     let request = v1::UpdateDatabaseRequest { memory_bytes: Some(1 << 30), ..to_image("postgres:18.2") };
@@ -333,7 +327,6 @@ async fn removed_database_leaves_only_its_trash_and_can_be_brought_back() {
 #[tokio::test]
 async fn old_release_starts_with_the_present_password_and_without_a_detached_database() {
     let world = world().await;
-    world.store.change(|state| state.feature_level = LEVEL_5);
     create(&world, "postgres", "main").await;
     databases(&world).attach(attaching("main", "")).await.unwrap();
     world.deployed("app = 'shop'").await;

@@ -2,22 +2,17 @@
 
 use super::World;
 use nodectl_model::app::{App, AppSpec};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_5};
 use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;
+use std::sync::Arc;
 use tonic::Status;
 use tonic::transport::Channel;
 
 const SHOP: &str = "app = 'shop'\nenv.MODE = 'plain'";
 
 async fn shop() -> World {
-    shop_at_level(LEVEL_4).await
-}
-
-async fn shop_at_level(level: u32) -> World {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = level);
     world.deployed(SHOP).await;
     world
 }
@@ -107,20 +102,6 @@ async fn assert_export_changes_nothing(world: &World) {
 
     assert_eq!((planned.release, planned.reused), (export.release, true), "{}", export.manifest);
     assert_eq!(export.notes, [""; 0]);
-}
-
-#[tokio::test]
-async fn an_edit_of_a_mixed_cluster_is_warned_of_and_lasts_after_the_upgrade() {
-    let world = shop_at_level(LEVEL_3).await;
-    set(&world, "web.memory=512MB").await;
-    change_config(&world, &[("OTHER", "1")], &[]).await;
-    let warning = r#"process.web.memory = "512MB"; edits last once all nodes run version 0.4"#;
-    assert_eq!(undone(&world).await, [warning]);
-
-    world.store.change(|state| state.feature_level = LEVEL_4);
-    assert_eq!(undone(&world).await, [""; 0]);
-    world.deployed("app = 'shop'").await;
-    assert_eq!(spec(&world, "shop").processes.values().next().unwrap().memory_bytes, 512_000_000);
 }
 
 #[tokio::test]
@@ -240,7 +221,7 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 
 #[tokio::test]
 async fn a_rollback_keeps_a_later_secret_for_the_next_release() {
-    let world = shop_at_level(LEVEL_4).await;
+    let world = shop().await;
     set_secret(&world, "shop", "later").await;
     let later = spec(&world, "shop").secrets;
     change_config(&world, &[("TITLE", "later")], &[]).await;
@@ -258,7 +239,7 @@ async fn a_rollback_keeps_a_later_secret_for_the_next_release() {
 
 #[tokio::test]
 async fn a_rollback_skips_a_release_that_differs_only_in_edits_after_the_last_variable_has_gone() {
-    let world = shop_at_level(LEVEL_4).await;
+    let world = shop().await;
     change_config(&world, &[("TITLE", "second")], &[]).await;
     roll_back(&world).await;
     set(&world, "web.memory=300MB").await;
@@ -391,10 +372,24 @@ fn reserved_mb(world: &World) -> u64 {
     spec(world, "shop").processes.values().map(|process| process.need().memory_bytes / 1_000_000).sum()
 }
 
+/// Makes the releases look like those that version 0.4 stored.
+fn forget_memory_origins(world: &World) {
+    world.store.change(|state| {
+        for (id, release) in state.releases.clone() {
+            let mut release = Arc::unwrap_or_clone(release);
+            for process in Arc::make_mut(&mut release.spec).processes.values_mut() {
+                process.container.memory_origin = None;
+            }
+            release.hash = crate::content_hash(&release.image, &release.spec);
+            state.releases.insert(id, Arc::new(release));
+        }
+    });
+}
+
 #[tokio::test]
 async fn default_reservation_applies_with_the_first_changed_manifest_after_an_upgrade() {
     let world = shop().await;
-    world.store.change(|state| state.feature_level = LEVEL_5);
+    forget_memory_origins(&world);
     assert!(world.deploy(SHOP).await.unwrap().reused);
     world.settle();
     set(&world, "env.OTHER=1").await;
@@ -412,9 +407,9 @@ async fn edit_of_a_stated_default_limit_survives_an_upgrade() {
     let manifest = "app = 'shop'\nprocess.web.memory = '256MB'";
     let world = shop().await;
     world.deployed(manifest).await;
+    forget_memory_origins(&world);
     set(&world, "process.web.memory=512MB").await;
 
-    world.store.change(|state| state.feature_level = LEVEL_5);
     world.deployed(manifest).await;
     assert_eq!(reserved_mb(&world), 512);
 }

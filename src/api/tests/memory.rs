@@ -6,7 +6,9 @@ use nodectl_model::ClusterState;
 use nodectl_model::command::{Action, Command, Rejection, Reply};
 use nodectl_model::ids::RaftId;
 use nodectl_model::time::Timestamp;
+use nodectl_proto::{levels, v1};
 use nodectl_raft::View;
+use prost::Message;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
@@ -17,6 +19,8 @@ pub struct Memory {
     pub awaits_time: AtomicBool,
     /// Whether the leader changes during each command, before this server has applied it.
     pub loses_outcomes: AtomicBool,
+    /// Whether a command with a field above the feature level is refused, as the real store does.
+    pub refuses_newer_fields: AtomicBool,
     /// The view of a server that has not applied the latest changes. A read ends the lag.
     lagging: std::sync::Mutex<Option<View>>,
     fails: std::sync::Mutex<Option<String>>,
@@ -28,6 +32,13 @@ impl Memory {
     }
 
     fn apply_command(&self, command: Command) -> Result<Reply, Rejection> {
+        if self.refuses_newer_fields.load(Ordering::Relaxed) {
+            let bytes = v1::Command::from(&command).encode_to_vec();
+            if let Some(member) = levels::first_above(&bytes, self.state().feature_level) {
+                return Err(Rejection::Conflict(format!("{} needs level {}", member.name, member.level)));
+            }
+        }
+
         let mut result = None;
         self.view.send_modify(|view| {
             let index = view.state.index + 1;
@@ -46,6 +57,7 @@ impl Memory {
         self.view.borrow().state.clone()
     }
 
+    /// Transactions then count as too large, so that each deploy is a command of its own.
     pub fn fail_deploys_of(&self, app: &str) {
         *self.fails.lock().expect("sound") = Some(app.to_owned());
     }
@@ -78,6 +90,9 @@ impl Store for Memory {
         self.check_leader()?;
         if self.loses_outcomes.load(Ordering::Relaxed) {
             return Err(StoreError::NoLeader("the leader changed".into()));
+        }
+        if matches!(action, Action::Transaction { .. }) && self.fails.lock().expect("sound").is_some() {
+            return Err(StoreError::TooLarge("the change is too large".into()));
         }
         if let Action::Deploy { app, .. } = &action
             && self.fails.lock().expect("sound").as_deref() == Some(app.app.as_str())

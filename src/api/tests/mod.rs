@@ -9,6 +9,7 @@ mod config;
 mod databases;
 mod edits;
 mod events;
+mod floor;
 mod host;
 mod images;
 mod instances;
@@ -24,6 +25,7 @@ mod unreadable;
 use super::{Deps, serve_unix};
 use host::TestHost;
 use memory::Memory;
+use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
 use nodectl_model::ids::*;
 use nodectl_model::instance::{Instance, Observed, Phase};
@@ -83,6 +85,7 @@ impl World {
         let world = Self { store, host, channel, stop, served, dir };
         world.propose(Action::InitCluster { cluster_id: 7, timing: Default::default() });
         world.propose(Action::RegisterNode(node_facts()));
+        world.propose(Action::RaiseFeatureLevel { level: NEWEST });
 
         let digest = world.host.add_image("linux/amd64", &["80/tcp"], &["/server"]);
         world.name_image("shop:latest", &digest);
@@ -215,7 +218,7 @@ fn node_facts() -> NodeFacts {
     NodeFacts {
         capacity: Resources { cpu_milli: 64_000, memory_bytes: 64_000_000_000, disk_bytes: 0 },
         platform: "linux/amd64".into(),
-        version: "0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         raft_id: Some(RaftId(1)),
         ..NodeFacts::plain(NodeId(1), "node-1")
     }

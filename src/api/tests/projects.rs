@@ -63,7 +63,6 @@ async fn restore_refuses_changes_to_its_apps_until_they_start() {
 #[tokio::test]
 async fn unreadable_record_is_named_and_can_be_removed() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_5);
     world.deploy("app = 'notes-web'\nproject = { name = 'notes', names = ['web'] }").await.unwrap();
     let damage = v1::SetSecretRequest {
         name: "notes-template-f175b8".into(),
@@ -86,7 +85,6 @@ async fn unreadable_record_is_named_and_can_be_removed() {
 #[tokio::test]
 async fn restore_does_not_choose_between_a_torn_backup_and_an_older_one() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_5);
     for (id, at_ms, is_consistent) in [("aaaa", 1, true), ("bbbb", 2, false)] {
         let backup = ProjectBackup { id: id.into(), at_ms, is_consistent, ..ProjectBackup::default() };
         let change = SettingChange::json(format!("{INDEX}{}", path(&key("shop"), id)), &backup);

@@ -2,7 +2,6 @@
 
 use super::{World, soon};
 use crate::schema;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::requests;
 use nodectl_model::command::{Action, Command};
 use nodectl_model::time::Timestamp;
@@ -35,7 +34,6 @@ async fn call(world: &World, id: &str, method: &str, request: Value) -> Result<V
 
 async fn shop() -> World {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_5);
     world.deployed("app = 'shop'\n[env]\nOLD = '1'").await;
     world
 }

@@ -285,6 +285,7 @@ async fn api_works_against_the_real_raft_store() {
     let act = async |action| handle.propose("test", action).await.expect("accepted");
     act(Action::InitCluster { cluster_id: 9, timing: Default::default() }).await;
     act(Action::RegisterNode(super::node_facts())).await;
+    act(Action::RaiseFeatureLevel { level: nodectl_model::cluster::features::NEWEST }).await;
     let socket = dir.path().join("api.sock");
     let listener = tokio::net::UnixListener::bind(&socket).expect("a socket");
     let host = std::sync::Arc::new(super::TestHost::default());

@@ -132,14 +132,6 @@ impl Receiver {
         self.may_see(alert) && (self.teams.is_empty() || self.teams.contains(&alert.team))
     }
 
-    /// Names the setting that a server before feature level 7 could not read or would ignore.
-    pub fn feature_of_level_7(&self) -> Option<String> {
-        match Chat::of(self.kind) {
-            Some(_) => Some(format!("a {} receiver", self.kind.as_str())),
-            None => self.deploys.then(|| "--deploys".to_owned()),
-        }
-    }
-
     /// Whether the receiver called `name` takes this alert.
     pub fn selects(&self, name: &str, alert: &Alert) -> bool {
         self.takes_alerts()

@@ -122,11 +122,6 @@ impl Quota {
         DIMENSIONS.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 
-    /// Whether it has a limit that needs feature level 3.
-    pub fn limits_builds_or_storage(&self) -> bool {
-        self.builds.or(self.image_bytes).or(self.volumes).or(self.volume_bytes).is_some()
-    }
-
     /// Describes each limit that `used` is above, with the way to get below it.
     pub fn describe_overruns(&self, used: Reservation) -> Vec<String> {
         let describe = |Dimension { name, limit, amount, format, remedy }: &Dimension| {

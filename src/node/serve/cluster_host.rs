@@ -127,10 +127,9 @@ impl Host for ClusterHost {
         let call = client.measure(nodectl_proto::v1::DiskRequest::default());
         match tokio::time::timeout(MEASURE_TIMEOUT, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(HostError::Unable(format!(
-                "the node is unreachable or older than version 0.5: {}",
-                status.message()
-            ))),
+            Ok(Err(status)) => {
+                Err(HostError::Unable(format!("the node is unreachable: {}", status.message())))
+            }
             Err(_) => Err(HostError::Unable("the node did not finish measuring its disk; try again".into())),
         }
     }

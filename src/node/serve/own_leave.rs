@@ -70,12 +70,6 @@ async fn follow(
 
     let mut operation = match call(cluster, session, force, "").await {
         Ok(operation) => operation,
-        Err(status) if status.code() == Code::Unimplemented => {
-            let name = cluster.settings().name;
-            return Ok(Some(format!(
-                "the servers are older than 0.7: run `nodectl node leave --node {name}` on one"
-            )));
-        }
         Err(status) => return Ok(Some(status.message().to_owned())),
     };
 

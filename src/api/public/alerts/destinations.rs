@@ -5,7 +5,6 @@ use nodectl_controller::alert::destination::{self, Destination};
 use nodectl_controller::alert::is_blocked;
 use nodectl_controller::alert::records::Records;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -19,7 +18,6 @@ impl Api {
     pub(crate) async fn allow_destination(&self, text: &str) -> Result<v1::AlertDestinationChange, Fault> {
         let destination = Destination::parse(text).map_err(Fault::Invalid)?.to_string();
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "a list of alert destinations")?;
 
         let mut list = destination::list(&state);
         list.push(destination.clone());

@@ -7,7 +7,6 @@ use nodectl_controller::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
 use nodectl_controller::alert::records::{Records, receiver_key};
 use nodectl_controller::alert::{BLOCKED, destination, is_blocked, send_test};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppName, NameError, TenantName};
@@ -69,9 +68,6 @@ impl Api {
             .map_err(|error| Fault::Invalid(NameError { kind: "receiver", ..error }.to_string()))?;
 
         let (receiver, endpoint) = parse(request).map_err(Fault::Invalid)?;
-        if let Some(feature) = receiver.feature_of_level_7() {
-            state.require_level(LEVEL_7, &feature)?;
-        }
         check_room(&Records::of(state), &name)?;
         if name.tenant.is_some() {
             check_destination(state, &receiver, &endpoint)?;
@@ -145,7 +141,6 @@ fn check_room(records: &Records, name: &Name) -> Result<(), Fault> {
     Err(Fault::Invalid(format!("{problem}: remove one first")))
 }
 
-/// The list is empty below feature level 3, so no older leader takes a tenant's receiver for the cluster's.
 fn check_destination(state: &ClusterState, receiver: &Receiver, endpoint: &Endpoint) -> Result<(), Fault> {
     let allowed = destination::list(state);
     if destination::is_allowed(&allowed, receiver, endpoint) {

@@ -28,7 +28,6 @@ use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::audit::{AuditQuery, Position};
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::ids::TenantName;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::raw::TENANT_KEY;
@@ -49,7 +48,6 @@ impl v1::audit_server::Audit for Api {
         let request = request.into_inner();
         let tenant = addressed_log(&request.tenant, request.all_tenants, has_tenant_metadata)?;
         let state = self.view(request.stale).await?.state;
-        state.require_level(LEVEL_2, "the audit log").map_err(Fault::from)?;
 
         let log = whole_log(&state, tenant);
         let query = AuditQuery {

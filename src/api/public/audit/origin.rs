@@ -5,7 +5,6 @@ use crate::Store;
 use crate::auth::{Call, Credential};
 use crate::public::git::sponsor_of_key;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::rights::Rights;
 
@@ -17,7 +16,6 @@ pub(super) fn of_call(store: &dyn Store, call: &Call, tenant: Option<&TenantName
 
     let state = store.view().state;
     let token = match &call.credential {
-        _ if state.feature_level < LEVEL_3 => None,
         Credential::Login(id) => token_of_login(&state, *id, tenant),
         Credential::SshKey(fingerprint) => match sponsor_of_key(&state, &call.tenant, fingerprint) {
             Some(Credential::Login(id)) => token_of_login(&state, id, tenant),

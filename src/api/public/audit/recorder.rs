@@ -18,7 +18,6 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use nodectl_base::clock;
 use nodectl_model::audit::{AuditEntry, AuditOutcome};
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::tenant::rights::Rights;
 use nodectl_proto::policy::{self, Effect};
@@ -147,11 +146,10 @@ impl Recorder {
 
     /// Returns the response, and the entry as stored if the call did that with a command of its own.
     async fn offer(&self, entry: &AuditEntry, response: Pending) -> (Response<Body>, Option<AuditEntry>) {
-        if self.has_audit_log() {
-            nodectl_controller::store::audit::offer(entry.clone(), response).await
-        } else {
-            (response.await, None)
+        if self.is_below_floor() {
+            return (response.await, None);
         }
+        nodectl_controller::store::audit::offer(entry.clone(), response).await
     }
 
     async fn observe_plan(&self, entry: AuditEntry, response: Pending) -> Response<Body> {
@@ -248,13 +246,15 @@ impl Recorder {
     }
 
     async fn wait(&self, receipt: Receipt, limit: Duration) {
-        if self.has_audit_log() {
+        if !self.is_below_floor() {
             let _ = tokio::time::timeout(limit, receipt).await;
         }
     }
 
-    fn has_audit_log(&self) -> bool {
-        self.store.shared_view().state.feature_level >= LEVEL_2
+    /// The log of such a cluster may refuse an entry. That must neither refuse nor delay a login, a join or
+    /// `node rm`, so the entry waits in the writer's queue.
+    fn is_below_floor(&self) -> bool {
+        self.store.shared_view().state.is_below_floor()
     }
 }
 

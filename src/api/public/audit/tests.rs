@@ -7,7 +7,6 @@ use crate::tests::{World, soon};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::audit::AuditQuery;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_proto::v1::{self, audit_client::AuditClient};
 use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, Value};
@@ -151,7 +150,6 @@ fn a_deploy_is_recorded_under_the_app_of_its_environment() {
 #[tokio::test]
 async fn audit_entry_is_written_before_the_reply_and_amended_on_failure() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_2);
     world.deploy(MANIFEST).await.unwrap();
     assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok"]);
     world.apps().list(v1::ListAppsRequest::default()).await.unwrap();
@@ -186,7 +184,6 @@ async fn audit_entry_is_written_before_the_reply_and_amended_on_failure() {
 #[tokio::test]
 async fn change_and_its_audit_entry_commit_as_one_command() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_2);
     world.deploy(MANIFEST).await.unwrap();
     let before = world.store.state().index;
     world.apps().stop(stop("shop")).await.unwrap();
@@ -195,16 +192,13 @@ async fn change_and_its_audit_entry_commit_as_one_command() {
 }
 
 #[tokio::test]
-async fn audit_entries_wait_for_the_feature_level_and_a_leader() {
+async fn audit_entries_wait_for_a_leader() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = 1);
     world.deploy(MANIFEST).await.unwrap();
-    assert!(lines(&world).is_empty());
 
     world.store.is_leaderless.store(true, Relaxed);
-    world.store.change(|state| state.feature_level = LEVEL_2);
     assert_eq!(world.apps().stop(stop("shop")).await.unwrap_err().code(), Code::Unavailable);
-    assert!(lines(&world).is_empty());
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok"]);
 
     world.store.is_leaderless.store(false, Relaxed);
     let expected = ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Unknown the cluster was unavailable"];

@@ -4,7 +4,6 @@ use super::addressed_log;
 use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_model::audit::chain::Verification;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_proto::raw::TENANT_KEY;
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
@@ -22,7 +21,6 @@ impl v1::audit_chain_server::AuditChain for Api {
         let request = request.into_inner();
         let tenant = addressed_log(&request.tenant, request.all_tenants, has_tenant_metadata)?;
         let state = self.view(request.stale).await?.state;
-        state.require_level(LEVEL_3, "the audit log's hash chain").map_err(Fault::from)?;
 
         let query = super::whole_log(&state, tenant);
         let logs = tokio::task::spawn_blocking(move || state.audit.verify(&query)).await;

@@ -6,7 +6,6 @@ use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::command::Action;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -112,12 +111,9 @@ impl Shared {
     async fn write(&self, entries: &[AuditEntry]) -> bool {
         let mut health = Health::new("storing the queued audit entries");
         loop {
-            let level = self.store.view().state.feature_level;
-            if level >= LEVEL_2 {
-                let action = Action::Audit(AuditBatch { entries: entries.to_vec() });
-                if health.record(self.store.propose("audit", action).await) {
-                    return true;
-                }
+            let action = Action::Audit(AuditBatch { entries: entries.to_vec() });
+            if health.record(self.store.propose("audit", action).await) {
+                return true;
             }
             if self.stopping.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
                 return false;

@@ -7,7 +7,6 @@ use nodectl_controller::backups::operation::{Operation, Task};
 use nodectl_controller::backups::series::{is_up, subjects};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::Subject;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_proto::v1;
 use std::time::Duration;
 
@@ -27,8 +26,7 @@ impl Api {
         if operation.status() == "queued" {
             return explain_wait(state, operation);
         }
-        // An older node would start a process for each of these requests, only to refuse it.
-        if operation.status() != "running" || state.feature_level < LEVEL_4 {
+        if operation.status() != "running" {
             return None;
         }
 

@@ -143,12 +143,8 @@ fn verify_databases(state: &ClusterState, selector: &Selector) -> Plan {
     for database in state.databases.values().filter(|database| database.is_archived()) {
         let volume =
             VolumeKey { app: database.key.clone(), name: nodectl_model::database::VOLUME.into(), slot: 1 };
-        if !selector.contains(&Subject::Volume(volume.clone())) {
-            continue;
-        }
-        match state.require_level(nodectl_model::cluster::features::LEVEL_4, "verifying a database") {
-            Ok(()) => plan.tasks.push(Task::VerifyDatabase(volume)),
-            Err(reason) => plan.notes.push(format!("database {} is left out: {reason}", database.key)),
+        if selector.contains(&Subject::Volume(volume.clone())) {
+            plan.tasks.push(Task::VerifyDatabase(volume));
         }
     }
     plan

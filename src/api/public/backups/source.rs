@@ -8,7 +8,6 @@ use nodectl_controller::archive::catalogue;
 use nodectl_controller::backups::{Access, read_snapshot};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Backup, Repository, Store, source};
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
@@ -33,7 +32,6 @@ impl v1::backup_sources_server::BackupSources for Api {
 impl Api {
     async fn add_source(&self, request: v1::SetBackupStoreRequest) -> Result<v1::BackupSource, Fault> {
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_5, "reading from another store")?;
         let store = Store { is_read_only: true, ..changed_store(None, &request)? };
         let url = store.url.clone();
         let credentials = self.store_credentials(&state, &store, &request)?;

@@ -235,7 +235,7 @@ mod tests {
     async fn approval_survives_a_concurrent_write_unless_the_standby_is_updated_or_retired() {
         let store = Memory::default();
         store.apply("test", Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
-        store.change(|state| state.feature_level = 6);
+        store.change(|state| state.feature_level = nodectl_model::cluster::features::NEWEST);
         let write =
             |it: &Standby| store.apply("test", Action::ChangeSettings(vec![it.write(&store.state())]));
         let standby = Standby {

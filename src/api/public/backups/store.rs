@@ -8,7 +8,6 @@ use nodectl_controller::settings::write_settings_with;
 use nodectl_model::ClusterState;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
 use nodectl_model::backup::{Credentials, STORE_KEY, Store};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7};
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::BACKUP_STORE;
@@ -28,10 +27,6 @@ impl Api {
         request: v1::SetBackupStoreRequest,
     ) -> Result<v1::BackupStoreView, Fault> {
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "a backup store")?;
-        if request.new_key {
-            state.require_level(LEVEL_4, "a new key for the backup store")?;
-        }
         let old = state.backup_store();
         if !request.take_over {
             state.check_outside_effect("make backups")?;
@@ -103,7 +98,6 @@ impl Api {
         let [id, key, token] = [&request.access_key_id, &request.secret_access_key, &request.session_token]
             .map(|text| text.trim());
         if request.uses_machine_role {
-            state.require_level(LEVEL_7, "the use of the machine's role")?;
             if store.is_directory() || !id.is_empty() || !key.is_empty() {
                 return Err(Fault::Invalid("the machine's role is for an s3:// store without keys".into()));
             }

@@ -2,7 +2,6 @@
 
 use nodectl_controller::databases::relocation;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::database::Database;
 use nodectl_model::database::members::Outlook;
@@ -12,10 +11,7 @@ use nodectl_proto::v1;
 /// The databases that have a member on the node.
 pub(crate) fn on_node(state: &ClusterState, node: NodeId) -> Vec<v1::NodeDatabase> {
     let to_wire = |database: &Database| {
-        let obstacle = match state.require_level(LEVEL_5, "moving a database") {
-            Ok(()) => relocation::obstacle(state, database, node).map(|obstacle| obstacle.to_string()),
-            Err(refusal) => Some(refusal.to_string()),
-        };
+        let obstacle = relocation::obstacle(state, database, node).map(|obstacle| obstacle.to_string());
         v1::NodeDatabase {
             tenant: database.key.tenant.to_string(),
             name: database.key.app.to_string(),

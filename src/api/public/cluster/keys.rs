@@ -5,7 +5,6 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey, Phase};
 use nodectl_model::cluster::members::{Operator, TokenKind};
 use nodectl_model::command::Action;
@@ -49,7 +48,6 @@ impl Api {
     async fn start_rotation(&self) -> Result<v1::KeyRotationView, Fault> {
         self.gatekeeper()?;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_4, "replacing the keys")?;
         state.check_outside_effect("replace its keys")?;
         state.read_key_rotation()?;
 
@@ -103,13 +101,10 @@ impl Api {
         };
         let state = self.store.view().state;
         let Some(login) = state.operators.get(&operator) else { return };
-        if state.feature_level < LEVEL_4 {
-            return;
-        }
 
         let now = self.store.now();
         let key = match login.key {
-            // Version 0.3 makes a new key for each renewal. Accepting it would let a forger register one too.
+            // A login keeps its key. Accepting another one would let a forger register one too.
             Some(known) if known.hash != hash => LoginKey { expires_at: known.expires_at.min(now), ..known },
             _ => LoginKey { hash, expires_at: now.saturating_add(gate.operator_life + RENEWABLE) },
         };

@@ -123,10 +123,6 @@ impl Api {
         facts.name =
             crate::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
 
-        if nodectl_model::cluster::disposable::has_label(&facts.labels) {
-            state.require_level(nodectl_model::cluster::features::LEVEL_7, "a disposable worker")?;
-        }
-
         let is_retry = state.nodes.contains_key(&id);
         if !is_retry {
             self.check_rotation_readable(&state)?;

@@ -2,7 +2,6 @@
 
 use crate::{Api, Fault, auth};
 use nodectl_model::app::priority::{LIMITS, MAX};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -24,9 +23,7 @@ impl v1::priorities_server::Priorities for Api {
         &self,
         request: Request<v1::PriorityLimit>,
     ) -> Result<Response<v1::PriorityLimit>, Status> {
-        let state = self.view(false).await?.state;
         let (tenant, limit) = (auth::tenant(&request.get_ref().tenant)?, request.get_ref().limit);
-        state.require_level(LEVEL_3, "a priority limit").map_err(Fault::from)?;
         if limit > MAX {
             return Err(
                 Fault::Invalid(format!("a priority limit must be from 0 to {MAX}; it is {limit}")).into()

@@ -1,7 +1,6 @@
 //! Rebalancing on request, and its policy.
 
 use crate::{Api, Fault};
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
@@ -20,7 +19,6 @@ impl v1::rebalancer_server::Rebalancer for Api {
     ) -> Result<Response<v1::RebalanceReply>, Status> {
         let dry_run = request.get_ref().dry_run;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_2, "rebalancing").map_err(Fault::from)?;
         let snapshot = state.clone();
         let plan = move || {
             if dry_run { rebalance::plan(&snapshot, LISTED_MAX) } else { rebalance::next_batch(&snapshot) }

@@ -2,7 +2,6 @@
 
 use crate::{Api, Fault};
 use nodectl_model::backup::project;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -114,10 +113,7 @@ fn plan_removal(state: &ClusterState, key: &str) -> Vec<SettingChange> {
 
     // A tenant needs a record: its creation time is part of its backups' paths.
     if let Some(name) = key.strip_prefix(tenant::PREFIX).and_then(|name| TenantName::new(name).ok()) {
-        // Older feature levels read it as empty, which would lose that time and lift the quota.
-        let mut strict = state.clone();
-        strict.feature_level = LEVEL_5;
-        changes.push(SettingChange::json(key, &strict.tenant(&name)));
+        changes.push(SettingChange::json(key, &state.tenant(&name)));
     }
 
     // Nothing else refers to a project backup's releases and secrets.

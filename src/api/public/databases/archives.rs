@@ -13,7 +13,6 @@ use nodectl_controller::{EffectError, leader};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::job::schedule::format_time;
-use nodectl_model::cluster::features::{LEVEL_4, LEVEL_6};
 use nodectl_model::database::origin::{Point, Purpose, Source};
 use nodectl_model::database::{Database, Engine, Origin};
 use nodectl_model::ids::{AppKey, NodeId};
@@ -451,7 +450,7 @@ fn check_loss_is_accepted(
     is_accepted: bool,
 ) -> Result<(), Fault> {
     if is_accepted {
-        return Ok(state.require_level(LEVEL_4, "--accept-data-loss")?);
+        return Ok(());
     }
 
     let runs = state.database(original).is_some_and(|database| state.primary_volume(database).is_some());
@@ -485,8 +484,7 @@ pub(super) fn new_restore(
         key,
         engine: Engine::Postgres,
         members: None,
-        // An older leader, which may continue the operation, does not look for the image in the backups.
-        image: (like.is_none() && state.feature_level < LEVEL_6).then_some(saved.image),
+        image: None,
         memory_bytes: like.is_none().then_some(saved.size.memory_bytes),
         cpu_milli: like.is_none().then_some(saved.size.cpu_milli),
         origin: Origin::Copy(Source::new(original.app.clone(), point, saved.major, purpose)),

@@ -59,7 +59,7 @@ impl Api {
 }
 
 /// Refuses to return to a release that would write to a detached database, or has a password that was replaced.
-/// From feature level 4, a rollback has corrected both. Returns a warning for each attached database whose URL
+/// A rollback has corrected both. Returns a warning for each attached database whose URL
 /// the release does not get.
 pub(crate) fn check_rollback(
     state: &ClusterState,

@@ -3,7 +3,6 @@
 use super::find;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::database::parameters::{self, Stage, differing};
 use nodectl_model::database::{Database, Engine};
@@ -44,7 +43,6 @@ fn plan(
     if database.engine != Engine::Postgres {
         return Err(Fault::Invalid(format!("{key} is a Valkey database, which has no settings")));
     }
-    state.require_level(LEVEL_4, "changing a database's settings")?;
     if state.app(key).is_none_or(|app| app.stopped || app.removing) || database.roles.system_id.is_none() {
         return Err(Fault::Conflict(format!(
             "database {key} must run to check its settings: see `nodectl db show {key}`"

@@ -9,7 +9,6 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_5};
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::{Change, Credential, Database, Engine, Origin};
@@ -171,7 +170,6 @@ impl NewDatabase {
     /// Returns the number of members.
     fn check(&self, state: &ClusterState) -> Result<u32, Fault> {
         state.refuse_in_trial("databases")?;
-        state.require_level(LEVEL_3, "a managed database")?;
         state.check_new_database(&self.key, &self.origin)?;
         self.size().check(self.engine)?;
 
@@ -200,9 +198,7 @@ impl NewDatabase {
     fn skipped_slots(&self, state: &ClusterState) -> u32 {
         let slots: Vec<u32> = state.volumes_of(&self.key).map(|record| record.key.slot).collect();
         match slots[..] {
-            [slot] if state.feature_level >= LEVEL_5 && self.members.unwrap_or(1) == 1 => {
-                slot.saturating_sub(1)
-            }
+            [slot] if self.members.unwrap_or(1) == 1 => slot.saturating_sub(1),
             _ => 0,
         }
     }

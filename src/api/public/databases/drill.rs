@@ -9,7 +9,6 @@ use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_controller::archive::{NO_NODE, await_copy, catalogue};
 use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::database::origin::Purpose;
 use nodectl_model::database::rehearsal::DRILL_TIME_MAX;
 use nodectl_model::ids::{AppKey, AppName};
@@ -51,7 +50,6 @@ impl Api {
 
     async fn restore_to_scratch(&self, original: &AppKey, drill: &mut Drill) -> Result<(), Stopped> {
         let state = self.store.view().state;
-        state.require_level(LEVEL_4, "a drill of a database").map_err(not_run)?;
         let Archives { surveys, problem } = self.read_archives(&state, original).await.map_err(not_run)?;
         drill.notes.extend(problem.map(|cause| format!("the newest commits could not be uploaded: {cause}")));
 

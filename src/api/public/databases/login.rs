@@ -6,7 +6,6 @@ use crate::transaction::Transaction;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::Action;
 use nodectl_model::database::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::database::{APP_USER, Change, Credential, Database, Engine};
@@ -45,7 +44,7 @@ impl Api {
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant(&request.tenant)?, &request.name)?.clone();
         let v1::DatabaseLogin { user, password } = request.login.unwrap_or_default();
-        check_changeable(&state, &database)?;
+        check_changeable(&database)?;
         check_login(&user, &password)?;
         if request.dry_run {
             self.check_login_change(&state, &database).await?;
@@ -74,7 +73,7 @@ impl Api {
         database: &Database,
     ) -> Result<(), Fault> {
         let key = &database.key;
-        check_changeable(state, database)?;
+        check_changeable(database)?;
         self.login_change(state, database, APP_USER, &"0".repeat(32))?;
 
         // Such a supervisor sets the first password again whenever its member becomes the primary.
@@ -124,12 +123,11 @@ impl Api {
     }
 }
 
-fn check_changeable(state: &ClusterState, database: &Database) -> Result<(), Fault> {
+fn check_changeable(database: &Database) -> Result<(), Fault> {
     let key = &database.key;
     if database.engine != Engine::Postgres {
         return Err(Fault::Invalid(format!("{key} is a Valkey database, whose password cannot be changed")));
     }
-    state.require_level(LEVEL_4, "changing a database's password")?;
     Ok(())
 }
 

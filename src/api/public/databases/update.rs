@@ -8,7 +8,6 @@ use crate::{Api, Fault, Progress, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::database::manifest::Size;
@@ -122,7 +121,6 @@ impl Api {
 
     /// Refuses to remove the standbys of a primary that may be lost. Returns a note on the result.
     async fn check_shrink(&self, state: &ClusterState, database: &Database) -> Result<String, Fault> {
-        state.require_level(LEVEL_5, "shrinking a database")?;
         let key = &database.key;
         let reports = self.member_reports(state, database).await;
         let inputs = nodectl_controller::databases::inputs(state, database, reports, Duration::ZERO);

@@ -36,7 +36,7 @@ impl Api {
             platform: fetched.image.platform.to_string(),
             loaded_at: self.store.now(),
             provenance: None,
-            variants: variants::of_index(&state, None, &digest, Some(pushed.clone())),
+            variants: variants::of_index(None, &digest, Some(pushed.clone())),
         };
         let (tenant, name) = (repository.tenant.clone(), repository.image_name(tag));
         // A client retries a conflict, but not a denial.
@@ -96,7 +96,7 @@ impl Api {
             size_bytes: fetched.image.size_bytes,
             platform: fetched.image.platform.to_string(),
         };
-        let variants = variants::of_index(state, None, &image.digest, Some(digest));
+        let variants = variants::of_index(None, &image.digest, Some(digest));
         self.set_names_with(&scope.tenant, &image, &variants).await?;
         self.record_holders(&[(image.digest, Secured { holders: vec![replicas.node], note: None })]).await?;
 

@@ -8,7 +8,6 @@ use super::cluster::nodes::find;
 use crate::{Api, Fault};
 use nodectl_controller::dns::{Client, check_notify};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::records::ACME_ORDER;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::dns::records::DELIVERY;
@@ -25,7 +24,6 @@ type StatusReply = Result<Response<v1::DnsStatus>, Status>;
 impl v1::dns_server::Dns for Api {
     async fn set(&self, request: Request<v1::SetDnsRequest>) -> StatusReply {
         let (request, state) = (request.into_inner(), self.view(false).await?.state);
-        state.require_level(LEVEL_3, "a DNS provider").map_err(Fault::from)?;
         state.check_outside_effect("write DNS records").map_err(Fault::from)?;
         let skips_check = request.skips_check;
         let (provider, credentials) = settings::provider(&state, request).map_err(Fault::Invalid)?;
@@ -52,7 +50,6 @@ impl v1::dns_server::Dns for Api {
     async fn set_notify(&self, request: Request<v1::SetDnsNotifyRequest>) -> StatusReply {
         let v1::SetDnsNotifyRequest { url, secret, ca_pem, skips_check } = request.into_inner();
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "a webhook for load balancers").map_err(Fault::from)?;
         state.check_outside_effect("notify load balancers").map_err(Fault::from)?;
         let (webhook, credentials) = settings::webhook(url, secret, &ca_pem).map_err(Fault::Invalid)?;
 

@@ -7,7 +7,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Edit, Metadata, Source};
 use nodectl_model::app::memory;
 use nodectl_model::app::{AppSpec, Release};
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_model::manifest::edit::Error;
 use nodectl_model::manifest::edit::merge::{self, Image, Winner};
@@ -43,7 +42,7 @@ pub(crate) fn release_replacing(
     key: &AppKey,
     image: &Digest,
 ) -> Option<Arc<Release>> {
-    let base = state.base_release(state.app(key)?).filter(|_| state.feature_level >= LEVEL_4)?;
+    let base = state.base_release(state.app(key)?)?;
     // A template's next image may still be older than the user's.
     let lasts = is_from_template(api, state, key);
     let replaces =
@@ -74,12 +73,6 @@ pub(crate) fn in_deploy(
     };
     if discards {
         return Ok(Kept { edits: Vec::new(), notes: notes("discarding", &edits) });
-    }
-    if state.feature_level < LEVEL_4 {
-        let lost = edits.iter().filter(|edit| edit.is_image() || !is_in(key, spec, edit));
-        let warnings =
-            lost.map(|edit| format!("{UNDO_WARNING}{edit}; edits last once all nodes run version 0.4"));
-        return Ok(Kept { edits: Vec::new(), notes: warnings.collect() });
     }
 
     let winner = if is_from_template(api, state, key) { Winner::Override } else { Winner::Manifest };
@@ -120,15 +113,6 @@ impl Kept {
         };
         self.edits.iter().any(is_in_table)
     }
-}
-
-/// Records the inputs of a release in the spec of its deploy command, as far as all servers can store them.
-pub(crate) fn record(state: &ClusterState, spec: &mut AppSpec, metadata: Metadata) {
-    let is_stored = state.feature_level >= LEVEL_4;
-    if let Some(basis) = &mut spec.basis {
-        basis.edited = if is_stored { Default::default() } else { Edit::keys(&metadata.edits) };
-    }
-    spec.metadata = Arc::new(if is_stored { metadata } else { Metadata::default() });
 }
 
 /// [`Metadata::rebased_edits`] for a `spec` that is derived from `base`, and so has the same manifest.
@@ -201,10 +185,7 @@ impl Api {
             state.edits_of(old).into_iter().partition(Edit::is_image);
         let mut present = if discards { Vec::new() } else { state.edits_of(base) };
         present.retain(|edit| !edit.is_image());
-        if discards {
-            state.require_level(LEVEL_4, "--discard-edits in a rollback")?;
-        }
-        if own == present || state.feature_level < LEVEL_4 {
+        if own == present {
             return Ok(old.clone());
         }
 
@@ -254,10 +235,6 @@ pub(crate) fn check_keeps_domains(state: &ClusterState, chosen: &Release) -> Res
         ))),
         None => Ok(()),
     }
-}
-
-fn is_in(key: &AppKey, spec: &AppSpec, edit: &Edit) -> bool {
-    !merge::edits_in(&key.app, spec, std::slice::from_ref(edit)).is_empty()
 }
 
 fn conflict(key: &AppKey, error: &Error) -> Fault {

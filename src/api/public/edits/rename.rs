@@ -6,7 +6,6 @@ use crate::{Api, Fault};
 use nodectl_controller::backups::operation::Operation;
 use nodectl_forge::records::{self, Status};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::settings::{SettingChange, SettingOp, SettingWrite};
 use nodectl_model::command::{Action, Command};
 use nodectl_model::forge::{CONNECTIONS, setting_key};
@@ -23,7 +22,6 @@ impl Api {
     pub(super) async fn rename_app(&self, old: &AppKey, new: &AppKey) -> Result<v1::ChangeReply, Fault> {
         let state = self.await_idle(old, new).await?;
         target::app(&state, &old.tenant, &old.app)?;
-        state.require_level(LEVEL_4, "renaming an app")?;
         check_no_last_copy(&state, old)?;
 
         let settings = self.resealed_connection(&state, old, new)?;

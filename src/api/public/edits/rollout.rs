@@ -12,7 +12,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::edit::{Basis, Edit, Metadata};
 use nodectl_model::app::{App, AppSpec, Release};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
@@ -157,7 +156,6 @@ impl Api {
         force: bool,
     ) -> Result<Plan, Fault> {
         let base = base_release(&state, key)?;
-        state.require_level(LEVEL_3, "editing an app")?;
         let is_static_site = self.host.image(&base.image).await?.facts().is_static_site;
         let draft = self.draft(&state, &base, change, is_static_site)?;
 
@@ -229,17 +227,13 @@ impl Api {
             let spec = Arc::make_mut(spec);
             spec.basis =
                 Some(Basis { release: base.number, unscaled, keeps_stopped: true, ..Basis::default() });
-            keep::record(
-                state,
-                spec,
-                Metadata {
-                    edits,
-                    rebased_edits,
-                    source,
-                    warnings: keep::warnings(&reply.notes),
-                    ..Metadata::default()
-                },
-            );
+            spec.metadata = Arc::new(Metadata {
+                edits,
+                rebased_edits,
+                source,
+                warnings: keep::warnings(&reply.notes),
+                ..Metadata::default()
+            });
         }
         Ok(Plan { prepared, reply, base, is_stopped })
     }

@@ -9,7 +9,6 @@ use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, check_variable};
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
@@ -102,7 +101,6 @@ impl Api {
         for (variable, value) in values {
             let state = transaction.state();
             check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
-            state.require_level(LEVEL_3, "giving a secret to an app")?;
             let id = state.secret_for_variable(key, variable);
             check_is_own(state, key, &id, &self.by())?;
 

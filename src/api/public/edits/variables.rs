@@ -44,21 +44,18 @@ impl Api {
             |name: &&String| record.is_none_or(|record| record.difference(&values).contains_key(*name));
         let changed_variables: Vec<String> =
             values.keys().filter(is_changed).chain(&names).cloned().collect();
-        let mut action = (!values.is_empty()).then(|| Action::SetConfig { key: config.clone(), values });
+        let action = (!values.is_empty()).then(|| Action::SetConfig { key: config.clone(), values });
         let mut transaction = self.transaction(&state);
         if let Some(action) = action.clone() {
             transaction.add(action)?;
         }
-        let change = Change::UnsetVariables(names, action.take_if(|_| transaction.is_atomic()).map(Box::new));
+        let change = Change::UnsetVariables(names, action.map(Box::new));
         let options = v1::EditOptions { dry_run: true, force: roll.force, wait_ms: 0 };
         let mut reply = self.edit_app(key, &change, options).await?.reply;
 
         let mut own = None;
         if !roll.dry_run {
             let commit = Box::pin(async {
-                if let Some(action) = action {
-                    self.store.propose(&self.by(), action).await?;
-                }
                 let edited = self.edit_app(key, &change, v1::EditOptions { dry_run: false, ..options }).await;
                 edited.map(|edited| edited.reply)
             });

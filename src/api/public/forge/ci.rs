@@ -4,7 +4,6 @@ use crate::Fault;
 use nodectl_forge::access::Access;
 use nodectl_forge::client::{CHECK_NAME_CHARS_MAX, Kind, OWN_PREFIX};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_project::label::some_of;
 
 /// They are stored in the connection's record.
@@ -44,8 +43,6 @@ pub(super) async fn check_support(
     if !connection.waits_for_ci {
         return Ok(());
     }
-    // An older leader would deploy without waiting.
-    state.require_level(LEVEL_7, "waiting for CI")?;
     let is_github = connection.api.as_ref().is_some_and(|api| api.kind == Kind::GitHub);
     if is_github && access.credentials.token.is_empty() {
         return Err(Fault::Invalid(

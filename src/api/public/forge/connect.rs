@@ -14,7 +14,6 @@ use nodectl_forge::records::{
     self, CONNECTION, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key,
 };
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::{AppKey, AppName};
@@ -36,7 +35,6 @@ impl Api {
     ) -> Result<v1::ConnectRepositoryReply, Fault> {
         let app = authorized_app(&request.tenant, &request.app)?;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "connecting a repository")?;
         state.check_outside_effect("use forges")?;
         check_connectable(&state, &app)?;
 

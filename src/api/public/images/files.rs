@@ -13,7 +13,6 @@ use nodectl_images::{NewLayer, Pin};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::files::{BYTES_MAX, DIRECTORY, ENTRIES_MAX, image_name};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::{AppKey, Digest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +79,6 @@ impl Api {
         if entries.is_empty() {
             return Ok(());
         }
-        state.require_level(LEVEL_3, "mounting files")?;
 
         let advice = "run `nodectl deploy` beside their sources, with a manifest that has no stored_files";
         let Some(digest) = &spec.stored_files else {

@@ -10,7 +10,6 @@ use nodectl_images::name::ImageName;
 use nodectl_images::{Error, Imported, Limits, Pin, Platform};
 use nodectl_model::ClusterState;
 use nodectl_model::app::variants::{Variants, without_cpu_variant};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::Digest;
 use std::collections::BTreeSet;
@@ -24,9 +23,8 @@ pub(crate) fn machines(state: &ClusterState) -> Vec<Platform> {
     std::iter::once(own).chain(others).collect()
 }
 
-/// Empty while an older server would drop the variants of a record.
 fn node_platforms(state: &ClusterState) -> BTreeSet<&str> {
-    let nodes = state.nodes.values().filter(|node| !node.witness && state.feature_level >= LEVEL_3);
+    let nodes = state.nodes.values().filter(|node| !node.witness);
     nodes.map(|node| without_cpu_variant(&node.platform)).collect()
 }
 
@@ -36,13 +34,8 @@ pub(crate) fn parse(platform: &str) -> Option<Platform> {
 
 /// The variants to record for an image that a registry lists in `index`. Those of the name's
 /// `current` record stay if it is the same image.
-pub(crate) fn of_index(
-    state: &ClusterState,
-    current: Option<&ImageRecord>,
-    image: &Digest,
-    index: Option<Digest>,
-) -> Variants {
-    let index = index.filter(|index| index != image && state.feature_level >= LEVEL_3);
+pub(crate) fn of_index(current: Option<&ImageRecord>, image: &Digest, index: Option<Digest>) -> Variants {
+    let index = index.filter(|index| index != image);
     match current {
         Some(record) if record.digest == *image && record.variants.index == index => {
             Variants { is_pulled: false, ..record.variants.clone() }

@@ -2,7 +2,6 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::certificates::{ORDERS, order_key};
 use nodectl_model::ingress::dashboard::DashboardAddress;
@@ -127,8 +126,6 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
 
     for (option, value) in changes {
         let checked = match (option, value) {
-            // An older proxy would give the host to an app.
-            (IngressOption::DashboardHost, Some(_)) => state.require_level(LEVEL_3, option.name()),
             (IngressOption::Domain, Some(domain)) => state.check_domain(domain),
             (IngressOption::AcmeEabKid, Some(_)) if !has_eab_key => {
                 return Err(format!("acme-eab-kid needs {EAB_KEY}, the key that the CA issued with it"));
@@ -138,11 +135,6 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
             {
                 return Err("dns-01 needs a DNS provider: first run `nodectl ingress dns set`".into());
             }
-            // An older leader would order without them.
-            (
-                IngressOption::AcmeEabKid | IngressOption::AcmeProfile | IngressOption::OnDemandRate,
-                Some(_),
-            ) => state.require_level(LEVEL_3, option.name()),
             _ => Ok(()),
         };
         checked.map_err(|conflict| conflict.to_string())?;
@@ -156,16 +148,16 @@ mod tests {
     use super::*;
     use nodectl_model::cluster::settings::SettingOp;
 
-    fn writes_at(level: u32, values: &[(&str, &str)]) -> Result<Vec<SettingWrite>, String> {
+    fn writes_of(values: &[(&str, &str)]) -> Result<Vec<SettingWrite>, String> {
         let mut state = ClusterState::default();
-        state.feature_level = level;
+        state.feature_level = nodectl_model::cluster::features::NEWEST;
         writes(&state, values.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect())
     }
 
     #[test]
     fn the_external_account_key_is_stored_only_as_a_secret() {
         for typed in ["-_8", "+/8=", " -_8=\r\n"] {
-            let writes = writes_at(LEVEL_3, &[("acme-eab-kid", "kid-1"), (EAB_KEY, typed)]).unwrap();
+            let writes = writes_of(&[("acme-eab-kid", "kid-1"), (EAB_KEY, typed)]).unwrap();
             let [SettingWrite { op: SettingOp::Set { value, secret: Some(secret) }, .. }] = &writes[..]
             else {
                 panic!("{writes:?}");
@@ -176,13 +168,12 @@ mod tests {
 
     #[test]
     fn an_incomplete_external_account_is_refused_without_showing_the_key() {
-        for (level, values, cause) in [
-            (LEVEL_3, &[("acme-eab-kid", "kid-1")][..], "needs acme-eab-key"),
-            (LEVEL_3, &[(EAB_KEY, "hunter22")], "needs acme-eab-kid"),
-            (LEVEL_3, &[("acme-eab-kid", "kid-1"), (EAB_KEY, "hunter2!")], "in base64url"),
-            (2, &[("acme-eab-kid", "kid-1"), (EAB_KEY, "hunter22")], "needs feature level 3"),
+        for (values, cause) in [
+            (&[("acme-eab-kid", "kid-1")][..], "needs acme-eab-key"),
+            (&[(EAB_KEY, "hunter22")], "needs acme-eab-kid"),
+            (&[("acme-eab-kid", "kid-1"), (EAB_KEY, "hunter2!")], "in base64url"),
         ] {
-            let error = writes_at(level, values).unwrap_err();
+            let error = writes_of(values).unwrap_err();
             assert!(error.contains(cause) && !error.contains("hunter"), "{error}");
         }
     }

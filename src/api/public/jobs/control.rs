@@ -3,7 +3,6 @@
 use super::{find_app, find_job};
 use crate::{Api, Fault};
 use nodectl_model::app::job::CatchUp;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::task::job::{JobKey, Run};
 use nodectl_proto::v1;
 use nodectl_scheduler::jobs::Draft;
@@ -84,11 +83,7 @@ impl v1::job_control_server::JobControl for Api {
 impl Api {
     async fn job_to_control(&self, tenant: &str, app: &str, job: &str) -> Result<JobKey, Fault> {
         let state = self.view(false).await?.state;
-        let key = find_job(&state, find_app(&state, tenant, app)?, job)?;
-
-        // An older leader would drop the marks from the job's records.
-        state.require_level(LEVEL_3, "pausing a job, or retrying or skipping an action")?;
-        Ok(key)
+        find_job(&state, find_app(&state, tenant, app)?, job)
     }
 }
 

@@ -120,8 +120,7 @@ impl<'a> LogSampler<'a> {
 
     async fn sample_window(&self, node: &Node, app: &AppKey, schedule: &Schedule) -> Result<Sample, Fault> {
         let v1::TimePeriod { from_ms, until_ms } = schedule.window;
-        let whole =
-            self.search(node, app, self.query(app, from_ms, until_ms), LINES_MAX, self.deadline).await?;
+        let whole = self.search(node, self.query(app, from_ms, until_ms), LINES_MAX, self.deadline).await?;
         if whole.lines.len() < LINES_MAX {
             return Ok(whole.into_sample());
         }
@@ -147,7 +146,7 @@ impl<'a> LogSampler<'a> {
         query: Query,
         lines_max: usize,
     ) -> Result<Sample, Fault> {
-        let found = self.search(node, app, query.clone(), lines_max, self.deadline).await?;
+        let found = self.search(node, query.clone(), lines_max, self.deadline).await?;
         if found.lines.len() < lines_max {
             return Ok(found.into_sample());
         }
@@ -155,7 +154,7 @@ impl<'a> LogSampler<'a> {
         // A tail would read the whole period in search of rare matches before it sent anything.
         let pattern = Pattern { text: problem_expression(), ..Pattern::default() };
         let query = Query { pattern, tail: None, ..query };
-        let problems = self.search(node, app, query, PART_LINES_MAX, self.search_deadline(app)).await?;
+        let problems = self.search(node, query, PART_LINES_MAX, self.search_deadline(app)).await?;
 
         let searched_until_ms = problems.lines.last().map(|(at_ms, _)| *at_ms);
         let mut lines = found.lines;
@@ -168,7 +167,6 @@ impl<'a> LogSampler<'a> {
     async fn search(
         &self,
         node: &Node,
-        app: &AppKey,
         query: Query,
         lines_max: usize,
         deadline: Instant,
@@ -177,7 +175,7 @@ impl<'a> LogSampler<'a> {
         if Instant::now() >= deadline {
             return Ok(found);
         }
-        let opening = Box::pin(self.nodes.open(self.state, node, app, query));
+        let opening = Box::pin(self.nodes.open(node, query));
         let Ok(opened) = timeout_at(deadline, opening).await else { return Ok(found) };
         let Opened { summary, mut pages } = opened?;
 

@@ -4,7 +4,7 @@
 //! Following repeats the round for the lines after each node's last position, so it needs no separate path for
 //! restarts, moves or new nodes.
 
-use super::nodes::{Nodes, Opened, has_archive, next_page};
+use super::nodes::{Nodes, Opened, next_page};
 use crate::peer::logs::Pages;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
@@ -132,7 +132,7 @@ impl Search {
             let mut nodes = self.selected(&state);
             nodes.retain(|node| is_full || (hosts.contains(&node.id) && !self.failed.contains(&node.id)));
 
-            let (inputs, failures) = self.open(&state, nodes, true).await?;
+            let (inputs, failures) = self.open(nodes, true).await?;
             self.failed.retain(|node| !inputs.iter().any(|input| input.node == *node));
             for (node, fault) in failures {
                 self.report_failure(node.id, node.name.as_str(), None, fault.to_string());
@@ -149,7 +149,7 @@ impl Search {
     /// Opens the stored lines of each selected node, or else a copy of them.
     async fn open_stored(&mut self, state: &ClusterState) -> Result<Vec<Input>, Fault> {
         let nodes = if self.plan.reads_only_copies { Vec::new() } else { self.selected(state) };
-        let (mut inputs, failures) = self.open(state, nodes, false).await?;
+        let (mut inputs, failures) = self.open(nodes, false).await?;
 
         let mut copies = newest_copies(&inputs);
         if self.plan.node.is_some() && inputs.is_empty() {
@@ -167,7 +167,7 @@ impl Search {
                 && copy.until_nanos / NANOS_PER_MS >= self.plan.query.created_ms;
             let Some(holder) = state.nodes.get(&holder).filter(|_| is_wanted) else { continue };
             let query = Query { copy_of: Some(copy.origin.clone()), ..self.plan.query.clone() };
-            let Ok(opened) = self.nodes.open(state, holder, &self.plan.app, query).await else { continue };
+            let Ok(opened) = self.nodes.open(holder, query).await else { continue };
 
             let cause = reasons.remove(&node).map_or_else(|| "the node was removed".to_owned(), |it| it.1);
             let reason = format!("{cause}; {} has a copy of its last minutes", holder.name);
@@ -205,14 +205,13 @@ impl Search {
     /// Returns the nodes that answered, and the others with their errors.
     async fn open(
         &self,
-        state: &ClusterState,
         nodes: Vec<Arc<Node>>,
         is_following: bool,
     ) -> Result<(Vec<Input>, Vec<(Arc<Node>, Fault)>), Fault> {
         let mut calls = Vec::new();
         for node in &nodes {
             let query = if is_following { self.continuation(node.id) } else { self.plan.query.clone() };
-            calls.push(self.nodes.open(state, node, &self.plan.app, query));
+            calls.push(self.nodes.open(node, query));
         }
         let results = join_all(calls).await;
 
@@ -245,15 +244,12 @@ impl Search {
     async fn ask_servers_for_copies(&self, state: &ClusterState) -> Vec<Input> {
         let query = Query { tail: Some(Tail { lines: 0, scope: TailScope::All }), ..self.plan.query.clone() };
         let mut servers: Vec<Arc<Node>> = state.nodes.values().cloned().collect();
-        servers.retain(|node| {
-            node.raft_id.is_some()
-                && has_archive(node)
-                && self.plan.node.as_deref() != Some(node.name.as_str())
-        });
+        servers
+            .retain(|node| node.raft_id.is_some() && self.plan.node.as_deref() != Some(node.name.as_str()));
 
         let mut calls = Vec::new();
         for node in &servers {
-            calls.push(self.nodes.open(state, node, &self.plan.app, query.clone()));
+            calls.push(self.nodes.open(node, query.clone()));
         }
         let results = join_all(calls).await;
 

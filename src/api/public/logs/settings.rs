@@ -1,13 +1,11 @@
 //! The stored retention limits, and the log settings that a node receives.
 
-use super::nodes::has_archive;
 use super::sinks;
 use crate::public::scope::Scope;
 use crate::{Api, Fault};
 use nodectl_controller::vault::Vault;
 use nodectl_logs::{Config, Limits, Policy};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppKey, AppName, NodeId, TenantName};
@@ -96,7 +94,6 @@ impl Api {
         let scope = Scope::of(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = scope.app(&state, &request.app)?;
-        state.require_level(LEVEL_3, "log retention")?;
 
         let (name, app_created_ms) = (app.key.dotted(), app.created_at.unix_ms);
         let key = format!("{APPS}{name}");
@@ -121,7 +118,6 @@ impl Api {
         request: v1::SetDefaultLogRetentionRequest,
     ) -> Result<v1::LogRetention, Fault> {
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "log retention")?;
 
         let old = state.read(&DEFAULT_RETENTION, DEFAULTS)?.unwrap_or_default();
         let new = old.changed(request.age_ms, request.app_bytes, request.node_bytes)?;
@@ -183,9 +179,8 @@ pub fn log_config(state: &ClusterState, vault: &Vault, node: NodeId) -> Config {
 /// that server fails or a better one joins.
 fn copy_holder(state: &ClusterState, node: NodeId) -> Option<NodeId> {
     let own = state.nodes.get(&node)?;
-    let is_candidate = |other: &&Arc<Node>| {
-        other.id != node && other.raft_id.is_some() && other.status == NodeStatus::Up && has_archive(other)
-    };
+    let is_candidate =
+        |other: &&Arc<Node>| other.id != node && other.raft_id.is_some() && other.status == NodeStatus::Up;
     let rank = |other: &&Arc<Node>| (other.witness, other.zone == own.zone, other.id.0 ^ node.0);
     state.nodes.values().filter(is_candidate).min_by_key(rank).map(|server| server.id)
 }

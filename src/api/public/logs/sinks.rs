@@ -12,7 +12,6 @@ use nodectl_controller::vault::Vault;
 use nodectl_logs::sink::{Destination, Endpoint, Protocol, Sink};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::services::LOG_SINKS as SINKS;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -36,7 +35,6 @@ impl Api {
     pub(super) async fn store_log_sink(&self, request: v1::AddLogSinkRequest) -> Result<v1::LogSink, Fault> {
         let scope = Scope::of(&request.tenant)?;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "a log sink")?;
         state.check_outside_effect("ship logs")?;
 
         let (mut sink, endpoint) = parse(&request)?;

@@ -42,7 +42,7 @@ impl Api {
         request: v1::ChangeDatabasePasswordRequest,
     ) -> Result<v1::Operation, Status> {
         let tenant = tenant(&request.tenant)?;
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
         let database = find(&state, &tenant, &request.name)?;
         let plan = Plan::DatabasePassword(DatabasePassword {
             database: database.key.app.clone(),

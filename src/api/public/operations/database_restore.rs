@@ -5,7 +5,6 @@ use crate::{Api, Fault, auth, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::database::Origin;
 use nodectl_model::database::origin::Point;
 use nodectl_model::ids::AppKey;
@@ -26,7 +25,7 @@ impl Api {
             self.await_first_backup(&original).await;
         }
 
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
         let database = find(&state, &tenant, replaced_name(&request))?;
         if let Some(active) = state.operation_on_app(&database.key).filter(|it| repeats(&it.plan, &request)) {
             return Ok(self.resume_operation(&state, active).await?);
@@ -34,7 +33,6 @@ impl Api {
         holds::check(&state, &database.key, Aspect::Database).map_err(Fault::from)?;
         swap::check(&state, database).map_err(Fault::from)?;
         if original != database.key {
-            state.require_level(LEVEL_6, "restoring the backups of another database").map_err(Fault::from)?;
             check_backups_are_own(&state, &original, &request)?;
         }
 

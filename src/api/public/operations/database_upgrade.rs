@@ -19,7 +19,7 @@ impl Api {
         request: v1::UpgradeDatabaseRequest,
     ) -> Result<v1::Operation, Status> {
         let tenant = tenant(&request.tenant)?;
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
         let source = find(&state, &tenant, &request.name)?;
         if request.image.is_empty() {
             return Err(

@@ -62,7 +62,7 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
 
     async fn leave(&self, request: Request<v1::LeaveNodeRequest>) -> Result<Response<v1::Operation>, Status> {
         let request = request.into_inner();
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.node)?;
         let plan = Plan::NodeLeave(node_leave::plan(&state, node, request.force));
         Ok(Response::new(self.start_operation(None, plan, &[]).await?))
@@ -74,7 +74,7 @@ async fn start(
     request: v1::RestartNodesRequest,
     sha256: Option<String>,
 ) -> Result<v1::Operation, Status> {
-    let state = api.state_for_operations().await?;
+    let state = api.view(false).await?.state;
     let is_reboot = sha256.is_none();
     let mut names = Vec::new();
     let mut disposable = BTreeMap::new();

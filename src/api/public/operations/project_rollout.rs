@@ -6,7 +6,6 @@ use crate::public::workloads::rollout::deploy;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::operation::project_rollout::{ProjectRollout, Service, State};
@@ -33,14 +32,8 @@ impl v1::project_rollouts_server::ProjectRollouts for Api {
         let tenant = tenant(&request.tenant)?;
         let mut plan = read_plan(&tenant, &request)?;
         let project = AppKey { tenant: tenant.clone(), app: target::app_name(&request.project)? };
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
 
-        // An older leader would ignore both.
-        let has_patch = request.services.iter().flat_map(|it| &it.deploy).any(|it| it.patch.is_some());
-        if has_patch || request.deploy.is_some() {
-            let supported = state.require_level(LEVEL_6, "this deploy of a project");
-            supported.map_err(|refusal| Status::unimplemented(refusal.to_string()))?;
-        }
         if let Some(given) = &request.deploy {
             project_deploy::complete_plan(&state, &project, &mut plan, given)?;
             project_deploy::check_not_superseded(

@@ -4,7 +4,6 @@ use crate::{Api, Fault, auth};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretValue, VALUE_BYTES_MAX};
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
@@ -26,14 +25,6 @@ pub(super) fn check_size(plan: &Plan, apps: usize) -> Result<(), Status> {
 }
 
 impl Api {
-    /// The current state, if the cluster can store operations.
-    pub(crate) async fn state_for_operations(&self) -> Result<ClusterState, Status> {
-        let state = self.view(false).await?.state;
-        let supported = state.require_level(LEVEL_5, "a stored operation");
-        supported.map_err(|refusal| Status::unimplemented(refusal.to_string()))?;
-        Ok(state)
-    }
-
     /// The active operation that `plan` repeats, which is resumed if it was blocked. Refuses a conflicting one.
     pub(super) async fn join_operation(
         &self,

@@ -9,7 +9,7 @@ use nodectl_proto::v1;
 use tonic::Status;
 
 pub(crate) async fn start(api: &Api, request: v1::VolumeLocation) -> Result<v1::MoveVolumeReply, Status> {
-    let state = api.state_for_operations().await?;
+    let state = api.view(false).await?.state;
     let record = existing(&state, &request.tenant, &request.volume)?;
     let node = crate::public::cluster::nodes::find(&state, &request.node)?;
     let volumes = plan_move(&state, &record, node, request.force)?;

@@ -8,7 +8,6 @@ use crate::public::images::ImageScope;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretId, VALUE_BYTES_MAX};
-use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::routes::options::TlsMode;
@@ -27,11 +26,7 @@ impl Api {
         let name = if message.project.is_empty() { short_name(&wanted) } else { &message.project };
         let key = record::project_key(&message.tenant, name)?;
         let state = self.view(false).await?.state;
-        let is_level_5 = state.feature_level >= LEVEL_5;
         let exists = record::exists(&state, &key);
-        if !message.publish.is_empty() {
-            state.require_level(LEVEL_5, "publishing a template's port")?;
-        }
 
         let stored = if wanted.is_empty() && message.compose.is_empty() {
             self.current_record(&state, &key)?
@@ -51,9 +46,9 @@ impl Api {
         let previous = kept_record(&key, exists, stored.clone(), &fresh.template)?.filter(|_| may_deploy);
         let mut record = previous.clone().unwrap_or(fresh);
         let is_outdated = has_update(&state, &record);
-        record.uses_level_5 |= is_level_5 && (!exists || message.update || (is_update && is_outdated));
-        record.encrypts_passwords |= state.feature_level >= LEVEL_6 && record.template.is_empty();
-        if is_level_5 && record.origin == Origin::Cluster {
+        record.uses_level_5 |= !exists || message.update || (is_update && is_outdated);
+        record.encrypts_passwords |= record.template.is_empty();
+        if record.origin == Origin::Cluster {
             record.files = catalogs::pack_text(&template.compose, template.settings.as_deref())?;
         }
 
@@ -95,8 +90,7 @@ impl Api {
             request.record.compose.clear();
             summary.warnings.push("the project's text is too large for the cluster to keep".into());
         }
-        let may_back_up =
-            is_level_5 && !message.no_backup && state.backup_store().is_some_and(|store| store.is_on);
+        let may_back_up = !message.no_backup && state.backup_store().is_some_and(|store| store.is_on);
         request.backs_up_first = may_back_up && is_update && view.is_some() && !summary.changes.is_empty();
         request.backs_up_for_new_image = may_back_up && is_running;
         if message.update && !message.pull {

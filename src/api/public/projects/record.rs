@@ -6,7 +6,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_project::compose::template::{self, Record, Template};
@@ -50,8 +49,7 @@ impl v1::project_records_server::ProjectRecords for Api {
             overrides,
             problem,
             services: record.services,
-            can_encrypt_passwords: state.feature_level >= LEVEL_6
-                && auth::has_role(&key.tenant, None, Role::Deployer),
+            can_encrypt_passwords: auth::has_role(&key.tenant, None, Role::Deployer),
         }))
     }
 }
@@ -141,9 +139,6 @@ impl Api {
     /// Gives the projects of version 0.4 their template's text, before a catalogue changes.
     pub(super) async fn adopt_projects(&self) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
-        if state.feature_level < LEVEL_5 {
-            return Ok(());
-        }
         let keys: BTreeSet<AppKey> = state.apps.keys().filter_map(|key| project_of(&state, key)).collect();
         for key in keys {
             // One tenant's record must not keep the catalogues from changing.
@@ -222,7 +217,7 @@ pub(crate) fn project_of(state: &ClusterState, app: &AppKey) -> Option<AppKey> {
 /// The record of the app's project, if the cluster owns its text. An unreadable record cannot be the source of a
 /// deploy, so it counts as none.
 pub(crate) fn of_app(api: &Api, state: &ClusterState, app: &AppKey) -> Option<Record> {
-    let project = project_of(state, app).filter(|_| state.feature_level >= LEVEL_5)?;
+    let project = project_of(state, app)?;
     api.current_record(state, &project).ok()?.filter(|record| record.origin == template::Origin::Cluster)
 }
 

@@ -7,7 +7,6 @@ use nodectl_images::name::{ImageName, normalise_registry};
 use nodectl_images::pull::{self, CredentialHelper, Credentials, Endpoint, Login};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_proto::v1;
@@ -65,17 +64,10 @@ impl Api {
         request: v1::RegistryLoginRequest,
     ) -> Result<v1::RegistryView, Fault> {
         let tenant = tenant("")?;
-        let mut scope = parse_scope(&request.host)?;
+        let scope = parse_scope(&request.host)?;
         let credentials = parse_credentials(request)?;
 
         let state = self.view(false).await?.state;
-        if matches!(credentials, Credentials::Helper(_)) {
-            state.require_level(LEVEL_3, "a credential helper")?;
-        }
-        // Older servers look for a login only under the host.
-        if state.next_feature_level().unwrap_or(state.feature_level) < LEVEL_3 {
-            scope = host_of(&scope).to_owned();
-        }
 
         let anonymous = upstreams::anonymous_endpoint(&state, host_of(&scope))?;
         let endpoint = Endpoint {

@@ -10,7 +10,6 @@ use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::unrunnable_reason;
 use nodectl_images::{Fetched, Pin, Platform, pull};
 use nodectl_model::app::variants::without_cpu_variant;
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{Digest, TenantName};
 use nodectl_model::{ClusterState, manifest};
@@ -240,8 +239,8 @@ impl Api {
 
         notes.extend(secured.note.clone());
         let current = state.images.get(&(tenant.clone(), name.to_string())).map(|record| &**record);
-        let mut variants = variants::of_index(&state, current, &image.digest, index);
-        variants.is_pulled = state.feature_level >= LEVEL_5;
+        let mut variants = variants::of_index(current, &image.digest, index);
+        variants.is_pulled = true;
         self.set_names_with(tenant, &image, &variants).await?;
         self.record_holders(&[(image.digest.clone(), secured)]).await?;
         tracing::info!(%name, digest = %image.digest, "pulled an image");

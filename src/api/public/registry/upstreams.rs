@@ -207,7 +207,7 @@ mod tests {
         use nodectl_model::command::{Action, Command};
 
         let mut state = ClusterState::default();
-        state.feature_level = nodectl_model::cluster::features::LEVEL_4;
+        state.feature_level = nodectl_model::cluster::features::NEWEST;
         let change = SettingChange::set("registry/upstream/quay.test", r#"{"mirrors":7}"#);
         let command = Command::new(state.now, "test", Action::ChangeSettings(vec![change]));
         state.apply(1, &command).0.into_result().unwrap();

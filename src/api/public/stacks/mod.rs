@@ -16,7 +16,6 @@ use crate::stream::Reply;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::TenantName;
 use nodectl_model::stack::{Stack, StackId, script};
 use nodectl_model::task::State;
@@ -130,7 +129,6 @@ impl Api {
             }
             false => self.managed_stack(named).await?,
         };
-        state.require_level(LEVEL_3, "a stack")?;
 
         let previous = (stack.base.clone(), state.stack_script(&stack.id));
         if let Some(base) = base {

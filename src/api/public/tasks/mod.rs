@@ -25,7 +25,6 @@ use crate::{Api, CALLER, Fault, tenant};
 use futures_util::{Stream, StreamExt, stream};
 use nodectl_agent::task::Runner;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::task::job::RunTask;
 use nodectl_model::task::{Kind, State, Task};
@@ -63,10 +62,6 @@ impl v1::tasks_server::Tasks for Api {
         crate::auth::check_app(&key)?;
 
         let state = self.view(false).await?.state;
-        // An older server may run the build, and would not label its image.
-        let supported = state.require_level(LEVEL_7, "finding an image by its inputs");
-        supported.map_err(|refusal| Status::unimplemented(refusal.to_string()))?;
-
         let image = Box::pin(self.find_running_build(&state, key, request)).await?;
         Ok(Response::new(v1::FindBuildReply { image: image.map(|it| it.to_string()).unwrap_or_default() }))
     }

@@ -13,7 +13,6 @@ use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_build::executor::Failure;
 use nodectl_images::Imported;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::task::{Kind, State, Task};
@@ -59,7 +58,6 @@ impl Api {
 
         let state = self.view(false).await?.state;
         let scope = authorize_and_annotate(&mut start.tenant, &mut start.forwarded_grant)?;
-        state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
         state.refuse_commands_in_trial("builds and commands").map_err(Fault::from)?;
 
         let state = Box::pin(self.await_stopping_instances(state, &scope.tenant, &start)).await;

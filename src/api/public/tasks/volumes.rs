@@ -5,7 +5,6 @@ use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::app::{AppSpec, ProcessSpec};
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
@@ -44,7 +43,6 @@ pub(super) fn find(
     (name, process): (&ProcessName, &ProcessSpec),
     slot: u32,
 ) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
-    state.require_level(LEVEL_3, "run --volumes")?;
     let find = |volume: &VolumeKey| {
         let missing = || Fault::NotFound(format!("there is no volume {volume}: see `nodectl volume ls`"));
         state.volumes.get(volume).cloned().ok_or_else(missing)

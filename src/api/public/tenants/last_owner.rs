@@ -2,7 +2,6 @@
 
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Membership, Role};
@@ -25,7 +24,7 @@ impl Api {
         let kept = if auth::is_administrator() { kept_ownerships(state, &change) } else { Vec::new() };
 
         match change {
-            change if must_keep_owner && state.feature_level >= LEVEL_3 => {
+            change if must_keep_owner => {
                 self.change_tenant(TenantChange::KeepingOwner(Box::new(change))).await?;
             }
             TenantChange::RevokeToken { id } => {

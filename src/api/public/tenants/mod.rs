@@ -9,7 +9,6 @@ mod users;
 use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::change::TenantChange;
@@ -98,15 +97,6 @@ impl v1::tenants_server::Tenants for Api {
 
 impl Api {
     async fn change_tenant(&self, change: TenantChange) -> Result<(), Fault> {
-        let (level, feature) = match &change {
-            TenantChange::Create { quota, .. } | TenantChange::SetQuota { quota, .. }
-                if quota.limits_builds_or_storage() =>
-            {
-                (LEVEL_3, "a quota on builds, images or volumes")
-            }
-            _ => (LEVEL_2, "managing tenants and users"),
-        };
-        self.find(|view| view.state.require_level(level, feature).map_err(Fault::from)).await?;
         self.store.propose(&self.by(), Action::ChangeTenant(change)).await?;
         Ok(())
     }

@@ -37,7 +37,7 @@ pub(crate) fn check_image(
     Ok(state.check_image_quota(tenant, (name, image), attached_bytes(state, tenant, None))?)
 }
 
-/// `requested`, with the limits of `current` that a client of version 0.2 does not know of.
+/// `requested`, with the limits of `current` that a request without `replaces_all` keeps.
 pub(super) fn keep_unknown_limits(requested: Quota, current: Quota) -> Quota {
     Quota {
         builds: requested.builds.or(current.builds),

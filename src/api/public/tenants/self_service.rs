@@ -5,7 +5,6 @@ use super::users::caller_login;
 use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -86,7 +85,6 @@ impl v1::self_service_server::SelfService for Api {
 impl Api {
     async fn store_self_service(&self, message: v1::SelfServicePolicy) -> Result<Policy, Fault> {
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "self-service")?;
         let current = state.self_service();
         let policy = from_wire(message, &current)?;
         if policy == current {

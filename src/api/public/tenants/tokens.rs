@@ -7,7 +7,6 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_7};
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppName;
@@ -79,10 +78,6 @@ impl Api {
 
         let grant = resolve_grant(kind, message.grant)?;
         let login_lifetime = login_lifetime(kind, grant.as_ref(), message.login_lifetime_s)?;
-        if login_lifetime.is_some() {
-            self.find(|view| view.state.require_level(LEVEL_3, "a login that expires").map_err(Fault::from))
-                .await?;
-        }
 
         let of_kind = match kind {
             TokenKind::Server => Kind::Server,
@@ -121,10 +116,6 @@ impl Api {
         let state = self.store.view().state;
         let addresses = match kind {
             TokenKind::Operator | TokenKind::Push => state.login_addresses(),
-            // The machine that joins may run an older version, which uses only cluster addresses.
-            _ if state.feature_level < LEVEL_7 => {
-                servers(&state).into_iter().filter_map(|server| server.addresses.into_iter().next()).collect()
-            }
             _ => servers(&state).into_iter().flat_map(|server| server.addresses).collect(),
         };
 
@@ -191,7 +182,7 @@ fn caller_account(state: &ClusterState) -> Option<Account> {
     };
 
     // Callers that were removed during the call share one account, so that none gains a new one.
-    (state.feature_level >= LEVEL_3).then_some(account.unwrap_or(Account(0)))
+    Some(account.unwrap_or(Account(0)))
 }
 
 fn login_lifetime(

@@ -1,12 +1,10 @@
 //! The databases that members can see and give to their apps.
 
 use super::*;
-use nodectl_model::cluster::features::LEVEL_3;
 
 #[tokio::test]
 async fn only_a_deployer_of_the_tenant_gives_a_database_to_an_app() {
     let world = two_tenants().await;
-    world.store.change(|state| state.feature_level = LEVEL_3);
     let image = ImageRecord {
         digest: world.host.add_image_with_variable("VALKEY_VERSION=9.0.0"),
         size_bytes: 1,

@@ -1,7 +1,6 @@
 //! Requests between tenants: the people and apps that an approval and its values reach.
 
 use super::*;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::AppKey;
 
 /// `hunter2` in base64, as JSON carries bytes.
@@ -12,7 +11,6 @@ const SHOP: &str =
 /// The owner of `billing`, which runs `api`, and a deployer of `search`.
 async fn provider_and_consumer() -> (World, User, User) {
     let world = two_tenants().await;
-    world.store.change(|state| state.feature_level = LEVEL_3);
     let owner = world.user(grant("billing", Role::Owner, None)).await;
     let deployer = world.user(grant("search", Role::Deployer, None)).await;
     owner.ok("Apps/Deploy", deploying("app = 'api'")).await;

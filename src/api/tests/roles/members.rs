@@ -2,43 +2,34 @@
 
 use super::*;
 use nodectl_model::audit::{AuditEntry, AuditQuery};
-use nodectl_model::cluster::features::LEVEL_3;
 use std::time::Duration;
-
-async fn at_level(level: u32) -> World {
-    let world = two_tenants().await;
-    world.store.change(|state| state.feature_level = level);
-    world
-}
 
 #[tokio::test]
 async fn the_last_owner_steps_down_only_by_force() {
-    for level in [LEVEL_2, LEVEL_3] {
-        let world = at_level(level).await;
-        for (method, field) in
-            [("Tenants/SetRole", "user"), ("Tenants/RemoveUser", "user"), ("Tokens/Revoke", "id")]
-        {
-            let owner = world.user(grant("billing", Role::Owner, None)).await;
-            let mut request = json!({});
-            request[field] =
-                json!(if field == "id" { owner.token_id.clone() } else { format!("{:032x}", owner.id) });
-            if method == "Tenants/SetRole" {
-                request["role"] = json!("TENANT_ROLE_VIEWER");
-            }
-
-            let refusal = owner.call(method, request.clone()).await.unwrap_err();
-            assert_eq!(refusal.code(), Code::FailedPrecondition, "{method}: {refusal}");
-            assert!(refusal.message().contains("billing would lose its last owner"), "{refusal}");
-
-            request["force"] = json!(true);
-            assert!(owner.ok(method, request).await.contains("lost its last owner"), "{method}");
+    let world = two_tenants().await;
+    for (method, field) in
+        [("Tenants/SetRole", "user"), ("Tenants/RemoveUser", "user"), ("Tokens/Revoke", "id")]
+    {
+        let owner = world.user(grant("billing", Role::Owner, None)).await;
+        let mut request = json!({});
+        request[field] =
+            json!(if field == "id" { owner.token_id.clone() } else { format!("{:032x}", owner.id) });
+        if method == "Tenants/SetRole" {
+            request["role"] = json!("TENANT_ROLE_VIEWER");
         }
+
+        let refusal = owner.call(method, request.clone()).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::FailedPrecondition, "{method}: {refusal}");
+        assert!(refusal.message().contains("billing would lose its last owner"), "{refusal}");
+
+        request["force"] = json!(true);
+        assert!(owner.ok(method, request).await.contains("lost its last owner"), "{method}");
     }
 }
 
 #[tokio::test]
 async fn an_administrator_removes_the_last_owner_with_a_warning() {
-    let world = at_level(LEVEL_3).await;
+    let world = two_tenants().await;
     let administrator = world.user(None).await;
     let first = world.user(grant("billing", Role::Owner, None)).await;
     let second = world.user(grant("billing", Role::Owner, None)).await;
@@ -50,7 +41,7 @@ async fn an_administrator_removes_the_last_owner_with_a_warning() {
 
 #[tokio::test]
 async fn an_expired_login_is_refused_and_cannot_renew_its_certificate() {
-    let world = at_level(LEVEL_3).await;
+    let world = two_tenants().await;
     let ci = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
     let expire_at = |at| {
         world.store.change(|state| {
@@ -69,8 +60,8 @@ async fn an_expired_login_is_refused_and_cannot_renew_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_login_lifetime_needs_an_operator_token_of_a_tenant_and_level_3() {
-    let world = at_level(LEVEL_3).await;
+async fn a_login_lifetime_needs_an_operator_token_of_a_tenant() {
+    let world = two_tenants().await;
     let administrator = world.user(None).await;
     let request =
         |kind: &str, seconds: u64| json!({"kind": format!("TOKEN_KIND_{kind}"), "login_lifetime_s": seconds});
@@ -83,10 +74,6 @@ async fn a_login_lifetime_needs_an_operator_token_of_a_tenant_and_level_3() {
         let refusal = user.call("Tokens/Create", request(kind, seconds)).await.unwrap_err();
         assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal}");
     }
-
-    world.store.change(|state| state.feature_level = LEVEL_2);
-    let refusal = member.call("Tokens/Create", request("OPERATOR", 60)).await.unwrap_err();
-    assert!(refusal.message().contains("feature level 3"), "{refusal}");
 }
 
 async fn entry_of(world: &World, method: &str) -> AuditEntry {
@@ -106,7 +93,7 @@ async fn entry_of(world: &World, method: &str) -> AuditEntry {
 
 #[tokio::test]
 async fn audit_entries_name_their_target_and_origin_and_form_a_chain() {
-    let world = at_level(LEVEL_3).await;
+    let world = two_tenants().await;
     let owner = world.user(grant("billing", Role::Owner, None)).await;
     let ci = world.user(grant("billing", Role::Deployer, Some("blog"))).await;
     owner.ok("Apps/Deploy", deploying("app = 'shop'")).await;

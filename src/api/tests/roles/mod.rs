@@ -12,7 +12,6 @@ mod table;
 
 use super::access::{World, world};
 use nodectl_base::clock;
-use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{AppName, TenantName};
@@ -48,7 +47,6 @@ fn grant(name: &str, role: Role, app: Option<&str>) -> Option<Grant> {
 /// The tenants `billing` and `search`, each with the image `shop`.
 async fn two_tenants() -> World {
     let world = world().await;
-    world.store.change(|state| state.feature_level = LEVEL_2);
     for name in ["billing", "search"] {
         world.create_tenant(name);
         let digest = world.host.add_image("linux/amd64", &["80/tcp"], &["/server"]);

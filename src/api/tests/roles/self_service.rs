@@ -1,18 +1,16 @@
-//! Users' own tenants, tenants' receivers, and quotas from older clients.
+//! Users' own tenants, tenants' receivers, and partial changes of quotas.
 
 use super::*;
-use nodectl_model::cluster::features::LEVEL_3;
 
-async fn at_level_3() -> (World, User) {
+async fn with_administrator() -> (World, User) {
     let world = two_tenants().await;
-    world.store.change(|state| state.feature_level = LEVEL_3);
     let administrator = world.user(None).await;
     (world, administrator)
 }
 
 #[tokio::test]
 async fn a_user_creates_and_removes_an_own_tenant_and_invitations_inherit_the_limit() {
-    let (world, administrator) = at_level_3().await;
+    let (world, administrator) = with_administrator().await;
     let ann = world.user(grant("billing", Role::Owner, None)).await;
     ann.is_denied("SelfService/CreateTenant", json!({"name": "own"}), "only for cluster administrators")
         .await;
@@ -38,7 +36,7 @@ async fn a_user_creates_and_removes_an_own_tenant_and_invitations_inherit_the_li
 
 #[tokio::test]
 async fn an_owner_manages_only_the_tenants_receivers_within_the_allowed_destinations() {
-    let (world, administrator) = at_level_3().await;
+    let (world, administrator) = with_administrator().await;
     let ann = world.user(grant("billing", Role::Owner, None)).await;
     let bob = world.user(grant("search", Role::Owner, None)).await;
     let receiver = |name: &str| json!({"name": name, "kind": "slack", "url": "https://chat.test/hunter2"});
@@ -63,8 +61,8 @@ async fn an_owner_manages_only_the_tenants_receivers_within_the_allowed_destinat
 }
 
 #[tokio::test]
-async fn a_client_that_knows_only_three_limits_keeps_the_others() {
-    let (world, administrator) = at_level_3().await;
+async fn a_quota_without_replaces_all_keeps_the_limit_on_builds() {
+    let (world, administrator) = with_administrator().await;
     let builds = || world.store.state().tenant(&tenant("billing")).quota.builds;
 
     administrator.ok("Tenants/SetQuota", json!({"name": "billing", "quota": {"builds": 2}})).await;

@@ -213,7 +213,6 @@ async fn no_request_field_reaches_another_tenant_or_app() {
 #[tokio::test]
 async fn a_server_without_an_authorizer_denies_members() {
     let world = crate::tests::access::world_with(false).await;
-    world.store.change(|state| state.feature_level = LEVEL_2);
     world.user(None).await.ok("Apps/List", json!({})).await;
     let member = world.user(grant("default", Role::Owner, None)).await;
     member.is_denied("Apps/List", json!({}), "a user may not call").await;

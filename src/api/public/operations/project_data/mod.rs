@@ -22,7 +22,6 @@ use nodectl_controller::backups::series::is_up;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::project::{ProjectBackup, path};
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::operation::{Operation, Plan, ProjectData, SwapTarget, VolumeSwap};
@@ -45,7 +44,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
     async fn create(&self, request: Request<v1::BackUpProjectRequest>) -> Reply<v1::Operation> {
         let request = request.into_inner();
         let project = project_key(&request.tenant, &request.project)?;
-        let state = self.state_for_operations().await?;
+        let state = self.view(false).await?.state;
         let content = Content::capture(self, &state, &project)?;
         let plan = plan_backup(&state, &project, &content, &request, self.store.now().unix_ms)?;
         self.start_project_operation(&project, plan, &content).await
@@ -77,10 +76,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         self.await_catalogues().await?;
         self.await_undo(&target).await;
         Box::pin(scheduled::record_if_due(self, &source)).await;
-        let state = self.state_for_operations().await?;
-        if request.in_place {
-            state.require_level(LEVEL_6, "a restore in place").map_err(Fault::from)?;
-        }
+        let state = self.view(false).await?.state;
 
         let backup = index::choose(&state, &source, request.id.trim())?;
         let mut content = Content::load(self, &state, &source, &backup.id)?;
@@ -105,7 +101,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         }
         let undeleted = prepare::replaced_volumes(&state, &target, &mut plan, request.partial)?;
         let swap = Box::pin(prepare::swap(self, &state, &target, &plan.backup, targets, &request)).await?;
-        plan.swap = (state.feature_level >= LEVEL_6).then_some(VolumeSwap { undeleted, ..swap });
+        plan.swap = Some(VolumeSwap { undeleted, ..swap });
 
         let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
         let started = self.start_project_operation(&target, plan, &content).await?;

@@ -9,7 +9,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::copies::program;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::project::{Kind, ProjectBackup};
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::operation::{ProjectData, SwapTarget, VolumeSwap};
 use nodectl_model::resources::Bytes;
@@ -96,9 +95,6 @@ pub(super) fn replaced_volumes(
             Some(it) if !is_up(state, it.record.node) => {
                 let node = state.nodes.get(&it.record.node).map_or("", |node| node.name.as_str());
                 format!("is only on node {node}, which is down: start that node and try again")
-            }
-            Some(_) if state.feature_level < LEVEL_7 => {
-                "is in the trash: bring it back first (see `nodectl volume ls --deleted`)".to_owned()
             }
             Some(it) => {
                 backup.omitted_volumes.retain(|name| *name != key.to_string());

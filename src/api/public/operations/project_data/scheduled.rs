@@ -11,7 +11,6 @@ use nodectl_controller::backups::series::Series;
 use nodectl_model::ClusterState;
 use nodectl_model::backup::project::{Kind, ProjectBackup};
 use nodectl_model::backup::{Backup, Subject};
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::ids::AppKey;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,7 +77,7 @@ async fn store(
 }
 
 fn plan(state: &ClusterState, project: &AppKey, now_ms: u64) -> Option<ProjectBackup> {
-    let store = state.backup_store().filter(|_| state.feature_level >= LEVEL_6)?;
+    let store = state.backup_store()?;
     let deployed_ms = last_deploy_ms(state, project)?;
     let earlier = state.project_backups(project);
 

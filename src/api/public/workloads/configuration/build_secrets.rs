@@ -5,7 +5,6 @@
 
 use crate::{Api, auth};
 use nodectl_model::app::secret::build_secrets_key;
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::records::BUILD_SECRETS;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -34,15 +33,14 @@ pub(in crate::public::workloads) fn plan_grant(
     names: Option<&BTreeSet<String>>,
 ) -> Option<SettingChange> {
     let names = names.filter(|_| auth::has_role(&app.tenant, None, Role::Deployer))?;
-    // An older server would keep the record when the app is removed.
-    if state.feature_level < LEVEL_4 || granted(state, app) == *names {
+    if granted(state, app) == *names {
         return None;
     }
     Some(SettingChange::json(build_secrets_key(app), names))
 }
 
 impl Api {
-    /// Records the grant unless the deploy's command has: below level 5, or after joining a running rollout.
+    /// Records the grant unless the deploy's command has, which it has not after joining a running rollout.
     /// Returns a warning if it fails, because the rollout has started by now.
     pub(in crate::public::workloads) async fn grant_build_secrets(
         &self,

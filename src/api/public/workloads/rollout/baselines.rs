@@ -7,7 +7,6 @@ use nodectl_controller::answers::{Pages, Target};
 use nodectl_model::ClusterState;
 use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::{Deployment, DeploymentStatus};
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::main_process;
@@ -51,7 +50,7 @@ impl Api {
         let Some(app) = state.app(app).filter(|app| *force || app.deployment.is_none()) else { return };
         let Some(serving) = app.serving.and_then(|number| state.release(&app.key, number)) else { return };
         let is_rollback = spec.basis.as_ref().is_some_and(|basis| basis.rollback_to.is_some());
-        if state.feature_level < LEVEL_7 || is_rollback || serving.hash == *hash {
+        if is_rollback || serving.hash == *hash {
             return;
         }
 
@@ -75,7 +74,7 @@ impl Api {
     ) -> Option<String> {
         let is_first = deployment.previous.is_none() && deployment.status == DeploymentStatus::Done;
         let is_recent = self.store.now().since(deployment.finished_at?) < JUST_FINISHED;
-        if state.feature_level < LEVEL_7 || !is_first || !is_recent {
+        if !is_first || !is_recent {
             return None;
         }
 

@@ -18,7 +18,6 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::{self, Metadata};
 use nodectl_model::app::precedence::Condition;
 use nodectl_model::app::prepare::{self, with_own_provenance, without_pending};
-use nodectl_model::cluster::features::{LEVEL_3, LEVEL_5};
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::instance::Instance;
@@ -96,7 +95,6 @@ impl Api {
                 &prepared.app,
                 build_secrets,
             );
-            let grant = grant.filter(|_| prepared.state.feature_level >= LEVEL_5);
             let began = condition_of(&request).map(|it| it.record(&prepared.state, &prepared.app));
             let records: Vec<_> = grant.into_iter().chain(began).collect();
             let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
@@ -229,7 +227,7 @@ impl Api {
             .resolve(&facts, current.map(|release| &*release.spec).or(template.as_ref()))?
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
-        let (from, source) = (deploy_source.from, deploy_source.to_record(&state, &request));
+        let (from, source) = (deploy_source.from, deploy_source.to_record(&request));
         let described = merge::Image { facts: &facts, labels: &image.labels };
         let mut kept =
             keep::in_deploy(self, &state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
@@ -294,7 +292,7 @@ impl Api {
         let ingress = self.ingress_report(&state);
         let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
-        let takes_routes_from = route_givers(&state, &app, &request.takes_routes_from)?;
+        let takes_routes_from = route_givers(&app, &request.takes_routes_from)?;
 
         let mut notes = deploy_source.notes;
         notes.extend(resolved.notes.into_iter().filter(|note| !kept.contradicts(note)));
@@ -323,7 +321,7 @@ impl Api {
             warnings: keep::warnings(&notes),
             ..Metadata::default()
         };
-        keep::record(&state, &mut proposed, metadata);
+        proposed.metadata = Arc::new(metadata);
         let is_replaced =
             |instance: &Instance| state.release(&app, instance.release).is_some_and(|it| it.hash != hash);
         notes.extend(self.replacement_notes(&state, &app, Some(&*spec), &is_replaced).await);
@@ -399,11 +397,10 @@ pub(crate) struct Prepared {
 }
 
 /// Taking a route changes the app that has it, so the caller must be allowed to deploy that app too.
-fn route_givers(state: &ClusterState, app: &AppKey, names: &[String]) -> Result<Vec<AppName>, Fault> {
+fn route_givers(app: &AppKey, names: &[String]) -> Result<Vec<AppName>, Fault> {
     let check = |name: &String| -> Result<AppName, Fault> {
         let giver = AppKey { tenant: app.tenant.clone(), app: target::app_name(name)? };
         crate::auth::check_app(&giver)?;
-        state.require_level(LEVEL_3, "taking over a route")?;
         Ok(giver.app)
     };
     names.iter().map(check).collect()

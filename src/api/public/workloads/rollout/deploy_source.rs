@@ -4,7 +4,6 @@ use crate::Fault;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::target;
 use nodectl_model::app::{AppSpec, edit};
-use nodectl_model::cluster::features::LEVEL_5;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::manifest::edit::build_table;
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Resolved};
@@ -97,23 +96,20 @@ impl DeploySource {
     }
 
     /// The source that the release remembers.
-    pub fn to_record(&self, state: &ClusterState, request: &v1::DeployRequest) -> edit::Source {
+    pub fn to_record(&self, request: &v1::DeployRequest) -> edit::Source {
         let build = match &self.by {
             By::Manifest(manifest) => build_table(manifest),
             By::Image { .. } => String::new(),
         };
         let mut source = keep::read_source(&request.checkout.clone().unwrap_or_default(), build);
 
-        // Clients before version 0.4 do not say that they built the image, but name it by its digest.
+        // A client of the API may omit `is_built`, and name the image that it built by its digest.
         let is_built = match &self.by {
             By::Manifest(manifest) => manifest.image.is_none() && self.image.starts_with("sha256:"),
             By::Image { .. } => false,
         };
         if !request.is_built && !is_built {
             source.image.clone_from(&self.image);
-        }
-        if state.feature_level < LEVEL_5 {
-            source.commit_subject.clear();
         }
         source
     }

@@ -11,7 +11,7 @@ use nodectl_proto::v1::rolled_app::What;
 
 impl Api {
     /// Proposes a deploy or a rollback. If the same one is running, returns its deployment.
-    /// `next` is committed with a new deployment only, and needs level 5.
+    /// `next` is committed with a new deployment only.
     pub(crate) async fn propose_or_join(
         &self,
         action: &Action,

@@ -187,7 +187,7 @@ impl Api {
             return self.roll(roll, transaction.state(), touched).await;
         }
 
-        let mut includes_releases = roll.deploy && transaction.is_atomic();
+        let mut includes_releases = roll.deploy;
         for _ in 0..ATTEMPTS_MAX {
             let planned = includes_releases.then(|| self.add_releases(&mut transaction, roll, touched));
             match (self.commit(transaction).await, planned) {

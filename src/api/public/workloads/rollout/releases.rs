@@ -10,7 +10,6 @@ use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Metadata};
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
@@ -89,7 +88,7 @@ impl Api {
         notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
 
         let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
-        present.retain(|edit| !edit.is_image() && state.feature_level >= LEVEL_4);
+        present.retain(|edit| !edit.is_image());
         notes.extend(keep::notes(if request.discard_edits { "discarding" } else { "keeping" }, &present));
 
         let action = match is_edited || site.is_some() {
@@ -204,7 +203,7 @@ fn with_present_databases(
     old: &Arc<Release>,
     edited: Arc<Release>,
 ) -> Arc<Release> {
-    let applies = state.feature_level >= LEVEL_4 && app.serving != Some(old.number);
+    let applies = app.serving != Some(old.number);
     let Some(mut spec) = state.with_present_databases(&edited).filter(|_| applies) else { return edited };
     if Arc::ptr_eq(old, &edited) {
         spec.metadata = Arc::new(Metadata { edits: state.edits_of(old), ..state.metadata_for_copy(old) });

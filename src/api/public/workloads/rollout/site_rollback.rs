@@ -9,7 +9,6 @@ use nodectl_images::Pin;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Metadata;
 use nodectl_model::app::{AppSpec, Release};
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::ids::Digest;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ impl Api {
         edited: &Arc<Release>,
     ) -> Option<ExtendedSite> {
         let serving = state.release(&old.app, state.app(&old.app)?.serving?)?;
-        if state.feature_level < LEVEL_4 || serving.image == old.image || old.spec.images.len() > 1 {
+        if serving.image == old.image || old.spec.images.len() > 1 {
             return None;
         }
 

@@ -5,7 +5,6 @@ use nodectl_model::app::copies::program;
 use nodectl_model::app::layer_files::{DataPath, LayerFiles, NewVolume, is_within, most_wanted, trash_name};
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::Instance;
 use nodectl_model::manifest::volumes_with;
@@ -50,7 +49,7 @@ impl<'a> Advice<'a> {
                 "warning: {}, and a new container starts without that data",
                 self.subject(process, &loss)
             );
-            if let Some(slot) = loss.slots.first().filter(|_| self.has_trash()) {
+            if let Some(slot) = loss.slots.first() {
                 let export = self.export(&format!("{}/{}.{slot}", self.app.key, trash_name(process)));
                 text.push_str(&format!(
                     ". It goes to the trash for a week, space permitting: {export} copies it"
@@ -59,10 +58,6 @@ impl<'a> Advice<'a> {
             text + &self.remedy(process, &loss.paths)
         };
         self.new_volume_notes().into_iter().chain(self.losses().into_iter().map(describe)).collect()
-    }
-
-    fn has_trash(&self) -> bool {
-        self.state.feature_level >= LEVEL_7
     }
 
     fn losses(&self) -> BTreeMap<&'a ProcessName, Loss<'a>> {
@@ -98,8 +93,7 @@ impl<'a> Advice<'a> {
             spec.placement.extent.follows_nodes() || *slot <= self.app.count(process, spec).max(1)
         });
 
-        self.has_trash()
-            && has_successor
+        has_successor
             && volume.directory_in(process, *slot).is_some()
             && mount.volume_key(app, *slot).is_some_and(|key| !self.state.volumes.contains_key(&key))
             && self.state.nodes.get(&instance.node).is_some_and(|node| node.accepts_instances())
@@ -211,9 +205,7 @@ impl<'a> Advice<'a> {
             });
             text.push_str(&format!(". To keep such files, add a volume: `{set} {volumes}`"));
         }
-        if self.has_trash() {
-            text.push_str(&format!(". If the app can do without them: `{set} {name}.disposable=true`"));
-        }
+        text.push_str(&format!(". If the app can do without them: `{set} {name}.disposable=true`"));
         text
     }
 }

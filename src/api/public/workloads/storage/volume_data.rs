@@ -14,7 +14,6 @@ use nodectl_model::app::layer_files::is_trash_name;
 use nodectl_model::app::trash::{StagedCopy, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::{LEVEL_2, LEVEL_5};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -106,7 +105,7 @@ impl v1::volume_data_server::VolumeData for Api {
         let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
         let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
         let tar = to_chunks(messages, |message| message.data);
-        let copy = self.plan_copy(&state, &record, node).await?;
+        let copy = self.plan_copy(&record, node).await?;
         self.host.stage_volume(&copy.record, tar).await.map_err(Fault::from)?;
 
         let StagedCopy { record: staged, app_modified } = copy.clone();
@@ -129,15 +128,7 @@ impl v1::volume_data_server::VolumeData for Api {
         &self,
         request: Request<v1::VolumeLocation>,
     ) -> Result<Response<v1::VolumeLocation>, Status> {
-        let target = request.into_inner();
-        let state = self.view(false).await?.state;
-        if state.feature_level >= LEVEL_5 {
-            return crate::public::operations::volume_move::run(self, target).await.map(Response::new);
-        }
-
-        let record = existing(&state, &target.tenant, &target.volume)?;
-        let node = nodes::find(&state, &target.node)?;
-        Ok(Response::new(self.move_before_level_5(&state, &record, node, target.force).await?))
+        crate::public::operations::volume_move::run(self, request.into_inner()).await.map(Response::new)
     }
 }
 
@@ -163,11 +154,9 @@ impl Api {
     /// Waits until the volume is unused, and describes its new content on `node`.
     pub(in crate::public::workloads) async fn plan_copy(
         &self,
-        state: &ClusterState,
         old: &VolumeRecord,
         node: &Node,
     ) -> Result<StagedCopy, Fault> {
-        state.require_level(LEVEL_2, "copying a volume")?;
         check_destination(node)?;
         self.wait_for_stop(old).await;
         let state = self.store.view().state;

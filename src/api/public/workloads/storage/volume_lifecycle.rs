@@ -12,7 +12,6 @@ use nodectl_model::app::copies::Kind;
 use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
@@ -57,7 +56,6 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let request = request.into_inner();
         let selection = select(&request.tenant, &request.volume, request.id)?;
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "undeleting a volume").map_err(Fault::from)?;
 
         let chosen = state.newest_deleted(&selection, self.store.now()).map_err(Fault::from)?;
         let mut replaced: Vec<Arc<VolumeRecord>> = Vec::new();
@@ -114,11 +112,8 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
             let found = state.find_deleted(&selection, self.store.now()).map_err(Fault::from)?;
             let records = found.iter().map(|deleted| Arc::new(deleted.record.clone())).collect();
             (records, maintain(VolumeChange::PurgeDeleted(selection)))
-        } else if state.feature_level >= LEVEL_3 {
-            (live, maintain(VolumeChange::Purge(selection)))
         } else {
-            // Such a cluster has no trash.
-            (live, Action::RemoveVolume { app: selection.app, name: selection.name, slot: selection.slot })
+            (live, maintain(VolumeChange::Purge(selection)))
         };
 
         let mut reply = self.change(action).await?;
@@ -134,11 +129,7 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         crate::public::forge::check_removable(&state, &app)?;
 
         let notes = volume_warnings::purged(&state.volumes_removed_with(&app));
-        let action = match state.feature_level >= LEVEL_3 {
-            true => maintain(VolumeChange::PurgeApp(app)),
-            false => Action::RemoveApp { app, volumes: true },
-        };
-        let mut reply = self.change(action).await?;
+        let mut reply = self.change(maintain(VolumeChange::PurgeApp(app))).await?;
         reply.get_mut().notes = notes;
         Ok(reply)
     }
@@ -148,9 +139,6 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let selection = select(&request.tenant, &request.volume, None)?;
         let state = self.view(false).await?.state;
         let records = find(&state, &selection.app.tenant, &VolumeSelector::read(&request.volume)?)?;
-        state.require_level(LEVEL_3, "resetting a volume").map_err(|rejection| {
-            Fault::Conflict(format!("{rejection}; or stop the app and use `nodectl volume rm`"))
-        })?;
 
         for record in &records {
             if !self.is_missing(&state, record).await? {

@@ -1,53 +1,15 @@
-//! The checks before a move of volumes, and the move itself below feature level 5. From that level on, it is a stored
-//! operation: see `operations::volume_move`.
+//! The checks before a move of volumes. The move is a stored operation: see `operations::volume_move`.
 
-use super::copy_warnings;
-use super::volume_data::{check_readable, location};
+use super::volume_data::check_readable;
 use crate::host::{HostError, VolumeUsage};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::StagedCopy;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::resources::Bytes;
-use nodectl_operations::volume_move::warnings;
-use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::{companions, obstacle};
 
 impl Api {
-    /// Moves `record` and its companions, which must not be in use.
-    pub(in crate::public::workloads) async fn move_before_level_5(
-        &self,
-        state: &ClusterState,
-        record: &VolumeRecord,
-        node: &Node,
-        force: bool,
-    ) -> Result<v1::VolumeLocation, Fault> {
-        let volumes = plan_move(state, record, node, force)?;
-        if volumes.is_empty() {
-            return Ok(location(record, node));
-        }
-
-        let mut copies = Vec::new();
-        for volume in &volumes {
-            copies.push(self.plan_copy(state, volume, node).await?);
-        }
-        self.check_space(&volumes, node).await?;
-
-        self.move_one_by_one(&volumes, &copies, node).await?;
-        tracing::info!(volume = %record.key, node = %node.name, count = volumes.len(), "moved volumes");
-
-        let mut reply = location(record, node);
-        for VolumeRecord { key, node: source, .. } in &volumes {
-            reply.warnings.extend(copy_warnings::old_node(state, node.id, key));
-            reply.warnings.extend(copy_warnings::old_node(state, *source, key));
-        }
-        reply.notes = companion_notes(record, &volumes);
-        reply.notes.extend(warnings(&self.store.view().state, record, node));
-        Ok(reply)
-    }
-
     /// Refuses a move that is known not to fit. A failed measurement is no reason to refuse, because the
     /// destination also checks its space during the copy.
     /// Returns the size of the volumes, of which there is at least one.
@@ -87,38 +49,6 @@ impl Api {
             Err(HostError::Exhausted(reason)) => Some(reason),
             _ => None,
         }
-    }
-
-    async fn move_one_by_one(
-        &self,
-        volumes: &[VolumeRecord],
-        copies: &[StagedCopy],
-        node: &Node,
-    ) -> Result<(), Fault> {
-        for (done, (volume, copy)) in volumes.iter().zip(copies).enumerate() {
-            let moved = async {
-                self.copy_volume(volume, copy).await?;
-                let change =
-                    Maintenance::BindVolume { record: copy.record.clone(), app_modified: copy.app_modified };
-                self.commit_staged(std::slice::from_ref(copy), change).await
-            };
-            match moved.await {
-                Err(fault) if done > 0 => {
-                    return Err(Fault::Conflict(format!(
-                        "volume {} is on {}, but {} is not: {fault}; repeat the command, since their \
-                         instance needs them on one node",
-                        volumes[0].key, node.name, volume.key
-                    )));
-                }
-                result => result?,
-            }
-        }
-        Ok(())
-    }
-
-    async fn copy_volume(&self, volume: &VolumeRecord, copy: &StagedCopy) -> Result<(), Fault> {
-        let tar = self.host.export_volume(volume).await?;
-        Ok(self.host.stage_volume(&copy.record, tar).await?)
     }
 }
 

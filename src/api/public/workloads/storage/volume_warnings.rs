@@ -83,8 +83,6 @@ pub(crate) fn deleted<'a>(
                 "goes to the trash for a week, space permitting: `{} volume undelete {key}` brings it back",
                 program(&key.app)
             )
-        } else if state.nodes.contains_key(&record.node) {
-            "is deleted for good: the trash needs nodectl 0.3 on every node".to_owned()
         } else {
             "is forgotten: its data remains only on a node that left the cluster".to_owned()
         };
