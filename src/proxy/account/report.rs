@@ -1,7 +1,7 @@
 //! The ledgers on the control socket: each worker lists its own, and the node sums them.
 
 use crate::control::{convert, wire};
-use crate::stats::{ServiceCounters, Stats};
+use crate::stats::ServiceCounters;
 use nodectl_model::ids::{ProcessKey, ReleaseNumber};
 use nodectl_model::routes::account::{Account, coarse_bucket};
 use nodectl_model::routes::counted::Counted;
@@ -51,31 +51,12 @@ pub(crate) fn of_service(key: &ProcessKey, counters: &ServiceCounters) -> Vec<Le
     reports
 }
 
-/// Sums the workers' ledgers. A proxy older than 0.6 sends none, and its responses take their place.
-pub fn sum(reports: Vec<LedgerReport>, stats: &Stats) -> Accounts {
-    if reports.is_empty() {
-        return from_responses(stats);
-    }
-
+/// Sums the workers' ledgers.
+pub fn sum(reports: Vec<LedgerReport>) -> Accounts {
     let mut accounts = Accounts::new();
     for report in reports {
         let Ok(key) = convert::key_from_wire(&report.key) else { continue };
         accounts.entry((key, report.release.map(ReleaseNumber))).or_default().add(&report.into_account());
-    }
-    accounts
-}
-
-fn from_responses(stats: &Stats) -> Accounts {
-    let mut accounts = Accounts::new();
-    for (key, service) in &stats.services {
-        let [.., errors] = service.by_class;
-        let total =
-            Counted { requests: service.by_class.iter().sum(), errors, latency: service.latency, waiting: 0 };
-        let releases = service.releases.iter().map(|(number, stats)| (Some(*number), stats.counted));
-        for (release, counted) in releases.chain([(None, total)]).filter(|(_, it)| it.requests > 0) {
-            let account = Account { counted, arrivals: counted.requests, ..Account::default() };
-            accounts.insert((key.clone(), release), account);
-        }
     }
     accounts
 }

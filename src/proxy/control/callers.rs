@@ -26,7 +26,7 @@ pub(super) struct CallerList {
 }
 
 /// Edits the list. The supervisor sends each version to the proxy.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CallerHandle {
     pub(super) list: watch::Sender<CallerList>,
     /// The newest version that the proxy has confirmed.
@@ -34,11 +34,6 @@ pub struct CallerHandle {
 }
 
 impl CallerHandle {
-    pub(super) fn new(hello: &wire::Hello) -> Self {
-        let applied = if hello.checks_callers { 0 } else { NOT_NEEDED };
-        Self { list: watch::Sender::default(), applied: watch::Sender::new(applied) }
-    }
-
     /// Starts the list with the containers that an earlier node process left running.
     pub fn restore(&self, adopted: Vec<(String, IpAddr, Caller)>) {
         self.edit(|list| {
@@ -109,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_reused_address_belongs_to_its_newest_container() {
-        let (handle, address) = (CallerHandle::new(&wire::Hello::default()), IpAddr::from([10, 0, 0, 2]));
+        let (handle, address) = (CallerHandle::default(), IpAddr::from([10, 0, 0, 2]));
         handle.remove("0.1");
         assert_eq!(sent(&handle), None, "an incomplete list would replace the proxy's");
 
@@ -124,13 +119,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flush_waits_only_for_a_proxy_that_checks_callers() {
-        for checks_callers in [false, true] {
-            let handle = CallerHandle::new(&wire::Hello { checks_callers, ..Default::default() });
-            handle.insert("1.1", IpAddr::from([10, 0, 0, 2]), caller("store"));
-            assert_eq!(handle.flush().now_or_never().is_none(), checks_callers);
-            handle.applied.send_replace(1);
-            handle.flush().await.unwrap();
-        }
+    async fn flush_waits_until_the_proxy_has_confirmed_the_edits() {
+        let handle = CallerHandle::default();
+        handle.insert("1.1", IpAddr::from([10, 0, 0, 2]), caller("store"));
+        assert!(handle.flush().now_or_never().is_none());
+        handle.applied.send_replace(1);
+        handle.flush().await.unwrap();
     }
 }

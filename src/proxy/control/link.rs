@@ -61,11 +61,8 @@ impl Link {
     }
 
     /// Sends the configuration, with the certificates that have changed since the last one.
-    pub async fn send_edge(&mut self, edge: &Published, hello: &wire::Hello) -> io::Result<()> {
-        let frame = match hello.takes_certificate_changes {
-            true => edge.to_frame(self.sent_certificates.replace(edge.certificates.clone()).as_ref()),
-            false => edge.to_frame_of_0_2(),
-        };
+    pub async fn send_edge(&mut self, edge: &Published) -> io::Result<()> {
+        let frame = edge.to_frame(self.sent_certificates.replace(edge.certificates.clone()).as_ref());
         self.send(wire::Body::Edge(frame)).await
     }
 

@@ -6,7 +6,7 @@
 //! always names a proxy that is serving.
 
 use super::sockets::{self, Counts, Sockets};
-use super::{convert, descriptors, handover, listen, wire};
+use super::{convert, descriptors, listen, wire};
 use crate::edge::listeners::{Listener, ListenerSet};
 use crate::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN};
 use nodectl_model::routes::RoutingTable;
@@ -37,7 +37,7 @@ pub struct First<'a> {
     pub credentials: Option<Credentials>,
     pub edge: Option<wire::Edge>,
     pub callers: Option<wire::Callers>,
-    /// See [`handover::program_digest`].
+    /// See [`super::handover::program_digest`].
     pub program: String,
 }
 
@@ -107,7 +107,7 @@ fn worker_count(config: &Config) -> usize {
 }
 
 /// Adopts the running proxy if it is ours and matches `config`. A proxy with other HTTP addresses is stopped.
-/// One with other hop addresses, or none (as in earlier versions), is stopped too, but its sockets are kept
+/// One with other hop addresses, or none, is stopped too, but its sockets are kept
 /// so that clients queue for its successor.
 pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some((link, pid)) = connect(&config.run_dir)? else { return Ok(Left::Nothing) };
@@ -136,7 +136,6 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
         return Err(unexpected_process("it did not hand over its sockets"));
     };
 
-    handover::resume(&sockets);
     let listeners = receive_listeners(&link, &hello)?;
     let process = ProxyProcess { pid, pidfd, link, hello, listeners, child: None };
     if !serves(&sockets.addresses(), &config.http) {

@@ -40,13 +40,6 @@ impl Published {
             keeps_certificates: held.is_some(),
         }
     }
-
-    /// A proxy of version 0.2 serves until its successor has started.
-    pub fn to_frame_of_0_2(&self) -> wire::Edge {
-        let mut config = self.config.clone();
-        config.certificates.extend(self.certificates.0.values().map(|served| served.certificate.clone()));
-        wire::Edge { json: config.to_json().to_vec(), ..wire::Edge::default() }
-    }
 }
 
 impl EdgeHandle {

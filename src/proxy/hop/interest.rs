@@ -115,7 +115,7 @@ pub(super) fn subscribe_to_reports() -> broadcast::Receiver<NodeId> {
     REPORTS.subscribe()
 }
 
-/// Builds a report. It names no instance, so a proxy before 0.6 refuses it.
+/// Builds a report. It names no instance.
 pub(super) fn report_request(suspect: NodeId) -> Result<Request<()>, http::Error> {
     Request::post("http://hop.nodectl.invalid/").header(REPORT_HEADER, suspect.to_string()).body(())
 }

@@ -114,7 +114,6 @@ pub struct LoggedRequest {
     /// As in `Record`.
     #[prost(bytes = "vec", tag = "13")]
     pub(super) text: Vec<u8>,
-    /// Unset from a proxy older than 0.6.
     #[prost(uint64, optional, tag = "14")]
     pub(super) wait_us: Option<u64>,
 }

@@ -115,7 +115,7 @@ impl Supervisor {
 
         let workers = sockets.http.len() / config.http.len().max(1);
         let edge = EdgeHandle::new(std::mem::take(&mut process.listeners), workers);
-        let callers = CallerHandle::new(&process.hello);
+        let callers = CallerHandle::default();
         let (requests, inbox) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
         let changed_entries = ChangedEntries::default();
@@ -265,7 +265,7 @@ impl Supervisor {
         let ledgers = std::mem::take(&mut message.ledgers);
         let unrouted = std::mem::take(&mut message.unrouted_hosts);
         let stats = Stats::from_wire(message);
-        let accounts = report::sum(ledgers, &stats);
+        let accounts = report::sum(ledgers);
         Ok((stats, accounts, unrouted))
     }
 
@@ -320,7 +320,7 @@ impl Supervisor {
     /// Takes the requests that wait to be archived. Each is returned once.
     ///
     /// # Errors
-    /// As [`Self::stats`]. A proxy older than 0.5 does not answer.
+    /// As [`Self::stats`].
     pub async fn take_backlogs(&self) -> Result<Vec<ServiceBacklog>, Error> {
         let (reply, response) = oneshot::channel();
         send_request(&self.requests, SupervisorRequest::TakeBacklogs { reply }, response, ANSWER_TIMEOUT)

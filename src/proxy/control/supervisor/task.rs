@@ -139,7 +139,7 @@ impl Task {
 
         // Send the identity before the table, whose remote backends need it.
         self.send_identity(&mut link).await?;
-        self.send_edge(&mut link, &process.hello).await?;
+        self.send_edge(&mut link).await?;
         self.send_callers(&mut link).await?;
         self.listeners.mark_changed();
         self.table.mark_changed();
@@ -164,9 +164,9 @@ impl Task {
         link.send(frame).await
     }
 
-    async fn send_edge(&mut self, link: &mut Link, hello: &wire::Hello) -> io::Result<()> {
+    async fn send_edge(&mut self, link: &mut Link) -> io::Result<()> {
         let Some(edge) = self.edge.borrow_and_update().clone() else { return Ok(()) };
-        link.send_edge(&edge, hello).await
+        link.send_edge(&edge).await
     }
 
     async fn send_callers(&mut self, link: &mut Link) -> io::Result<()> {
@@ -174,12 +174,8 @@ impl Task {
         link.send(wire::Body::Callers(callers)).await
     }
 
-    /// An outdated proxy keeps serving until its successor can be given everything it needs, unless it
-    /// would ignore a network policy.
+    /// An outdated proxy keeps serving until its successor can be given everything it needs.
     fn should_retire(&self, hello: &wire::Hello) -> bool {
-        if ignores_policy(hello, self.table.borrow().as_deref()) {
-            return true;
-        }
         hello.program != self.program
             && self.table.borrow().is_some()
             && (self.config.hop.is_empty() || self.credentials.borrow().is_some())
@@ -191,10 +187,8 @@ impl Task {
 
         let mut unanswered = 0;
         loop {
-            if let Some(sockets) = self.sockets.clone().filter(|_| self.should_retire(hello)) {
-                return handover::retire(&mut link, hello, &sockets)
-                    .await
-                    .map_or_else(End::LinkLost, |()| End::Retired);
+            if self.sockets.is_some() && self.should_retire(hello) {
+                return handover::retire(&mut link).await.map_or_else(End::LinkLost, |()| End::Retired);
             }
 
             let sent = tokio::select! {
@@ -216,7 +210,7 @@ impl Task {
                     Some(request) => self.send_request(&mut link, request).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
-                Ok(()) = self.edge.changed() => self.send_edge(&mut link, hello).await,
+                Ok(()) = self.edge.changed() => self.send_edge(&mut link).await,
                 Ok(host) = self.refused_certificates.recv() => {
                     link.send(wire::Body::CertificateRefused(wire::HostName { host })).await
                 }
@@ -229,10 +223,7 @@ impl Task {
                     if changed.is_err() {
                         return End::HandleGone;
                     }
-                    let frame = match self.table.borrow_and_update().as_deref() {
-                        Some(table) if !ignores_policy(hello, Some(table)) => link.table_frame(table, &self.changed_entries),
-                        _ => None,
-                    };
+                    let frame = self.table.borrow_and_update().as_deref().and_then(|table| link.table_frame(table, &self.changed_entries));
                     let Some(frame) = frame else { continue };
                     link.send(frame).await
                 }
@@ -500,8 +491,4 @@ impl Task {
         }
         self.pid.send_replace(None);
     }
-}
-
-fn ignores_policy(hello: &wire::Hello, table: Option<&RoutingTable>) -> bool {
-    !hello.checks_callers && table.is_some_and(RoutingTable::has_caller_policy)
 }

@@ -117,7 +117,7 @@ pub struct CloseGate {
     pub streams: i32,
 }
 
-/// A closing gate's treatment of WebSockets and event streams. A proxy before 0.6 always waits.
+/// A closing gate's treatment of WebSockets and event streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum EndlessStreams {
@@ -146,7 +146,7 @@ pub struct Number {
 pub struct StatsQuery {
     #[prost(uint64, tag = "1")]
     pub request: u64,
-    /// Leaves out the counters of every process in the cluster. A proxy older than 0.6 ignores this.
+    /// Leaves out the counters of every process in the cluster.
     #[prost(bool, tag = "2")]
     pub omits_services: bool,
 }
@@ -178,16 +178,16 @@ pub struct Hello {
     pub names_udp: Vec<String>,
     #[prost(string, repeated, tag = "52")]
     pub names_tcp: Vec<String>,
-    /// The digest from [`Boot`]; empty from a 0.1 proxy.
+    /// The digest from [`Boot`].
     #[prost(string, tag = "60")]
     pub program: String,
     /// The number of [`Listen`] frames that follow this one.
     #[prost(uint32, tag = "61")]
     pub added_listeners: u32,
-    /// The proxy applies the network policy. A 0.1 proxy would ignore it.
+    /// Always set. A 0.7 node that adopts this proxy after a failed upgrade reads it.
     #[prost(bool, tag = "62")]
     pub checks_callers: bool,
-    /// A 0.2 proxy needs all certificates within [`Edge::json`].
+    /// Always set. A 0.7 node that adopts this proxy after a failed upgrade reads it.
     #[prost(bool, tag = "265")]
     pub takes_certificate_changes: bool,
 }
