@@ -2,10 +2,6 @@
 
 use nodectl_model::reason::Reason;
 
-/// The words that mark a timeout. [`Answer`] is released, so it cannot gain a variant.
-pub(crate) const NO_RESPONSE: &str = "did not answer within";
-pub(crate) const NO_EXIT: &str = "the check did not end within";
-
 /// A health check result. The texts are user-facing and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -17,8 +13,12 @@ pub enum Answer {
     /// The instance responds with an error, perhaps because its database is down. It is alive, so a restart
     /// would not help.
     Unwell(String),
-    /// The instance does not respond, or reports a critical failure.
+    /// The instance refuses the check, or reports a critical failure.
     Failed(String),
+    /// The check did not end in time. It counts like [`Answer::Failed`].
+    Timeout(String),
+    /// A timeout while the instance works on requests. It counts like [`Answer::Unwell`].
+    Busy(String),
 }
 
 impl Answer {
@@ -28,21 +28,20 @@ impl Answer {
     }
 
     pub fn is_failure(&self) -> bool {
-        matches!(self, Answer::Unwell(_) | Answer::Failed(_))
+        matches!(self, Answer::Unwell(_) | Answer::Failed(_) | Answer::Timeout(_) | Answer::Busy(_))
     }
 
     pub(crate) fn is_timeout(&self) -> bool {
-        let (Answer::Unwell(reason) | Answer::Failed(reason)) = self else { return false };
-        reason.contains(NO_RESPONSE) || reason.starts_with(NO_EXIT)
+        matches!(self, Answer::Timeout(_) | Answer::Busy(_))
     }
 
     /// Names an out-of-memory kill in a failure. A supervisor such as `nodemon` outlives the killed server, so
     /// no exit tells of it.
-    pub(crate) fn with_oom_kill(self, had_oom_kill: impl FnOnce() -> bool) -> Answer {
+    pub(crate) fn with_oom_kill(self, had_oom_kill: impl Fn() -> bool) -> Answer {
+        let explain = |reason| format!("{reason}; one of its processes was killed: {}", Reason::OutOfMemory);
         match self {
-            Answer::Failed(reason) if had_oom_kill() => {
-                Answer::Failed(format!("{reason}; one of its processes was killed: {}", Reason::OutOfMemory))
-            }
+            Answer::Failed(reason) if had_oom_kill() => Answer::Failed(explain(reason)),
+            Answer::Timeout(reason) if had_oom_kill() => Answer::Timeout(explain(reason)),
             other => other,
         }
     }

@@ -1,12 +1,12 @@
 //! Runs a single HTTP, TCP or command health check against an instance.
 
-use super::answer::{Answer, NO_EXIT, NO_RESPONSE};
+use super::answer::Answer;
 use super::visitor;
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use nodectl_base::background;
-use nodectl_model::app::ProbeTarget;
+use nodectl_model::app::{ProbeTarget, Scheme};
 use nodectl_runtime::{Container, ExecSpec};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,8 +25,19 @@ pub enum ConnectError {
     NoListener { port: u16 },
     #[error("port {port}: {error}")]
     Failed { port: u16, error: std::io::Error },
-    #[error("port {port} {NO_RESPONSE} {timeout_ms} ms")]
+    #[error("port {port} did not answer within {timeout_ms} ms")]
     Timeout { port: u16, timeout_ms: u128 },
+}
+
+impl From<ConnectError> for Answer {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Timeout { .. } => Answer::Timeout(error.to_string()),
+            ConnectError::NoListener { .. } | ConnectError::Failed { .. } => {
+                Answer::Failed(error.to_string())
+            }
+        }
+    }
 }
 
 /// Passes if the port accepts a connection.
@@ -67,10 +78,10 @@ pub async fn http(
         request_line: &request_line(address, path),
         host: &host,
         path,
-        scheme: target.headers.get(visitor::SCHEME).map(String::as_str),
+        scheme: target.visitor_scheme,
     };
 
-    let send = |scheme: Option<visitor::Scheme>| {
+    let send = |scheme: Option<Scheme>| {
         let mut target = target.clone();
         let host = &host;
         async move {
@@ -128,17 +139,12 @@ async fn exchange(
         })
     };
 
-    let reason = match tokio::time::timeout(timeout, answered).await {
+    let answer = match tokio::time::timeout(timeout, answered).await {
         Ok(Ok(response)) => return response,
-        Ok(Err(reason)) => format!("{request_line}: {reason}"),
-        Err(_) => format!("{request_line} {NO_RESPONSE} {} ms", timeout.as_millis()),
+        Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
+        Err(_) => Answer::Timeout(format!("{request_line} did not answer within {} ms", timeout.as_millis())),
     };
-    visitor::Response {
-        answer: Answer::Failed(reason),
-        is_client_error: false,
-        redirect: None,
-        sets_cookie: false,
-    }
+    visitor::Response { answer, is_client_error: false, redirect: None, sets_cookie: false }
 }
 
 fn request(
@@ -151,7 +157,6 @@ fn request(
     let defaults = defaults.into_iter().filter(|(name, _)| !target.headers.contains_key(*name));
     let headers = defaults.chain(target.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     headers
-        .filter(|(name, _)| *name != visitor::SCHEME)
         .fold(hyper::Request::get(path), |request, (name, value)| request.header(name, value))
         .body(Empty::new())
 }
@@ -177,7 +182,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
         Ok((0, _)) => return Answer::Well,
         Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}"),
         Ok((status, output)) => format!("the check exited with status {status}: {output}"),
-        Err(_) => format!("{NO_EXIT} {} ms", timeout.as_millis()),
+        Err(_) => return Answer::Timeout(format!("the check did not end within {} ms", timeout.as_millis())),
     })
 }
 

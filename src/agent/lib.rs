@@ -83,12 +83,10 @@ pub trait Containers: Send + Sync + 'static {
     /// its failure, for users.
     fn pre_stop(
         &self,
-        _instance: InstanceId,
-        _attempt: u32,
-        _policy: &StopPolicy,
-    ) -> impl Future<Output = Option<String>> + Send {
-        std::future::ready(None)
-    }
+        instance: InstanceId,
+        attempt: u32,
+        policy: &StopPolicy,
+    ) -> impl Future<Output = Option<String>> + Send;
     /// Kills immediately. The exit is reported like any other.
     fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.
@@ -106,39 +104,23 @@ pub trait Containers: Send + Sync + 'static {
     /// Sends the attempt a visitor's `GET /`. The caller sets the deadline.
     fn request_page(
         &self,
-        _instance: InstanceId,
-        _attempt: u32,
-        _address: SocketAddr,
-        _page: &FrontPage,
-    ) -> impl Future<Output = PageOutcome> + Send {
-        std::future::ready(PageOutcome::Closed)
-    }
+        instance: InstanceId,
+        attempt: u32,
+        address: SocketAddr,
+        page: &FrontPage,
+    ) -> impl Future<Output = PageOutcome> + Send;
     /// Whether [`Self::request_page`] has had an HTTP response from the attempt.
-    fn has_answered(&self, _instance: InstanceId, _attempt: u32) -> bool {
-        false
-    }
+    fn has_answered(&self, instance: InstanceId, attempt: u32) -> bool;
     /// The IP address of the attempt's container, while it has one.
-    fn ip(&self, _instance: InstanceId, _attempt: u32) -> Option<IpAddr> {
-        None
-    }
+    fn ip(&self, instance: InstanceId, attempt: u32) -> Option<IpAddr>;
     /// Called before each report that the attempt is ready. The first call ends its start-up.
-    fn note_ready(&self, _assignment: &Assignment, _attempt: u32) {}
+    fn note_ready(&self, assignment: &Assignment, attempt: u32);
     /// The kept layers that belong in the instance's reports.
-    fn kept_layers(&self, _instance: InstanceId) -> Vec<KeptLayer> {
-        Vec::new()
-    }
+    fn kept_layers(&self, instance: InstanceId) -> Vec<KeptLayer>;
     /// The TCP connections that the attempt serves; empty if they cannot be listed.
-    fn connections(
-        &self,
-        _instance: InstanceId,
-        _attempt: u32,
-    ) -> impl Future<Output = Vec<Incoming>> + Send {
-        std::future::ready(Vec::new())
-    }
+    fn connections(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = Vec<Incoming>> + Send;
     /// The end of the instance's latest pause for a backup, which is in the future while it lasts.
-    fn paused_until(&self, _instance: InstanceId) -> Option<std::time::Instant> {
-        None
-    }
+    fn paused_until(&self, instance: InstanceId) -> Option<std::time::Instant>;
 }
 
 /// The proxy's admission gate: an attempt receives requests until its gate is closed.
@@ -151,42 +133,26 @@ pub trait Gate: Send + Sync + 'static {
         instance: InstanceId,
         attempt: u32,
         drain: Duration,
-    ) -> impl Future<Output = ()> + Send {
-        self.close(instance, attempt, drain)
-    }
+    ) -> impl Future<Output = ()> + Send;
     /// Ends the attempt's WebSockets and event streams.
-    fn end_streams(&self, _instance: InstanceId, _attempt: u32) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
+    fn end_streams(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// Returns once the process has stopping instances but none that takes requests, or its app is removed.
-    fn until_unserved(&self, _process: &ProcessKey) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
+    fn until_unserved(&self, process: &ProcessKey) -> impl Future<Output = ()> + Send;
     /// Whether the attempt has requests in flight. `None` if that is unknown, as it is outside of routing.
-    fn has_requests(
-        &self,
-        _instance: InstanceId,
-        _attempt: u32,
-    ) -> impl Future<Output = Option<bool>> + Send {
-        std::future::ready(Some(false))
-    }
+    fn has_requests(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = Option<bool>> + Send;
     /// `None` if the attempt has sent a response since its last request.
     fn unanswered(
         &self,
-        _instance: InstanceId,
-        _attempt: u32,
-    ) -> impl Future<Output = Option<Unanswered>> + Send {
-        std::future::ready(None)
-    }
+        instance: InstanceId,
+        attempt: u32,
+    ) -> impl Future<Output = Option<Unanswered>> + Send;
     /// Whether the attempt has sent part of a long response within `period`.
     fn has_streamed(
         &self,
-        _instance: InstanceId,
-        _attempt: u32,
-        _period: Duration,
-    ) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
-    }
+        instance: InstanceId,
+        attempt: u32,
+        period: Duration,
+    ) -> impl Future<Output = bool> + Send;
 }
 
 /// The destination of status reports.

@@ -1,7 +1,6 @@
 //! Schedules health checks: every 100 ms or `start_interval` until the first success, then at the configured interval.
 //! A separate liveness check, if any, starts after that success.
 
-use super::answer::NO_RESPONSE;
 use super::busy::{Timeouts, Traffic, Verdict};
 use super::track::Seen;
 use super::{Answer, Containers, visitor};
@@ -41,9 +40,7 @@ pub(super) fn with_defaults(health: &Health, assignment: &Assignment) -> Health 
     let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
     let mut health = health.clone();
     health.target.host = health.target.host.or_else(|| host.map(|host| host.replace('*', "health")));
-    if let Some(scheme) = visitor::scheme_of(&health, assignment) {
-        health.target.headers.insert(visitor::SCHEME.to_owned(), scheme.name().to_owned());
-    }
+    health.target.visitor_scheme = visitor::scheme_of(&health, assignment);
 
     if assignment.release.spec.network.project.is_some() && matches!(health.check, Check::Command { .. }) {
         health.target.port = assignment.process().and_then(|process| process.port);
@@ -111,7 +108,7 @@ pub(crate) async fn run_with_traffic<C: Containers>(
             };
             let answers = match (verdict, answer) {
                 (Verdict::Counts(times), answer) => vec![answer; times],
-                (_, Answer::Failed(reason)) => vec![Answer::Unwell(reason)],
+                (_, Answer::Timeout(reason)) => vec![Answer::Busy(reason)],
                 (_, answer) => vec![answer],
             };
             if !answers.into_iter().map(Seen::Probed).all(&report) {
@@ -166,14 +163,20 @@ async fn check_once(containers: &impl Containers, probe: &Probe, health: &Health
     let check = containers.probe(probe.instance, probe.attempt, probe.address, health);
     let limit = health.timeout + Duration::from_millis(500);
     let answer = tokio::time::timeout(limit, check).await;
-    answer.unwrap_or_else(|_| Answer::Failed(format!("it {NO_RESPONSE} {} ms", health.timeout.as_millis())))
+    answer.unwrap_or_else(|_| {
+        Answer::Timeout(format!("it did not answer within {} ms", health.timeout.as_millis()))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use nodectl_model::app::StopPolicy;
+    use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+    use nodectl_model::app::layer_files::KeptLayer;
     use nodectl_model::app::uptest::UptestResult;
+    use nodectl_runtime::network::incoming::Incoming;
+    use std::net::IpAddr;
     use std::time::Instant;
 
     /// Instance 1 is paused until this time and healthy afterwards. Others always fail.
@@ -205,6 +208,32 @@ mod tests {
 
         fn paused_until(&self, _: InstanceId) -> Option<Instant> {
             Some(self.0)
+        }
+
+        async fn pre_stop(&self, _: InstanceId, _: u32, _: &StopPolicy) -> Option<String> {
+            None
+        }
+
+        async fn request_page(&self, _: InstanceId, _: u32, _: SocketAddr, _: &FrontPage) -> PageOutcome {
+            PageOutcome::Closed
+        }
+
+        fn has_answered(&self, _: InstanceId, _: u32) -> bool {
+            false
+        }
+
+        fn ip(&self, _: InstanceId, _: u32) -> Option<IpAddr> {
+            None
+        }
+
+        fn note_ready(&self, _: &Assignment, _: u32) {}
+
+        fn kept_layers(&self, _: InstanceId) -> Vec<KeptLayer> {
+            Vec::new()
+        }
+
+        async fn connections(&self, _: InstanceId, _: u32) -> Vec<Incoming> {
+            Vec::new()
         }
     }
 

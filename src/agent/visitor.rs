@@ -4,37 +4,19 @@
 
 use super::Answer;
 use super::check::ConnectError;
-use nodectl_model::app::{Check, Health, ProbeTarget};
+use nodectl_model::app::{Check, Health, ProbeTarget, Scheme};
 use nodectl_model::project::Assignment;
 use nodectl_model::routes::options::TlsMode;
 use nodectl_model::routes::path_matches;
 use std::net::IpAddr;
-
-/// A pseudo-header, as in HTTP/2, that carries [`scheme_of`] through the released [`ProbeTarget`]. It is never sent.
-pub(crate) const SCHEME: &str = ":scheme";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scheme {
-    Http,
-    Https,
-}
-
-impl Scheme {
-    pub fn name(self) -> &'static str {
-        match self {
-            Scheme::Http => "http",
-            Scheme::Https => "https",
-        }
-    }
-}
 
 pub(crate) struct Page<'a> {
     /// Describes the request in messages.
     pub request_line: &'a str,
     pub host: &'a str,
     pub path: &'a str,
-    /// The value of [`SCHEME`].
-    pub scheme: Option<&'a str>,
+    /// See [`scheme_of`].
+    pub scheme: Option<Scheme>,
 }
 
 pub(crate) struct Response {
@@ -91,7 +73,7 @@ pub(crate) async fn check<F>(
 where
     F: Future<Output = Result<Response, ConnectError>>,
 {
-    let mut scheme = if page.scheme == Some("https") { Scheme::Https } else { Scheme::Http };
+    let mut scheme = page.scheme.unwrap_or(Scheme::Http);
     let mut response = send(Some(scheme)).await?;
 
     // The cluster's domain or a load balancer may provide HTTPS although no route asks for it.
@@ -119,7 +101,7 @@ where
     let hint = if scheme == Scheme::Https { "; make the app trust the X-Forwarded-Proto header" } else { "" };
     let reason = format!("{} redirects to itself{hint}", page.request_line);
     // A cookie, or a header that only real visitors have, may end the loop.
-    let is_certain = page.scheme == Some(scheme.name()) && !response.sets_cookie;
+    let is_certain = page.scheme == Some(scheme) && !response.sets_cookie;
     Ok(if is_certain { Answer::Unwell(reason) } else { Answer::Degraded(reason) })
 }
 
@@ -143,17 +125,17 @@ mod tests {
         const SELF: &str = "301 https://shop/up";
         // The route's scheme, and the responses to a direct, an HTTP and an HTTPS request.
         for (scheme, responses, expected) in [
-            (Some("https"), [SELF, SELF, "200"], "Well"),
-            (Some("https"), [SELF, SELF, "500"], "Unwell"),
+            (Some(Scheme::Https), [SELF, SELF, "200"], "Well"),
+            (Some(Scheme::Https), [SELF, SELF, "500"], "Unwell"),
             (None, [SELF, SELF, "500"], "Unwell"),
-            (Some("https"), [SELF; 3], "Unwell"),
-            (Some("http"), ["302 /up"; 3], "Unwell"),
-            (Some("http"), [SELF; 3], "Degraded"),
-            (Some("https"), ["302 /up cookie"; 3], "Degraded"),
-            (Some("https"), ["302 https://shop/login"; 3], "Well"),
-            (Some("https"), ["200", "403", "403"], "Well"),
-            (Some("https"), [SELF, SELF, "401"], "Degraded"),
-            (Some("https"), ["404"; 3], "Unwell"),
+            (Some(Scheme::Https), [SELF; 3], "Unwell"),
+            (Some(Scheme::Http), ["302 /up"; 3], "Unwell"),
+            (Some(Scheme::Http), [SELF; 3], "Degraded"),
+            (Some(Scheme::Https), ["302 /up cookie"; 3], "Degraded"),
+            (Some(Scheme::Https), ["302 https://shop/login"; 3], "Well"),
+            (Some(Scheme::Https), ["200", "403", "403"], "Well"),
+            (Some(Scheme::Https), [SELF, SELF, "401"], "Degraded"),
+            (Some(Scheme::Https), ["404"; 3], "Unwell"),
         ] {
             let send = |scheme: Option<Scheme>| {
                 let mut words = responses[scheme.map_or(0, |scheme| scheme as usize + 1)].split(' ');

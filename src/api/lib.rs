@@ -1,7 +1,7 @@
 //! The gRPC server. It translates between messages and the model, which makes the decisions.
 //!
 //! ```text
-//!   CLI ──unix socket──▶ serve_unix ─▶ Apps Instances Images Nodes Cluster Events
+//!   CLI ──unix socket────▶ serve ────▶ Apps Instances Images Nodes Cluster Events
 //!                                        │            │  (reflection, health)
 //!                            Store ◀─────┴─────▶ Host
 //!                     (nodectl_raft::Handle)      (the node module: images, runtime)
@@ -56,7 +56,6 @@ pub use peer::blobs_remote::RemoteBlobs;
 pub use peer::identity::{RENEWAL_PROOF_KEY, SESSION_KEY};
 pub use peer::machine::{Machine, Remote};
 pub use public::cluster::backup::write_backup;
-pub use public::cluster::backup::write_backup_with;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
 pub use public::logs::settings::log_config;
@@ -206,29 +205,12 @@ impl Api {
     }
 }
 
-/// Builds all services, including reflection and health, for any transport. Watches end when `stopping` is
-/// cancelled.
+/// Builds all services, including reflection and health, for any transport, and the authorizer for [`serve`].
+/// Watches end when `stopping` is cancelled. The loops for jobs and uptests run in `tasks`.
 ///
 /// # Errors
 /// The upload directory cannot be created or emptied.
-pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeError> {
-    Ok(routes_and_authorizer(deps, stopping)?.0)
-}
-
-/// For a program that embeds the API. It has no node to stop, so the failure of a loop is only logged.
-fn routes_and_authorizer(
-    deps: Deps,
-    stopping: CancellationToken,
-) -> Result<(Routes, Authorizer), ServeError> {
-    let (mut tasks, _) = Tasks::new();
-    tasks.shutdown = stopping.clone();
-    let routes = supervised_routes(deps, None, stopping, &mut tasks);
-    tasks.detach();
-    routes
-}
-
-/// As [`routes`], with the authorizer for [`serve_with`]. The loops for jobs and uptests run in `tasks`.
-pub fn supervised_routes(
+pub fn server_routes(
     deps: Deps,
     restarter: Option<Arc<dyn Restarter>>,
     stopping: CancellationToken,
@@ -271,11 +253,6 @@ pub fn supervised_routes(
     Ok((public::cluster::metrics::with_page(routes, api), authorizer))
 }
 
-/// The Machine service alone.
-pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
-    worker_routes(host, &CancellationToken::new())
-}
-
 /// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
@@ -291,21 +268,12 @@ pub enum ApiListener {
 }
 
 /// Serves `routes` on every listener until `shutdown` completes. Then `stopping` ends the watches, other
-/// calls get a few seconds, and remaining connections are closed. Members of tenants are denied.
+/// calls get a few seconds, and remaining connections are closed. With an authorizer, members of tenants are
+/// admitted and calls are audited.
 ///
 /// # Errors
 /// A transport failed. Socket errors are retried, not returned.
 pub async fn serve(
-    routes: Routes,
-    listeners: Vec<ApiListener>,
-    stopping: CancellationToken,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    serve_with(routes, None, listeners, stopping, shutdown).await
-}
-
-/// As [`serve`]. With an authorizer, members of tenants are admitted and calls are audited.
-pub async fn serve_with(
     routes: Routes,
     authorizer: Option<Authorizer>,
     listeners: Vec<ApiListener>,
@@ -347,20 +315,6 @@ async fn serve_at(
     };
     let service = middleware::open_streams::limit(AccessLayer::new(authorizer, origin).protect(routes));
     nodectl_proto::server::serve(settings, service, connections, Box::pin(stopping.cancelled_owned())).await
-}
-
-/// Serves the API on a Unix socket alone; see [`serve`].
-///
-/// # Errors
-/// The upload directory cannot be used. Socket errors are retried, not returned.
-pub async fn serve_unix(
-    deps: Deps,
-    listener: UnixListener,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    let stopping = CancellationToken::new();
-    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone())?;
-    serve_with(routes, Some(authorizer), vec![ApiListener::Unix(listener)], stopping, shutdown).await
 }
 
 /// Why the API cannot be served.

@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-#[path = "build/defaults.rs"]
-mod defaults;
 #[path = "build/methods.rs"]
 mod methods;
 #[path = "build/policy.rs"]
@@ -53,7 +51,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         for method in &service.method {
             let path = format!("\"/nodectl.v1.{}/{}\"", service.name(), method.name());
             let unexpected = || format!("tonic generated unexpected code for {path}");
-            defaults::add(&mut code, service.name(), method).ok_or_else(unexpected)?;
             if method.client_streaming() || method.server_streaming() {
                 continue;
             }

@@ -21,8 +21,3 @@ impl<Request, Reply> Method<Request, Reply> {
 }
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
-
-/// The response of a server trait's default body.
-pub(crate) fn unimplemented(method: &str) -> tonic::Status {
-    tonic::Status::unimplemented(format!("this server has no handler for {method}"))
-}

@@ -26,7 +26,7 @@ pub struct Loopback;
 impl Wiring for Loopback {
     /// Chooses one of eight million addresses at random, so that nodes and clusters need not coordinate. After a
     /// collision the site cannot listen, and its next attempt gets another. Nodes use those below 127.128.0.0.
-    fn attach(&self, _key: &str, _netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
+    fn attach(&self, _key: &str, _netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         let [second, third, fourth] = nodectl_base::clock::random_bytes::<3>();
         let address = IpAddr::from([127, 128 + second % 127, third, fourth]);
         Box::pin(std::future::ready(Ok(Some(Attachment { address, gateway: Ipv4Addr::LOCALHOST.into() }))))

@@ -19,12 +19,9 @@ pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 
 
 /// Connects network namespaces. `key` is `instance.attempt`.
 pub trait Wiring: Send + Sync {
-    /// Called between create and start: the namespace exists and nothing runs in it.
-    fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>>;
-    /// As `attach`. Successive containers of one `owner` should get the same address.
-    fn attach_for(&self, key: &str, netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
-        self.attach(key, netns)
-    }
+    /// Called between create and start: the namespace exists and nothing runs in it. Successive containers of
+    /// one `owner` should get the same address.
+    fn attach(&self, key: &str, netns: OwnedFd, owner: Option<String>) -> Reply<'_, Option<Attachment>>;
     /// Called after `attach`. The container starts only once this has returned.
     fn identify(&self, _key: &str, _address: IpAddr, _caller: Caller) -> Reply<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
@@ -49,7 +46,7 @@ pub trait Wiring: Send + Sync {
 pub struct Unplugged;
 
 impl Wiring for Unplugged {
-    fn attach(&self, _key: &str, _netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
+    fn attach(&self, _key: &str, _netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         Box::pin(std::future::ready(Ok(None)))
     }
     fn detach(&self, _key: &str) -> Reply<'_, ()> {

@@ -15,7 +15,7 @@ struct Flaky {
 }
 
 impl Wiring for Flaky {
-    fn attach(&self, key: &str, _netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
+    fn attach(&self, key: &str, _netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         self.attached.fetch_add(1, Ordering::Relaxed);
         let instance: u64 = key.split('.').next().and_then(|n| n.parse().ok()).unwrap_or(0);
         let refuse = instance % 8 == 3;

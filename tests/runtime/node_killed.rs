@@ -18,7 +18,7 @@ struct Stuck {
 }
 
 impl Wiring for Stuck {
-    fn attach(&self, _key: &str, _netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
+    fn attach(&self, _key: &str, _netns: OwnedFd, _owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         std::fs::write(&self.sign, "").expect("sign");
         Box::pin(std::future::pending())
     }

@@ -15,9 +15,7 @@ pub trait Peers: Send + Sync {
     fn slots(&self, process: &ProcessKey) -> Vec<u32>;
 
     /// The name of this node.
-    fn node_name(&self) -> Option<String> {
-        None
-    }
+    fn node_name(&self) -> Option<String>;
 }
 
 /// `own` is 0 for a task, which has no name.

@@ -56,7 +56,6 @@ impl Host {
                 let given = secrets.and_then(|secrets| secrets.of(instance)).unwrap_or_default();
                 let spec = ExecSpec { command: with_secrets(command, &given), ..ExecSpec::default() };
                 let answer = match check::command(&watched.container, spec, timeout).await {
-                    answer if answer.is_timeout() => answer,
                     Answer::Failed(reason) => Answer::Failed(hide(vec![reason], &given).concat()),
                     answer => answer,
                 };
@@ -89,7 +88,7 @@ impl Host {
                     false => Answer::Failed(reason),
                 }
             }
-            (Err(error), ..) => Answer::Failed(error.to_string()),
+            (Err(error), ..) => error.into(),
             (Ok(answer), ..) => answer,
         };
         answer.with_oom_kill(|| {

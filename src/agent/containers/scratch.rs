@@ -271,7 +271,11 @@ async fn wait_until_healthy(
     loop {
         let reason = match probe(container, process, address).await {
             Answer::Well | Answer::Degraded(_) => return Ok(()),
-            Answer::Maintenance(reason) | Answer::Unwell(reason) | Answer::Failed(reason) => reason,
+            Answer::Maintenance(reason)
+            | Answer::Unwell(reason)
+            | Answer::Failed(reason)
+            | Answer::Timeout(reason)
+            | Answer::Busy(reason) => reason,
         };
         if began.elapsed() >= health.start_time_limit() {
             return Err(Unhealthy { grace: health.start_time_limit(), reason });
@@ -293,7 +297,7 @@ async fn probe(container: &Container, process: &ProcessSpec, address: Ipv4Addr) 
     let address = SocketAddr::from((address, port));
     let connecting = async { container.loopback_socket().await?.connect(address).await };
     match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
-        (Err(error), _) => Answer::Failed(error.to_string()),
+        (Err(error), _) => error.into(),
         (Ok(stream), Check::Http { path }) => {
             check::http_over(stream, address, path, &health.target, health.timeout).await
         }

@@ -1,10 +1,10 @@
 //! Sends one `GET /` as a visitor would. Nobody chose this check, so it accepts any response with a status line,
 //! and reads the body: a simple server may crash if its client leaves early.
 
-use crate::visitor::{Scheme, add_forwarded_headers};
+use crate::visitor::add_forwarded_headers;
 use nodectl_base::background;
-use nodectl_model::app::ProbeTarget;
 use nodectl_model::app::front_page::{FrontPage, PageOutcome, REQUEST_TIMEOUT};
+use nodectl_model::app::{ProbeTarget, Scheme};
 use std::io;
 use std::net::SocketAddr;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

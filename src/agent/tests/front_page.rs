@@ -6,10 +6,12 @@ use crate::front_page::readiness;
 use crate::probe::Probe;
 use crate::{Containers, Gate};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+use nodectl_model::app::layer_files::KeptLayer;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Health, StopPolicy};
 use nodectl_model::routes::counted::Unanswered;
-use std::net::SocketAddr;
+use nodectl_runtime::network::incoming::Incoming;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::time::{sleep, timeout};
@@ -56,6 +58,32 @@ impl Containers for Server {
         }
         PageOutcome::Status(*status)
     }
+
+    async fn pre_stop(&self, _: InstanceId, _: u32, _: &StopPolicy) -> Option<String> {
+        None
+    }
+
+    fn has_answered(&self, _: InstanceId, _: u32) -> bool {
+        false
+    }
+
+    fn ip(&self, _: InstanceId, _: u32) -> Option<IpAddr> {
+        None
+    }
+
+    fn note_ready(&self, _: &Assignment, _: u32) {}
+
+    fn kept_layers(&self, _: InstanceId) -> Vec<KeptLayer> {
+        Vec::new()
+    }
+
+    async fn connections(&self, _: InstanceId, _: u32) -> Vec<Incoming> {
+        Vec::new()
+    }
+
+    fn paused_until(&self, _: InstanceId) -> Option<std::time::Instant> {
+        None
+    }
 }
 
 impl Gate for Server {
@@ -67,6 +95,20 @@ impl Gate for Server {
 
     async fn has_streamed(&self, _: InstanceId, _: u32, _: Duration) -> bool {
         self.is_streaming
+    }
+
+    async fn close_ignoring_streams(&self, instance: InstanceId, attempt: u32, drain: Duration) {
+        self.close(instance, attempt, drain).await;
+    }
+
+    async fn end_streams(&self, _: InstanceId, _: u32) {}
+
+    async fn until_unserved(&self, _: &ProcessKey) {
+        std::future::pending().await
+    }
+
+    async fn has_requests(&self, _: InstanceId, _: u32) -> Option<bool> {
+        Some(false)
     }
 }
 

@@ -124,12 +124,13 @@ fn adopted_unready_instance_is_not_killed_by_the_startup_deadline() {
 fn only_timeouts_of_a_serving_instance_mark_it_busy() {
     let mut story = Story::serving();
     story.bring_up();
-    let mut is_busy_after = |reason: &str| {
-        answer(&mut story, Answer::Failed(reason.into()));
+    let mut is_busy_after = |result: &Answer| {
+        answer(&mut story, result.clone());
         story.observed().is_busy()
     };
 
-    let timeout = "GET / did not answer within 1000 ms";
-    let seen = [timeout, timeout, timeout, "refused", timeout].map(&mut is_busy_after);
+    let timeout = Answer::Timeout("GET / did not answer within 1000 ms".into());
+    let refused = Answer::Failed("refused".into());
+    let seen = [&timeout, &timeout, &timeout, &refused, &timeout].map(&mut is_busy_after);
     assert_eq!(seen, [false, false, true, false, false]);
 }

@@ -4,10 +4,13 @@ use super::*;
 use crate::busy::{Timeouts, Traffic, Verdict};
 use crate::stop::Stop;
 use crate::{Containers, Gate};
+use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+use nodectl_model::app::layer_files::KeptLayer;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Check, Health, StopPolicy};
+use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -60,6 +63,18 @@ impl Gate for Fake {
             std::future::pending::<()>().await;
         }
     }
+
+    async fn has_requests(&self, _: InstanceId, _: u32) -> Option<bool> {
+        Some(false)
+    }
+
+    async fn unanswered(&self, _: InstanceId, _: u32) -> Option<Unanswered> {
+        None
+    }
+
+    async fn has_streamed(&self, _: InstanceId, _: u32, _: Duration) -> bool {
+        false
+    }
 }
 
 impl Containers for Fake {
@@ -90,6 +105,32 @@ impl Containers for Fake {
 
     async fn connections(&self, _: InstanceId, _: u32) -> Vec<Incoming> {
         self.connections.lock().unwrap().pop().inspect(|_| self.record("open")).into_iter().collect()
+    }
+
+    async fn pre_stop(&self, _: InstanceId, _: u32, _: &StopPolicy) -> Option<String> {
+        None
+    }
+
+    async fn request_page(&self, _: InstanceId, _: u32, _: SocketAddr, _: &FrontPage) -> PageOutcome {
+        PageOutcome::Closed
+    }
+
+    fn has_answered(&self, _: InstanceId, _: u32) -> bool {
+        false
+    }
+
+    fn ip(&self, _: InstanceId, _: u32) -> Option<IpAddr> {
+        None
+    }
+
+    fn note_ready(&self, _: &Assignment, _: u32) {}
+
+    fn kept_layers(&self, _: InstanceId) -> Vec<KeptLayer> {
+        Vec::new()
+    }
+
+    fn paused_until(&self, _: InstanceId) -> Option<std::time::Instant> {
+        None
     }
 }
 
@@ -140,7 +181,7 @@ async fn an_urgent_stop_waits_for_a_direct_request_but_not_for_a_direct_stream()
 async fn a_direct_request_excuses_a_timeout_but_another_check_does_not() {
     let health = Health { check: Check::Http { path: "/".into() }, ..Health::default() };
     let story = Story::new(ProcessSpec { port: Some(8080), health, ..ProcessSpec::default() });
-    let timeout = Answer::Failed("GET / did not answer within 1000 ms".into());
+    let timeout = Answer::Timeout("GET / did not answer within 1000 ms".into());
 
     for (is_from_host, expected) in [(false, Verdict::Undecided), (true, Verdict::Counts(1))] {
         let connections = vec![Incoming { is_from_host, ..request() }].into();

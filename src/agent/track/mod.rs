@@ -105,7 +105,7 @@ pub struct Track {
     ready_since: Option<Timestamp>,
     /// Whether a probe of this attempt has ever found it up.
     proved: bool,
-    /// Consecutive bad results, and consecutive `Answer::Failed` results.
+    /// Consecutive bad results, and consecutive failures or timeouts.
     unwell: u32,
     failed: u32,
     /// Consecutive good results while out of routing.

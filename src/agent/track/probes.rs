@@ -8,7 +8,7 @@ use nodectl_model::reason::{LISTENERS_SEPARATOR, Reason, awaits_page};
 use nodectl_model::time::Timestamp;
 
 /// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
-/// results of any kind. It is killed after three times as many consecutive `Answer::Failed` results. An
+/// results of any kind. It is killed after three times as many consecutive failures or timeouts. An
 /// instance that responds is alive, and restarts do not fix a shared cause such as a lost database. If a
 /// process has its own `liveness` check, that check replaces this rule.
 const LIVENESS_FACTOR: u32 = 3;
@@ -105,8 +105,8 @@ impl Track {
                 }
                 return self.leave_routing(&reason, now);
             }
-            Answer::Unwell(reason) => (reason, false),
-            Answer::Failed(reason) => (reason, true),
+            Answer::Unwell(reason) | Answer::Busy(reason) => (reason, false),
+            Answer::Failed(reason) | Answer::Timeout(reason) => (reason, true),
         };
 
         if !self.proved {
@@ -151,7 +151,11 @@ impl Track {
         }
 
         let Some(liveness) = process.and_then(|process| process.liveness.as_ref()) else { return };
-        let (Answer::Unwell(reason) | Answer::Failed(reason)) = answer else {
+        let (Answer::Unwell(reason)
+        | Answer::Failed(reason)
+        | Answer::Timeout(reason)
+        | Answer::Busy(reason)) = answer
+        else {
             self.dead = 0;
             return;
         };

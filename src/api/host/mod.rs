@@ -14,7 +14,7 @@ use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::layer_files::LayerFiles;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
+use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::manifest::ImageFacts;
 use nodectl_proto::backup::pipe::Chunks;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,65 +36,43 @@ pub trait Host: Send + Sync + 'static {
     fn http_port(&self) -> Option<u16>;
 
     /// The address of the HTTP listener of this node's proxy.
-    fn proxy_address(&self) -> Option<std::net::SocketAddr> {
-        None
-    }
+    fn proxy_address(&self) -> Option<std::net::SocketAddr>;
 
     /// Waits, for a few seconds at most, until this node's proxy serves the routes of the state at `index`.
-    async fn wait_for_routes(&self, _index: u64) {}
+    async fn wait_for_routes(&self, index: u64);
 
     /// The state of this node's HTTPS and public TCP listeners.
-    fn ingress(&self) -> super::IngressStatus {
-        super::IngressStatus::default()
-    }
+    fn ingress(&self) -> super::IngressStatus;
 
     /// The usage reports that this server has received.
-    fn usage(&self) -> nodectl_controller::usage::History {
-        nodectl_controller::usage::History::default()
-    }
+    fn usage(&self) -> nodectl_controller::usage::History;
 
     /// The repositories that take a `git push`.
-    fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>> {
-        None
-    }
+    fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>>;
 
     /// Answers a server's request about floating addresses; `None` if this host cannot hold any.
-    async fn answer_addresses(&self, _request: NodeRequest) -> Option<NodeReply> {
-        None
-    }
+    async fn answer_addresses(&self, request: NodeRequest) -> Option<NodeReply>;
 
     /// This node's archive of application logs.
-    fn log_archive(&self) -> Option<std::sync::Arc<nodectl_logs::Archive>> {
-        None
-    }
+    fn log_archive(&self) -> Option<std::sync::Arc<nodectl_logs::Archive>>;
 
     /// Whether `node` is this host, and a server has told it that it is no longer in the cluster.
-    fn was_told_of_removal(&self, _node: NodeId) -> bool {
-        false
-    }
+    fn was_told_of_removal(&self, node: NodeId) -> bool;
 
     /// Creates the executor of tasks and builds; `None` if this host runs no containers.
-    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
-        None
-    }
+    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner>;
 
     /// Reads a stored image.
     async fn image(&self, digest: &Digest) -> Result<Image, HostError>;
 
     /// This node's image store; a host without one cannot pull.
-    fn image_store(&self) -> Option<nodectl_images::Store> {
-        None
-    }
+    fn image_store(&self) -> Option<nodectl_images::Store>;
 
     /// Pins the image in this node's store, after fetching it from other nodes if necessary.
-    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError> {
-        Err(nodectl_images::Error::NotFound(digest.clone()).into())
-    }
+    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError>;
 
     /// Has `node` fetch and unpack an image that it will run soon.
-    async fn prefetch_image(&self, _image: &Digest, _node: NodeId) -> Result<(), HostError> {
-        Ok(())
-    }
+    async fn prefetch_image(&self, image: &Digest, node: NodeId) -> Result<(), HostError>;
 
     /// Verifies, stores and unpacks an archive. The caller keeps ownership of the file. Dropping the future
     /// may leave content for [`Host::collect_garbage`], but never a partial image.
@@ -102,10 +80,7 @@ pub trait Host: Send + Sync + 'static {
 
     /// Replicates the image to another node, if possible. A failure is only a note, because the image is
     /// stored locally.
-    async fn secure(&self, image: &Digest, progress: &Progress) -> Secured {
-        let _ = (image, progress);
-        Secured::default()
-    }
+    async fn secure(&self, image: &Digest, progress: &Progress) -> Secured;
 
     /// Builds an image that serves the directory in this tar archive.
     async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError>;
@@ -114,13 +89,8 @@ pub trait Host: Send + Sync + 'static {
     /// `dry_run`, only counts it.
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
 
-    /// [`Host::kept_logs_of`] for an app of the default tenant.
-    async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError>;
-
     /// The app's instances whose logs are kept here, including removed ones, oldest first.
-    async fn kept_logs_of(&self, key: &AppKey) -> Result<Vec<LogSource>, HostError> {
-        if key.tenant.is_default() { self.kept_logs(&key.app).await } else { Ok(Vec::new()) }
-    }
+    async fn kept_logs(&self, key: &AppKey) -> Result<Vec<LogSource>, HostError>;
 
     /// Streams one instance's log, oldest first. Ends at the current end of the log or, with `follow`, when
     /// the instance is gone. An instance that has not written yet has an empty log.
@@ -131,116 +101,79 @@ pub trait Host: Send + Sync + 'static {
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
 
     /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
-    async fn export_volume(&self, _volume: &VolumeRecord) -> Result<Chunks, HostError> {
-        Err(HostError::Unable("this host cannot export volumes".into()))
-    }
+    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError>;
 
     /// Stores `tar` durably on the volume's node; it takes effect when the record is committed.
-    async fn stage_volume(&self, _volume: &VolumeRecord, _tar: Chunks) -> Result<(), HostError> {
-        Err(HostError::Unable("this host cannot import volumes".into()))
-    }
+    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError>;
 
     /// Fails with [`HostError::Exhausted`] if the volume's node has no space for a copy of that size.
-    async fn check_volume_space(
-        &self,
-        _volume: &VolumeRecord,
-        _required: VolumeUsage,
-    ) -> Result<(), HostError> {
-        Ok(())
-    }
+    async fn check_volume_space(&self, volume: &VolumeRecord, required: VolumeUsage)
+    -> Result<(), HostError>;
 
     /// Has a node take one step in the copy of a volume that moves.
     async fn copy_volume(
         &self,
-        _node: NodeId,
-        _request: VolumeCopyRequest,
-    ) -> Result<VolumeCopyReply, HostError> {
-        Ok(VolumeCopyReply { failure: "this host cannot move volumes".into(), ..Default::default() })
-    }
+        node: NodeId,
+        request: VolumeCopyRequest,
+    ) -> Result<VolumeCopyReply, HostError>;
 
     /// Deletes the staged content for a record that the cluster rejected.
-    async fn discard_staged_volume(&self, _volume: &VolumeRecord) -> Result<(), HostError> {
-        Ok(())
-    }
+    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError>;
 
     /// Has a node work on the backup store; `None` is this node. Dropping the future stops the job.
     async fn run_backup_job(
         &self,
-        _node: Option<NodeId>,
-        _job: nodectl_proto::v1::BackupJob,
-    ) -> Result<nodectl_proto::v1::BackupJobReply, nodectl_proto::v1::BackupJobFailure> {
-        let kind = nodectl_proto::v1::backup_job_failure::Kind::Node;
-        Err(nodectl_proto::v1::BackupJobFailure::new(kind, "this host cannot reach a backup store"))
-    }
+        node: Option<NodeId>,
+        job: nodectl_proto::v1::BackupJob,
+    ) -> Result<nodectl_proto::v1::BackupJobReply, nodectl_proto::v1::BackupJobFailure>;
 
     /// Replaces a job's password with the keys of its repositories, so that it may be sent to another node.
-    fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
-        nodectl_proto::v1::BackupJob { password: String::new(), ..job }
-    }
+    fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob;
 
     /// Every blob of an image, for a backup.
-    async fn image_blobs(&self, _image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
-        Err(HostError::Unable("this host cannot back up images".into()))
-    }
+    async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError>;
 
     /// Recent requests that a node's proxy received; `None` is this node.
     async fn access_log(
         &self,
-        _node: Option<NodeId>,
-        _query: NodeAccessLogRequest,
-    ) -> Result<NodeAccessLogReply, HostError> {
-        Err(HostError::Unable("this node has no proxy".into()))
-    }
+        node: Option<NodeId>,
+        query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError>;
 
     /// A node's metrics in the OpenMetrics text format; `None` is this node.
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
 
     /// Measures the disk of `node`; `None` is this node.
-    async fn measure_disk(&self, _node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
-        Err(HostError::Unable("this host cannot measure its disk".into()))
-    }
+    async fn measure_disk(&self, node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError>;
 
-    /// Checks the port of an outside service on the host of `node`. The default serves a cluster of one node.
+    /// Checks the port of an outside service on the host of `node`.
     async fn check_host_port(
         &self,
-        _node: NodeId,
+        node: NodeId,
         address: std::net::SocketAddr,
-    ) -> Result<nodectl_proto::v1::HostPortReply, HostError> {
-        let reply = nodectl_controller::outside::check_host_port(address).await;
-        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
-    }
+    ) -> Result<nodectl_proto::v1::HostPortReply, HostError>;
 
     /// Sends `GET /` to an instance.
-    async fn request_page(&self, _instance: InstanceId, _page: &FrontPage) -> Result<PageReply, HostError> {
-        Err(HostError::Unable("this host cannot request pages".into()))
-    }
+    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError>;
 
     /// The data in the writable layer of an instance.
-    async fn scan_layer(&self, _instance: InstanceId) -> Result<LayerFiles, HostError> {
-        Ok(LayerFiles::default())
-    }
+    async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError>;
 
     /// Runs all uptests of an instance. Dropping the future ends them.
-    async fn run_uptests(&self, _instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
-        Err(HostError::Unable("this host cannot run uptests".into()))
-    }
+    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError>;
 
     /// Sends a directive to a Postgres member on this node and returns its report, both as JSON.
     async fn exchange_with_member(
         &self,
-        _instance: InstanceId,
-        _directive: Vec<u8>,
-    ) -> Result<Vec<u8>, HostError> {
-        Err(HostError::Unable("this host runs no databases".into()))
-    }
+        instance: InstanceId,
+        directive: Vec<u8>,
+    ) -> Result<Vec<u8>, HostError>;
 
     /// Runs a restore drill on this node. Dropping the future ends it.
     async fn run_drill(
         &self,
-        _request: nodectl_proto::v1::NodeDrillRequest,
-    ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
-        Err(HostError::Unable("this host cannot run drills".into()))
-    }
+        request: nodectl_proto::v1::NodeDrillRequest,
+    ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError>;
 
     /// Starts a command in a running instance, confined as the instance is.
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError>;

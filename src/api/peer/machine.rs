@@ -156,7 +156,7 @@ impl v1::machine_server::Machine for Machine {
         let (tenant, app) = name.split_once('/').unwrap_or(("default", name));
         let key = TenantName::new(tenant).and_then(|tenant| Ok(AppKey { tenant, app: AppName::new(app)? }));
         let key = key.map_err(|e| Fault::Invalid(e.to_string()))?;
-        let kept = self.host.kept_logs_of(&key).await.map_err(Fault::from)?;
+        let kept = self.host.kept_logs(&key).await.map_err(Fault::from)?;
         let logs = kept.into_iter().map(|log| v1::KeptLog {
             instance: log.instance.0,
             process: log.process.to_string(),
@@ -283,12 +283,7 @@ impl Remote {
 
     /// # Errors
     /// The node returned an error or is unreachable.
-    pub async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
-        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
-    }
-
-    /// The tenant is part of the name, so that an older node refuses it instead of listing another app's logs.
-    pub async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+    pub async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut client = self.client.clone();
         let call = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
         let reply = self.within(call).await?;

@@ -2,7 +2,7 @@
 //! expectations here must agree, and unlisted calls are denied.
 
 use super::*;
-use crate::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes_and_authorizer, serve_with};
+use crate::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, serve};
 use hyper_util::rt::TokioIo;
 use nodectl_base::clock;
 use nodectl_model::cluster::members::{Operator, Token, TokenKind};
@@ -178,7 +178,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
     };
 
     let stopping = CancellationToken::new();
-    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone()).unwrap();
+    let (routes, authorizer) = super::routes_and_authorizer(deps, stopping.clone()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let own = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
@@ -198,10 +198,10 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         &credentials,
         lifelines.clone(),
         may_connect,
-        None,
+        mesh::Options::default(),
         stopping.clone(),
     ));
-    tokio::spawn(serve_with(
+    tokio::spawn(serve(
         routes,
         has_authorizer.then_some(authorizer),
         vec![api_listener],
@@ -336,17 +336,6 @@ async fn access_table_is_enforced_for_every_method_and_caller() {
         }
     }
     assert!(tried > 200, "{tried}");
-}
-
-#[tokio::test]
-async fn method_without_a_handler_is_unimplemented() {
-    use v1::tokens_server::Tokens;
-    struct Empty;
-    impl Tokens for Empty {}
-
-    let status = Empty.list(tonic::Request::new(Default::default())).await.unwrap_err();
-    assert_eq!(status.code(), Code::Unimplemented);
-    assert_eq!(status.message(), "this server has no handler for Tokens/List");
 }
 
 #[tokio::test]

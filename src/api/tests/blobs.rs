@@ -112,8 +112,14 @@ impl World {
         let address = listener.local_addr().unwrap().to_string();
         let everybody = |_: &Caller| Entry::AsItself;
         let credentials = self.credentials(Role::Server, id);
-        let incoming =
-            accept(listener, &credentials, ConnectionRegistry::default(), everybody, None, self.stop.clone());
+        let incoming = accept(
+            listener,
+            &credentials,
+            ConnectionRegistry::default(),
+            everybody,
+            Default::default(),
+            self.stop.clone(),
+        );
 
         let service = Blobs::server(store.clone(), keeper.clone());
         let serving = Server::builder()

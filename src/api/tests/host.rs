@@ -6,8 +6,14 @@
 use crate::*;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nodectl_model::address::{NodeReply, NodeRequest};
+use nodectl_model::app::front_page::{FrontPage, PageReply};
+use nodectl_model::app::layer_files::LayerFiles;
+use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::ids::{AppName, Digest, InstanceId, NodeId};
+use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
+use nodectl_proto::backup::pipe::Chunks;
+use nodectl_proto::v1::{self, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -151,7 +157,7 @@ impl Host for TestHost {
         Ok(Freed { blobs: 1, layers: 2, bytes: 3, missed: Vec::new() })
     }
 
-    async fn kept_logs(&self, _: &AppName) -> Result<Vec<LogSource>, HostError> {
+    async fn kept_logs(&self, _: &AppKey) -> Result<Vec<LogSource>, HostError> {
         Ok(self.kept.lock().expect("no panic").clone())
     }
 
@@ -216,5 +222,127 @@ impl Host for TestHost {
         });
 
         Ok(ExecSession { input, output })
+    }
+
+    fn proxy_address(&self) -> Option<std::net::SocketAddr> {
+        None
+    }
+
+    fn ingress(&self) -> IngressStatus {
+        IngressStatus::default()
+    }
+
+    fn usage(&self) -> nodectl_controller::usage::History {
+        nodectl_controller::usage::History::default()
+    }
+
+    fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>> {
+        None
+    }
+
+    async fn answer_addresses(&self, _: NodeRequest) -> Option<NodeReply> {
+        None
+    }
+
+    fn log_archive(&self) -> Option<std::sync::Arc<nodectl_logs::Archive>> {
+        None
+    }
+
+    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
+        None
+    }
+
+    fn image_store(&self) -> Option<nodectl_images::Store> {
+        None
+    }
+
+    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError> {
+        Err(nodectl_images::Error::NotFound(digest.clone()).into())
+    }
+
+    async fn prefetch_image(&self, _: &Digest, _: NodeId) -> Result<(), HostError> {
+        Ok(())
+    }
+
+    async fn secure(&self, _: &Digest, _: &Progress) -> Secured {
+        Secured::default()
+    }
+
+    async fn export_volume(&self, _: &VolumeRecord) -> Result<Chunks, HostError> {
+        Err(HostError::Unable("this host cannot export volumes".into()))
+    }
+
+    async fn stage_volume(&self, _: &VolumeRecord, _: Chunks) -> Result<(), HostError> {
+        Err(HostError::Unable("this host cannot import volumes".into()))
+    }
+
+    async fn check_volume_space(&self, _: &VolumeRecord, _: VolumeUsage) -> Result<(), HostError> {
+        Ok(())
+    }
+
+    async fn copy_volume(&self, _: NodeId, _: VolumeCopyRequest) -> Result<VolumeCopyReply, HostError> {
+        Ok(VolumeCopyReply { failure: "this host cannot move volumes".into(), ..Default::default() })
+    }
+
+    async fn discard_staged_volume(&self, _: &VolumeRecord) -> Result<(), HostError> {
+        Ok(())
+    }
+
+    async fn run_backup_job(
+        &self,
+        _: Option<NodeId>,
+        _: v1::BackupJob,
+    ) -> Result<v1::BackupJobReply, v1::BackupJobFailure> {
+        let kind = v1::backup_job_failure::Kind::Node;
+        Err(v1::BackupJobFailure::new(kind, "this host cannot reach a backup store"))
+    }
+
+    fn narrow_backup_job(&self, job: v1::BackupJob) -> v1::BackupJob {
+        v1::BackupJob { password: String::new(), ..job }
+    }
+
+    async fn image_blobs(&self, _: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
+        Err(HostError::Unable("this host cannot back up images".into()))
+    }
+
+    async fn access_log(
+        &self,
+        _: Option<NodeId>,
+        _: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        Err(HostError::Unable("this node has no proxy".into()))
+    }
+
+    async fn measure_disk(&self, _: Option<NodeId>) -> Result<v1::DiskReport, HostError> {
+        Err(HostError::Unable("this host cannot measure its disk".into()))
+    }
+
+    async fn check_host_port(
+        &self,
+        _: NodeId,
+        address: std::net::SocketAddr,
+    ) -> Result<v1::HostPortReply, HostError> {
+        let reply = nodectl_controller::outside::check_host_port(address).await;
+        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
+    }
+
+    async fn request_page(&self, _: InstanceId, _: &FrontPage) -> Result<PageReply, HostError> {
+        Err(HostError::Unable("this host cannot request pages".into()))
+    }
+
+    async fn scan_layer(&self, _: InstanceId) -> Result<LayerFiles, HostError> {
+        Ok(LayerFiles::default())
+    }
+
+    async fn run_uptests(&self, _: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        Err(HostError::Unable("this host cannot run uptests".into()))
+    }
+
+    async fn exchange_with_member(&self, _: InstanceId, _: Vec<u8>) -> Result<Vec<u8>, HostError> {
+        Err(HostError::Unable("this host runs no databases".into()))
+    }
+
+    async fn run_drill(&self, _: v1::NodeDrillRequest) -> Result<v1::NodeDrillReply, HostError> {
+        Err(HostError::Unable("this host cannot run drills".into()))
     }
 }

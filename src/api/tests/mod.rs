@@ -22,9 +22,10 @@ mod secrets;
 mod server;
 mod unreadable;
 
-use super::{Deps, serve_unix};
+use super::{ApiListener, Authorizer, Deps, ServeError, serve, server_routes};
 use host::TestHost;
 use memory::Memory;
+use nodectl_base::background::Tasks;
 use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
 use nodectl_model::ids::*;
@@ -35,6 +36,7 @@ use nodectl_proto::v1;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 
 /// Far beyond what any of this takes: a test that waits so long is stuck.
@@ -44,6 +46,28 @@ pub(super) async fn soon<T>(description: &str, future: impl Future<Output = T>) 
     tokio::time::timeout(DEADLINE, future)
         .await
         .unwrap_or_else(|_| panic!("waited in vain for {description}"))
+}
+
+/// There is no node to stop, so the failure of a loop is only logged.
+fn routes_and_authorizer(
+    deps: Deps,
+    stopping: CancellationToken,
+) -> Result<(Routes, Authorizer), ServeError> {
+    let (mut tasks, _) = Tasks::new();
+    tasks.shutdown = stopping.clone();
+    let routes = server_routes(deps, None, stopping, &mut tasks);
+    tasks.detach();
+    routes
+}
+
+async fn serve_unix(
+    deps: Deps,
+    listener: tokio::net::UnixListener,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let stopping = CancellationToken::new();
+    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone())?;
+    serve(routes, Some(authorizer), vec![ApiListener::Unix(listener)], stopping, shutdown).await
 }
 
 pub(super) struct World {

@@ -277,7 +277,8 @@ async fn nodes_are_found_by_name_and_by_id() {
 
 #[tokio::test]
 async fn api_works_against_the_real_raft_store() {
-    use crate::{Deps, serve_unix};
+    use super::serve_unix;
+    use crate::Deps;
     use nodectl_model::command::Action;
     let dir = tempfile::tempdir().expect("a folder");
     let handle =

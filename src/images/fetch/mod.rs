@@ -123,13 +123,8 @@ impl Store {
         self.publish_blob(digest, part.path())
     }
 
-    /// This machine's image of the manifest or index `root`, from documents here or on `peers`.
-    pub fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
-        self.select_image_for(&Platform::of_this_machine(), root, peers)
-    }
-
-    /// As [`Store::select_image`], for `machine`.
-    pub fn select_image_for(
+    /// The image for `machine` of the manifest or index `root`, from documents here or on `peers`.
+    pub fn select_image(
         &self,
         machine: &Platform,
         root: &Digest,

@@ -44,4 +44,23 @@ pub struct ProbeTarget {
     pub host: Option<String>,
     /// Extra request headers, by lower-case name.
     pub headers: BTreeMap<String, String>,
+    /// The scheme with which visitors request the check's page. The agent derives it from the routes, so it is
+    /// never stored.
+    pub visitor_scheme: Option<Scheme>,
+}
+
+/// The scheme of a request's URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    Http,
+    Https,
+}
+
+impl Scheme {
+    pub fn name(self) -> &'static str {
+        match self {
+            Scheme::Http => "http",
+            Scheme::Https => "https",
+        }
+    }
 }

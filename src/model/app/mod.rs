@@ -30,7 +30,7 @@ pub mod uptest;
 pub mod variants;
 pub mod volume;
 
-pub use container::{ContainerOptions, ProbeTarget};
+pub use container::{ContainerOptions, ProbeTarget, Scheme};
 pub use scheduling::autoscale;
 pub use scheduling::placement;
 pub use scheduling::priority;

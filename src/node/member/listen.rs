@@ -82,13 +82,12 @@ impl Cluster {
 
         let raft = raft.clone();
         let is_member = move |caller: &Caller| may_connect(&raft, caller);
-        ApiListener::Mesh(mesh::accept_with(
+        ApiListener::Mesh(mesh::accept(
             listener,
             &self.credentials,
             self.lifelines.clone(),
             is_member,
-            None,
-            mesh::Extras { web, catch_up: Some(Arc::new(catch_up)) },
+            mesh::Options { servers: None, web, catch_up: Some(Arc::new(catch_up)) },
             shutdown,
         ))
     }
@@ -111,7 +110,7 @@ impl Cluster {
             &self.credentials,
             lifelines,
             may_connect,
-            Some(servers),
+            mesh::Options { servers: Some(servers), ..Default::default() },
             shutdown,
         ))
     }

@@ -22,18 +22,14 @@ pub struct Bridge {
 }
 
 impl Wiring for Bridge {
-    fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>> {
-        self.attach_for(key, netns, None)
-    }
-
-    fn attach_for(&self, key: &str, netns: OwnedFd, owner: Option<String>) -> Reply<'_, Option<Attachment>> {
+    fn attach(&self, key: &str, netns: OwnedFd, owner: Option<String>) -> Reply<'_, Option<Attachment>> {
         let key = key.to_owned();
         Box::pin(async move {
             if let Some(subnets) = &self.subnets {
                 subnets.wait_for_assignment().await;
             }
             let namespace = Namespace::of_descriptor(netns.try_clone().map_err(chain)?);
-            let attached = self.network.attach_for(&key, netns, owner).await.map_err(chain)?;
+            let attached = self.network.attach_namespace(&key, netns, owner).await.map_err(chain)?;
             self.direct.attach(&key, attached.address, namespace);
             Ok(Some(Attachment { address: attached.address, gateway: attached.gateway }))
         })

@@ -14,7 +14,7 @@ use nodectl_model::app::layer_files::LayerFiles;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
+use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
 use nodectl_pki::mesh::Dialer;
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
@@ -61,6 +61,10 @@ impl ClusterHost {
 impl Host for ClusterHost {
     fn image_name(&self, written: &str) -> Result<String, String> {
         self.here.image_name(written)
+    }
+
+    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
+        self.here.create_task_runner()
     }
 
     fn was_told_of_removal(&self, node: NodeId) -> bool {
@@ -171,13 +175,9 @@ impl Host for ClusterHost {
         self.images.collect_everywhere(&self.raft, dry_run).await
     }
 
-    async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
-        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
-    }
-
     /// Collects from every node that responds. Logs on nodes that are down are omitted.
-    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
-        let mut found = self.here.kept_logs_of(app).await?;
+    async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        let mut found = self.here.kept_logs(app).await?;
         let state = self.raft.view().state;
         let others: Vec<NodeId> = state
             .nodes
@@ -186,7 +186,7 @@ impl Host for ClusterHost {
             .map(|node| node.id)
             .collect();
         let calls =
-            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs_of(app).await) });
+            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs(app).await) });
         for (node, kept) in futures_util::future::join_all(calls).await {
             let Ok(kept) = kept else { continue };
             let mut places = self.places.lock().expect("no panic while it is locked");

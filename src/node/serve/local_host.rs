@@ -7,14 +7,14 @@ use bytes::Bytes;
 use nodectl_agent::containers;
 use nodectl_api::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
-    LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
+    LogLine, LogQuery, LogSource, LogStream, Progress, Secured, VolumeUsage,
 };
 use nodectl_base::background;
 use nodectl_images::Limits;
 use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::{layer_files::LayerFiles, uptest::UptestResult, volume::VolumeRecord};
-use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
+use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1::{
     AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest,
@@ -273,11 +273,7 @@ impl Host for LocalHost {
         })
     }
 
-    async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
-        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
-    }
-
-    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+    async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let found = logs::sources(&self.data_dir, &app.dotted());
         let source = |source: logs::Source| {
             Some(LogSource {
@@ -417,6 +413,31 @@ impl Host for LocalHost {
             other => HostError::Invalid(crate::network::bridge::chain(other)),
         })?;
         Ok(converse(session))
+    }
+
+    fn was_told_of_removal(&self, _: NodeId) -> bool {
+        false
+    }
+
+    async fn prefetch_image(&self, _: &Digest, _: NodeId) -> Result<(), HostError> {
+        Ok(())
+    }
+
+    async fn secure(&self, _: &Digest, _: &Progress) -> Secured {
+        Secured::default()
+    }
+
+    async fn image_blobs(&self, _: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
+        Err(HostError::Unable("this host cannot back up images".into()))
+    }
+
+    async fn check_host_port(
+        &self,
+        _: NodeId,
+        address: std::net::SocketAddr,
+    ) -> Result<nodectl_proto::v1::HostPortReply, HostError> {
+        let reply = nodectl_controller::outside::check_host_port(address).await;
+        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
     }
 }
 

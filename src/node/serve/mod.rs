@@ -111,7 +111,7 @@ fn spawn_worker_api(
     let routes = routes.add_service(keys.server());
 
     tasks.spawn("api", Policy::Essential, async move {
-        nodectl_api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
+        nodectl_api::serve(routes, None, listeners, stopping, shutdown.cancelled_owned()).await?;
         Ok(())
     });
 }
@@ -164,7 +164,7 @@ fn spawn_server_api(
     let uncordon = crate::upgrade::uncordon_after_reboot(raft.clone(), node, data_dir.clone());
     tasks.spawn_until_shutdown("uncordon", Policy::Finite, uncordon);
     let (routes, authorizer) =
-        nodectl_api::supervised_routes(deps, Some(upgrades.clone()), stopping.clone(), tasks)?;
+        nodectl_api::server_routes(deps, Some(upgrades.clone()), stopping.clone(), tasks)?;
     let mut routes = upgrades.add_to(routes);
     if let Some(blobs) = blobs {
         routes = routes.add_service(nodectl_raft::Service::new(raft.clone())).add_service(blobs);
@@ -175,8 +175,7 @@ fn spawn_server_api(
 
     tasks.spawn("api", Policy::Essential, async move {
         let _socket_file = socket_file;
-        nodectl_api::serve_with(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned())
-            .await?;
+        nodectl_api::serve(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned()).await?;
         Ok(())
     });
     Ok(())

@@ -1,7 +1,7 @@
 //! Automatic backups: each server writes an encrypted backup to its data directory twice a day and
 //! keeps the last few.
 
-use nodectl_api::write_backup_with;
+use nodectl_api::write_backup;
 use nodectl_base::{clock, durable};
 use nodectl_model::time::Timestamp;
 use nodectl_pki::SharedKeys;
@@ -62,7 +62,7 @@ pub async fn keep(
                 &dir,
                 clock::now(),
                 |path| sealed_to(path).unwrap_or(false),
-                |out| write_backup_with(out, &view, &keys, to, &node, clock::now()).map(drop),
+                |out| write_backup(out, &view, &keys, to, &node, clock::now()).map(drop),
             )
         });
 

@@ -37,6 +37,17 @@ const RENEWAL_WINDOW: Duration = Duration::from_secs(5);
 /// Long enough not to spin while descriptors are short, short enough not to be noticed.
 const RETRY: Duration = Duration::from_millis(50);
 
+/// The ways in which a server's or a worker's listener does more than admit members.
+#[derive(Default)]
+pub struct Options {
+    /// Relays the connections that are meant for a server.
+    pub servers: Option<Servers>,
+    /// Lets ordinary HTTPS clients connect too.
+    pub web: Option<WebIssuer>,
+    /// Updates the state that `admits` reads, before an unknown login is refused.
+    pub catch_up: Option<Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>,
+}
+
 /// Yields the connections of `listener`, each with its caller, until `shutdown`. A client certificate is
 /// optional; a caller without one is [`Caller::Stranger`]. `admits` is called after the handshake.
 pub fn accept(
@@ -44,29 +55,7 @@ pub fn accept(
     credentials: &Rotating,
     lifelines: ConnectionRegistry,
     admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
-    servers: Option<Servers>,
-    shutdown: CancellationToken,
-) -> ReceiverStream<io::Result<Accepted>> {
-    accept_with(listener, credentials, lifelines, admits, servers, Extras::default(), shutdown)
-}
-
-/// The options that a server adds to [`accept`].
-#[derive(Default)]
-pub struct Extras {
-    /// Lets ordinary HTTPS clients connect too.
-    pub web: Option<WebIssuer>,
-    /// Updates the state that `admits` reads, before an unknown login is refused.
-    pub catch_up: Option<Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>,
-}
-
-/// As [`accept`], with `extras`.
-pub fn accept_with(
-    listener: TcpListener,
-    credentials: &Rotating,
-    lifelines: ConnectionRegistry,
-    admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
-    servers: Option<Servers>,
-    extras: Extras,
+    options: Options,
     shutdown: CancellationToken,
 ) -> ReceiverStream<io::Result<Accepted>> {
     // One at a time is enough: the server takes them as they come.
@@ -76,7 +65,7 @@ pub fn accept_with(
     tokio::spawn(async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = accept_all(listener, credentials, lifelines, admits, servers, extras, ready) => {}
+            () = accept_all(listener, credentials, lifelines, admits, options, ready) => {}
         }
     });
 
@@ -102,8 +91,7 @@ async fn accept_all(
     mut credentials: watch::Receiver<Credentials>,
     lifelines: ConnectionRegistry,
     admits: AdmissionCheck,
-    servers: Option<Servers>,
-    extras: Extras,
+    options: Options,
     ready: mpsc::Sender<io::Result<Accepted>>,
 ) {
     let (shaking, unauthenticated) =
@@ -123,7 +111,7 @@ async fn accept_all(
             let now = credentials.borrow_and_update().clone();
             match server_config(&now, false, true) {
                 Ok(mut made) => {
-                    if let Some(web) = &extras.web {
+                    if let Some(web) = &options.web {
                         web.extend(&mut made);
                     }
                     config = Some(Arc::new(made));
@@ -134,8 +122,9 @@ async fn accept_all(
         let Some(config) = config.clone() else { continue };
 
         let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
-        let (servers, place, unauthenticated) = (servers.clone(), shaking.enter(), unauthenticated.clone());
-        let (catch_up, trusted) = (extras.catch_up.clone(), credentials.clone());
+        let (servers, place, unauthenticated) =
+            (options.servers.clone(), shaking.enter(), unauthenticated.clone());
+        let (catch_up, trusted) = (options.catch_up.clone(), credentials.clone());
         tokio::spawn(async move {
             if let Some(servers) = servers {
                 match in_time(&place, tunnel::wants_a_server(&stream)).await {
@@ -365,7 +354,7 @@ mod tests {
                 &credentials,
                 ConnectionRegistry::default(),
                 |_| Entry::AsItself,
-                None,
+                Options::default(),
                 stop.clone(),
             );
             tokio::spawn(async move {

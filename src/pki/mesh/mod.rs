@@ -18,9 +18,7 @@ pub mod probe;
 mod socket_diag;
 mod tunnel;
 
-pub use accept::Servers;
-pub use accept::{Accepted, Entry, accept};
-pub use accept::{Extras, accept_with};
+pub use accept::{Accepted, Entry, Options, Servers, accept};
 pub use caller::Caller;
 pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};

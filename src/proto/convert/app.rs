@@ -338,7 +338,7 @@ impl TryFrom<v1::Health> for Health {
         let port = health.port.map(|port| narrow(port, "port")).transpose()?;
         Ok(Health {
             check,
-            target: ProbeTarget { port, host: health.host, headers: health.headers },
+            target: ProbeTarget { port, host: health.host, headers: health.headers, visitor_scheme: None },
             interval: Duration::from_millis(health.interval_ms),
             timeout: Duration::from_millis(health.timeout_ms),
             unhealthy: health.unhealthy,

@@ -66,7 +66,8 @@ async fn start_with(
         _ => Entry::Never,
     };
     let lifelines = ConnectionRegistry::default();
-    let incoming = accept(listener, &credentials, lifelines.clone(), is_server, None, stop.clone());
+    let incoming =
+        accept(listener, &credentials, lifelines.clone(), is_server, Default::default(), stop.clone());
     let service = Service::new(store.clone());
 
     let stopped = stop.clone();
@@ -353,7 +354,7 @@ async fn empty_store_at_the_same_address_cannot_act_as_the_lost_member() {
         &credentials,
         ConnectionRegistry::default(),
         |_| Entry::AsItself,
-        None,
+        Default::default(),
         stop.clone(),
     );
     let serving = tokio::spawn(

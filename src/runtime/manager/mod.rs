@@ -156,12 +156,7 @@ impl Runtime {
         self.start_with(launch, Connection::Node).await
     }
 
-    /// Like [`start`](Self::start), but the container never has a network interface besides loopback.
-    pub async fn start_offline(&self, launch: Launch) -> Result<Container, Error> {
-        self.start_with(launch, Connection::Offline(None)).await
-    }
-
-    /// Like [`start_offline`](Self::start_offline), but on a private network if `port` is given.
+    /// Like [`start`](Self::start), but with only loopback and, if `port` is given, a private network.
     pub async fn start_private(
         &self,
         launch: Launch,

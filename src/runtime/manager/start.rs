@@ -154,7 +154,7 @@ impl Inner {
         let netns =
             File::open(format!("/proc/{pid}/ns/net")).map_err(|e| format!("its network is gone: {e}"))?;
         self.wiring
-            .attach_for(key, netns.into(), owner)
+            .attach(key, netns.into(), owner)
             .await
             .map_err(|reason| format!("could not connect its network: {reason}"))
     }

@@ -274,16 +274,11 @@ impl Network {
     }
 
     /// Like [`Network::attach`], but takes a namespace descriptor, which stays valid even if the namespace's
-    /// process exits.
+    /// process exits. An `owner` gets the address that it had before, unless that is in use.
     ///
     /// # Errors
     /// After an error, nothing of this attachment is left.
-    pub async fn attach_namespace(&self, key: &str, namespace: OwnedFd) -> Result<Attachment, Error> {
-        self.attach_for(key, namespace, None).await
-    }
-
-    /// As [`Network::attach_namespace`]. An `owner` gets the address that it had before, unless that is in use.
-    pub async fn attach_for(
+    pub async fn attach_namespace(
         &self,
         key: &str,
         namespace: OwnedFd,

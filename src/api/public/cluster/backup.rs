@@ -1,6 +1,5 @@
 //! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
-use super::members::Gatekeeper;
 use crate::public::workloads::storage::copy_warnings::{self, qualified};
 use crate::public::workloads::storage::volume_data::check_readable;
 use crate::stream::Reply as Pieces;
@@ -25,21 +24,6 @@ use tonic::Status;
 /// # Errors
 /// Writing to `out` failed.
 pub fn write_backup<W: Write>(
-    out: W,
-    view: &View,
-    keys: &Gatekeeper,
-    to: [u8; 32],
-    node: &str,
-    at: Timestamp,
-) -> io::Result<W> {
-    write_backup_with(out, view, &keys.key_set().into(), to, node, at)
-}
-
-/// As [`write_backup`], with all the keys that a server holds during a rotation.
-///
-/// # Errors
-/// Writing to `out` failed.
-pub fn write_backup_with<W: Write>(
     out: W,
     view: &View,
     keys: &ServerKeys,
@@ -92,7 +76,7 @@ impl Api {
         let pieces = pipe::produce(move |out| {
             let v1::BackupRequest { with_images, with_volumes } = request;
             if !with_images && !with_volumes {
-                return write_backup_with(out, &view, &keys, to, &node, at).map(drop);
+                return write_backup(out, &view, &keys, to, &node, at).map(drop);
             }
 
             let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };

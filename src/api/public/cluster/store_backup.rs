@@ -1,7 +1,7 @@
 //! Backs up the cluster itself to the backup store: its state and keys, and the images that it runs.
 //! `nodectl_proto::backup::layout` shows the result, which `nodectl cluster restore --from` reads.
 
-use super::backup::{header, write_backup_with};
+use super::backup::{header, write_backup};
 use crate::{Api, HostError};
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
@@ -44,7 +44,7 @@ impl Api {
         let write_state = move || {
             fs::create_dir(root.join(layout::BLOBS_DIRECTORY))?;
             let file = BufWriter::new(File::create_new(root.join(layout::STATE_FILE))?);
-            write_backup_with(file, &view, &keys, recipient, &node, now)?.flush()
+            write_backup(file, &view, &keys, recipient, &node, now)?.flush()
         };
         let written = tokio::task::spawn_blocking(write_state).await;
         written.unwrap_or_else(|panic| Err(panic.into())).map_err(staging_failure)?;

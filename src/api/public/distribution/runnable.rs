@@ -122,7 +122,7 @@ impl Api {
         let (images, peers, index) = (replicas.images.clone(), replicas.peers(index), index.clone());
         let select = move || {
             let _pin = images.fetch_blob(&index, &peers)?;
-            match images.select_image_for(&machine, &index, &peers) {
+            match images.select_image(&machine, &index, &peers) {
                 Err(Error::WrongPlatform { .. }) => Ok(None),
                 selected => selected.map(Some),
             }
@@ -174,8 +174,7 @@ async fn unpack(
 ) -> Result<Fetched, Fault> {
     let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
     let machines = variants::machines(&api.store.view().state);
-    let select =
-        move || first_supported(&machines, |machine| images.select_image_for(machine, &root, &peers));
+    let select = move || first_supported(&machines, |machine| images.select_image(machine, &root, &peers));
     let image = blocking(select).await?;
 
     unpack_selected(api, replicas, scope, repository, image).await

@@ -28,7 +28,7 @@ pub(super) fn health() -> impl Strategy<Value = Health> {
     ];
 
     let target = (of(any::<u16>()), of(text()), texts())
-        .prop_map(|(port, host, headers)| ProbeTarget { port, host, headers })
+        .prop_map(|(port, host, headers)| ProbeTarget { port, host, headers, visitor_scheme: None })
         .boxed();
     (check, target, duration(), duration(), any::<(u32, u32)>(), duration()).prop_map(
         |(check, target, interval, timeout, (unhealthy, healthy), grace)| Health {

@@ -116,7 +116,7 @@ fn after_a_reboot_an_owner_has_its_address_and_others_get_unused_ones() {
         let namespace = OwnedFd::from(std::fs::File::open(format!("/proc/{}/ns/net", space.pid)).unwrap());
         let owner = owner.map(str::to_owned);
         let attached =
-            scene.host.with(&scene.network, async move |it| it.attach_for(key, namespace, owner).await);
+            scene.host.with(&scene.network, async move |it| it.attach_namespace(key, namespace, owner).await);
         attached.unwrap().address.to_string()
     };
 

@@ -116,7 +116,7 @@ impl Api {
                 && target.slot.is_none_or(|slot| slot == source.slot)
         };
 
-        let mut kept = self.host.kept_logs_of(app).await?;
+        let mut kept = self.host.kept_logs(app).await?;
         kept.retain(wanted);
         kept.extend(current.clone().unwrap_or_default());
         kept.sort_by_key(|source| source.instance);

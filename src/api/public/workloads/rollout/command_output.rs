@@ -44,7 +44,7 @@ impl Api {
         }
         if state.instance(instance).is_none() {
             // This finds the node that has the log.
-            self.host.kept_logs_of(app).await.ok()?;
+            self.host.kept_logs(app).await.ok()?;
         }
 
         let mut log = self.host.log(instance, LogQuery::default()).await.ok()?;
