@@ -13,7 +13,7 @@ use super::HANDSHAKE_TIMEOUT;
 use super::dedicated::{self, Answer};
 use super::head::{self, Word};
 use super::peer::{Peer, Stream};
-use super::raw::{BareEnd, Feed, Raw, Tunnel};
+use super::raw::{Feed, Raw, Tunnel};
 use super::send::{broken, refusal, unreachable};
 use crate::by_address::{self, Call, Grant};
 use crate::client_address::Source;
@@ -295,7 +295,7 @@ fn spawn_carry(
 }
 
 async fn carry(mut connection: TcpStream, feed: Feed, body: Incoming, counters: Counters<'_>) {
-    let mut tunnel = Tunnel::new(feed, body, BareEnd::Abort);
+    let mut tunnel = Tunnel::new(feed, body);
     if tunnel.copy(&mut connection, counters).await.is_ok() {
         ends_well(&connection);
     } else {

@@ -55,19 +55,11 @@ pub fn carry(
             return;
         };
 
-        let mut tunnel = Tunnel::new(feed, body, BareEnd::HalfClose);
+        let mut tunnel = Tunnel::new(feed, body);
         if tunnel.copy(&mut connection, (&counters.bytes_in, &counters.bytes_out)).await.is_err() {
             Box::pin(futures_util::future::join(relay::close(connection), tunnel.abort())).await;
         }
     }));
-}
-
-/// The meaning of a body that ends without a trailer.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum BareEnd {
-    /// Before version 0.6, an upgraded connection had no trailers.
-    HalfClose,
-    Abort,
 }
 
 /// The two bodies that carry a connection.
@@ -75,7 +67,6 @@ pub(super) struct Tunnel {
     /// `None` after the half-close has been sent.
     feed: Option<Feed>,
     body: Incoming,
-    bare_end: BareEnd,
 }
 
 /// The end of the direction towards the peer.
@@ -85,8 +76,8 @@ enum Sent {
 }
 
 impl Tunnel {
-    pub fn new(feed: Feed, body: Incoming, bare_end: BareEnd) -> Self {
-        Self { feed: Some(feed), body, bare_end }
+    pub fn new(feed: Feed, body: Incoming) -> Self {
+        Self { feed: Some(feed), body }
     }
 
     /// Copies bytes until both directions have ended. After an error, call [`Self::abort`].
@@ -96,7 +87,7 @@ impl Tunnel {
         counters: Counters<'_>,
     ) -> io::Result<()> {
         let (mut input, output) = tokio::io::split(ReadToEnd::new(connection));
-        let mut receiving = std::pin::pin!(receive(output, &mut self.body, self.bare_end, counters.1));
+        let mut receiving = std::pin::pin!(receive(output, &mut self.body, counters.1));
         let mut is_received = false;
         let sent = {
             let mut sending = std::pin::pin!(send(&mut input, &mut self.feed, counters.0));
@@ -163,11 +154,10 @@ async fn send(
 async fn receive(
     mut output: impl AsyncWrite + Unpin,
     body: &mut Incoming,
-    bare_end: BareEnd,
     bytes: &Cell<u64>,
 ) -> io::Result<()> {
     let is_half_close = loop {
-        let Some(frame) = body.frame().await else { break bare_end == BareEnd::HalfClose };
+        let Some(frame) = body.frame().await else { break false };
         match frame.map_err(io::Error::other)?.into_data() {
             Ok(data) => {
                 count(bytes, data.len() as u64);
