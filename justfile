@@ -10,7 +10,7 @@ verify:
 # The long cluster and unit tests whose names contain `filter`.
 test-long filter="":
     {{cargo_test}} --no-run
-    tools/build-released --all
+    tools/build-released
     {{cargo_test}} --no-fail-fast --lib --test cluster -- --ignored --skip child_process {{filter}}
 
 # The second tier: `gate`, `next`, `all`, or the names of parts. All of them take many hours.

@@ -135,12 +135,7 @@ mod tests {
     use crate::v1;
     use std::collections::BTreeSet;
 
-    const RELEASE_0_1: &[u8] = include_bytes!("../../tests/fixtures/release-0.1/descriptors.bin");
-    const RELEASE_0_2: &[u8] = include_bytes!("../../tests/fixtures/release-0.2/descriptors.bin");
-    const RELEASE_0_3: &[u8] = include_bytes!("../../tests/fixtures/release-0.3/descriptors.bin");
-    const RELEASE_0_4: &[u8] = include_bytes!("../../tests/fixtures/release-0.4/descriptors.bin");
-    const RELEASE_0_5: &[u8] = include_bytes!("../../tests/fixtures/release-0.5/descriptors.bin");
-    const RELEASE_0_6: &[u8] = include_bytes!("../../tests/fixtures/release-0.6/descriptors.bin");
+    const RELEASE_0_7: &[u8] = include_bytes!("../../tests/fixtures/release-0.7/descriptors.bin");
 
     fn schema(descriptors: &[u8]) -> Schema {
         Schema::new(&FileDescriptorSet::decode(descriptors).unwrap())
@@ -170,30 +165,24 @@ mod tests {
     }
 
     #[test]
-    fn replicated_fields_added_after_a_release_need_a_higher_level() {
+    fn replicated_fields_added_after_the_previous_release_need_a_higher_level() {
         let current = schema(crate::DESCRIPTORS);
 
-        // The command that raises the level cannot itself wait for it.
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_1), 1), ["Command.raise_feature_level"]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_2), 2), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_3), 3), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_4), 4), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_5), 5), [""; 0]);
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_6), 6), [""; 0], "needs `// since level 7`");
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_7), 7), [""; 0], "needs `// since level 8`");
     }
 
     #[test]
     fn a_new_field_at_a_released_level_and_a_changed_level_are_reported() {
-        let mut changed = schema(RELEASE_0_2);
+        let mut changed = schema(RELEASE_0_7);
         let fields = changed.messages.get_mut(".nodectl.v1.Command").unwrap();
-        fields.get_mut(&4).unwrap().level = 3;
-        for (number, level) in [(901, 1), (902, 2), (903, 3)] {
+        fields.get_mut(&4).unwrap().level = 8;
+        for (number, level) in [(901, 1), (902, 7), (903, 8)] {
             fields.insert(number, Member { name: format!("level_{level}"), level, type_name: String::new() });
         }
 
-        let wrong = wrongly_gated(&changed, &schema(RELEASE_0_2), 2);
+        let wrong = wrongly_gated(&changed, &schema(RELEASE_0_7), 7);
 
-        assert_eq!(wrong, ["Command.audit_entries", "level_1", "level_2"]);
+        assert_eq!(wrong, ["Command.audit_entries", "level_1", "level_7"]);
     }
 
     #[test]

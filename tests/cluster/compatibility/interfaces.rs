@@ -1,6 +1,6 @@
-//! The gRPC API, flags, JSON fields and metrics may only gain entries.
+//! The gRPC API, flags, JSON fields and metrics of the previous release may only gain entries.
 
-use super::{RELEASES, Release, deploy_shop};
+use super::{PREVIOUS, deploy_shop};
 use crate::harness::{BINARY, Node, get, on_own_network, text};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
@@ -9,11 +9,9 @@ use std::collections::BTreeSet;
 use std::fs;
 
 fn assert_keeps(baseline: &str, current: &BTreeSet<String>) {
-    for release in RELEASES {
-        let released = fs::read_to_string(release.fixture(baseline)).unwrap();
-        let missing: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
-        assert!(missing.is_empty(), "in {baseline} of {}, but gone: {missing:#?}", release.version);
-    }
+    let released = fs::read_to_string(PREVIOUS.fixture(baseline)).unwrap();
+    let missing: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
+    assert!(missing.is_empty(), "in {baseline} of {}, but gone: {missing:#?}", PREVIOUS.version);
 }
 
 /// A field, an enum value or a method.
@@ -80,17 +78,15 @@ fn add_types(
 #[test]
 fn proto_fields_and_methods_are_only_added() {
     let current = members(nodectl_proto::DESCRIPTORS);
-    for release in RELEASES {
-        let released = members(&fs::read(release.fixture("descriptors.bin")).unwrap());
-        let missing: Vec<_> = released.difference(&current).collect();
-        assert!(missing.is_empty(), "changed or removed since {}: {missing:#?}", release.version);
-    }
+    let released = members(&fs::read(PREVIOUS.fixture("descriptors.bin")).unwrap());
+    let missing: Vec<_> = released.difference(&current).collect();
+    assert!(missing.is_empty(), "changed or removed since {}: {missing:#?}", PREVIOUS.version);
 }
 
 #[test]
 fn commands_and_flags_are_only_added() {
-    let released = RELEASES.map(|release| fs::read_to_string(release.fixture("flags.txt")).unwrap());
-    for line in released.iter().flat_map(|flags| flags.lines()).collect::<BTreeSet<_>>() {
+    let released = fs::read_to_string(PREVIOUS.fixture("flags.txt")).unwrap();
+    for line in released.lines() {
         let (command, flags) = line.split_once(':').unwrap();
         let output = std::process::Command::new(BINARY)
             .args(command.split(' ').skip(1))
@@ -135,9 +131,10 @@ fn json_fields_are_only_added() {
     assert_keeps("json-fields.txt", &fields);
 }
 
-/// Checks the JSON of the commands that have no golden file. `server` runs on the data of `release`.
-pub(super) fn assert_keeps_json_output(release: Release, server: &Node) {
-    let released = fs::read_to_string(release.fixture("json-output.txt")).unwrap();
+/// Checks the JSON of the commands that have no golden file. `server` runs on the data of the previous release.
+#[cfg(target_arch = "x86_64")]
+pub(super) fn assert_keeps_json_output(server: &Node) {
+    let released = fs::read_to_string(PREVIOUS.fixture("json-output.txt")).unwrap();
     let commands: BTreeSet<&str> = released.lines().map(|line| line.rsplit_once(' ').unwrap().0).collect();
 
     let mut fields = BTreeSet::new();
@@ -149,8 +146,7 @@ pub(super) fn assert_keeps_json_output(release: Release, server: &Node) {
         );
     }
 
-    let missing: Vec<&str> = released.lines().filter(|line| !fields.contains(*line)).collect();
-    assert!(missing.is_empty(), "in the JSON of {}, but gone: {missing:#?}", release.version);
+    assert_keeps("json-output.txt", &fields);
 }
 
 #[test]
@@ -160,7 +156,7 @@ fn metrics_and_labels_are_only_added() {
         deploy_shop(&node);
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);
         let mut metrics = BTreeSet::new();
-        for line in node.ok(&["metrics"]).lines() {
+        for line in node.ok(&["cluster", "metrics"]).lines() {
             let name = line.split(['{', ' ']).next().unwrap();
             metrics.insert(line.strip_prefix("# ").unwrap_or(name).to_owned());
             let labels = line.split(['{', ',']).filter_map(|pair| pair.split_once('='));

@@ -1,12 +1,17 @@
-//! Holds this version to the interfaces and the stored data of each released version.
+//! Holds this version to the stored data of every release, and to the interfaces and running nodes of the previous one.
 
-mod addresses;
 mod data;
+#[cfg(target_arch = "x86_64")]
+mod floor;
 mod interfaces;
+// The fixtures' images are for amd64.
+#[cfg(target_arch = "x86_64")]
+mod running;
 mod upgrades;
 
 use crate::harness::{Node, wait_for};
 use crate::stage::SOON;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy)]
@@ -21,22 +26,20 @@ const V0_3: Release = Release { version: "0.3", feature_level: 3 };
 const V0_4: Release = Release { version: "0.4", feature_level: 4 };
 const V0_5: Release = Release { version: "0.5", feature_level: 5 };
 const V0_6: Release = Release { version: "0.6", feature_level: 6 };
-const RELEASES: [Release; 6] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6];
+const V0_7: Release = Release { version: "0.7", feature_level: 7 };
+const RELEASES: [Release; 7] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7];
+const PREVIOUS: Release = V0_7;
 
 impl Release {
     fn fixture(self, name: &str) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/release-{}/{name}", self.version))
     }
 
-    /// The binary that `tools/build-released` builds. Without it, the calling test is skipped.
-    fn binary(self) -> Option<PathBuf> {
-        let version = self.version;
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
-        if !path.exists() {
-            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released {version}"));
-            return None;
-        }
-        Some(path)
+    fn unpack(self) -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let archive = flate2::read::GzDecoder::new(File::open(self.fixture("data.tar.gz")).unwrap());
+        tar::Archive::new(archive).unpack(directory.path()).unwrap();
+        directory
     }
 }
 
@@ -49,7 +52,7 @@ fn deploy_shop(node: &Node) {
 }
 
 fn is_level_raised(node: &Node) -> bool {
-    node.ok(&["events", "-A"]).contains("feature level raised")
+    node.ok(&["events", "-A"]).contains("feature level raised to 8")
 }
 
 fn wait_for_new_level(node: &Node) {

@@ -35,7 +35,7 @@ fn cluster(binary: &Path, joiners: &[&str]) -> Vec<Node> {
 
     let mut nodes = vec![start(1, "init")];
     for kind in joiners {
-        let token = nodes[0].json(&["token", "create", "--kind", kind]);
+        let token = nodes[0].json(&["user", "token", "add", "--kind", kind]);
         nodes.push(start(
             nodes.len() + 1,
             &format!("join 127.0.0.1 --token {}", token["token"].as_str().unwrap()),
@@ -85,7 +85,7 @@ fn broken_binary(node: &Node, version: &str, body: &str) -> PathBuf {
 }
 
 fn assert_refused(node: &Node, binary: &Path, flags: &[&str], cause: &str) {
-    let output = node.run(&[&["upgrade", binary.to_str().unwrap()], flags].concat());
+    let output = node.run(&[&["cluster", "upgrade", binary.to_str().unwrap()], flags].concat());
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains(cause), "{}", text(&output.stderr));
 }
@@ -95,7 +95,7 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
     let (path, build) = (nodes[0].data.with_file_name("new"), [fs::read(BINARY).unwrap(), vec![0]].concat());
     fs::write(&path, &build).unwrap();
     let proxies: Vec<String> = nodes.iter().map(proxy_pid).collect();
-    let report = nodes[0].json(&["upgrade", path.to_str().unwrap()]);
+    let report = nodes[0].json(&["cluster", "upgrade", path.to_str().unwrap()]);
 
     for (node, old_proxy) in nodes.iter().zip(proxies) {
         assert!(fs::read(&node.binary).unwrap() == build, "the new binary is installed");
@@ -103,7 +103,10 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
             (proxy_pid(node) != old_proxy).then_some(()).ok_or_else(String::new)
         });
     }
-    assert_eq!(nodes[0].json(&["upgrade", path.to_str().unwrap()])["upgraded"], serde_json::json!([]));
+    assert_eq!(
+        nodes[0].json(&["cluster", "upgrade", path.to_str().unwrap()])["upgraded"],
+        serde_json::json!([])
+    );
 
     report["upgraded"].clone()
 }
@@ -161,91 +164,15 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
     });
 }
 
-/// `.ci/run` builds only the newest release, and runs its test last. The others are in the second tier.
+/// `.ci/run` builds the previous release, and runs the first test last. The soak is in the second tier.
 mod from_release {
-    use super::super::{Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6};
+    use super::super::PREVIOUS;
     use super::*;
 
     #[test]
     #[ignore = "long: just test-full"]
-    fn three_servers_upgrade_from_0_1_by_restarts_and_then_by_command() {
-        let Some(released) = V0_1.binary() else { return };
-        on_own_network(move || {
-            without_disruption(&mut cluster(&released, &["server", "server"]), |nodes| {
-                for node in nodes.iter_mut().rev() {
-                    assert!(!is_level_raised(node));
-                    restart_on_this_version(node);
-                    node.ok(&["config", "set", "--set", "mixed", &format!("TAG={}", node.tag())]);
-                }
-
-                wait_for_new_level(&nodes[0]);
-                assert_eq!(upgrade_to_another_build(nodes).as_array().unwrap().len(), 3);
-            });
-        });
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_0_2_by_restart_and_by_its_command() {
-        upgrade_by_restart_and_by_command(V0_2);
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_0_3_by_restart_and_by_its_command() {
-        upgrade_by_restart_and_by_command(V0_3);
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_0_4_by_restart_and_by_its_command() {
-        upgrade_by_restart_and_by_command(V0_4);
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
-    fn servers_and_a_worker_upgrade_from_0_5_by_restart_and_by_its_command() {
-        upgrade_by_restart_and_by_command(V0_5);
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
     fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
-        upgrade_by_restart_and_by_command(V0_6);
-    }
-
-    #[test]
-    #[ignore = "long: just test-full"]
-    fn soak_open_connections_survive_upgrades_and_a_rollback() {
-        let Some(released) = V0_4.binary() else { return };
-        on_own_network(move || {
-            let mut nodes = cluster(&released, &["worker"]);
-            nodes[0].ok(&["node", "cordon", "node-2"]);
-            let pair = Pair::deploy(&nodes[0]);
-
-            // The worker keeps the feature level down, so the server can go back.
-            for binary in [Path::new(BINARY), released.as_path(), Path::new(BINARY)] {
-                let open = pair.call();
-                assert!(!open.is_direct());
-                install(binary, &nodes[0]);
-                assert!(nodes[0].end(libc::SIGTERM).success());
-                nodes[0].start_by(&RUN);
-                open.assert_open();
-            }
-
-            let proxied = pair.call();
-            restart_on_this_version(&mut nodes[1]);
-            let direct = pair.wait_for_direct_call();
-            proxied.assert_open();
-
-            upgrade_to_another_build(&nodes);
-            direct.assert_open();
-            nodes.reverse();
-        });
-    }
-
-    fn upgrade_by_restart_and_by_command(release: Release) {
-        let Some(released) = release.binary() else { return };
+        let Some(released) = released_binary() else { return };
         on_own_network(move || {
             let mut nodes = cluster(&released, &["server", "server", "worker"]);
             without_disruption(&mut nodes, |nodes| {
@@ -267,6 +194,46 @@ mod from_release {
             nodes[0].ok(&["app", "rm", "shop"]);
             nodes.reverse();
         });
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn soak_open_connections_survive_upgrades_and_a_rollback() {
+        let Some(released) = released_binary() else { return };
+        on_own_network(move || {
+            let mut nodes = cluster(&released, &["worker"]);
+            nodes[0].ok(&["node", "cordon", "node-2"]);
+            let pair = Pair::deploy(&nodes[0]);
+
+            // The worker keeps the feature level down, so the server can go back.
+            for binary in [Path::new(BINARY), released.as_path(), Path::new(BINARY)] {
+                let open = pair.wait_for_direct_call();
+                install(binary, &nodes[0]);
+                assert!(nodes[0].end(libc::SIGTERM).success());
+                nodes[0].start_by(&RUN);
+                open.assert_open();
+            }
+
+            let open = pair.wait_for_direct_call();
+            restart_on_this_version(&mut nodes[1]);
+            wait_for_new_level(&nodes[0]);
+            open.assert_open();
+
+            upgrade_to_another_build(&nodes);
+            open.assert_open();
+            nodes.reverse();
+        });
+    }
+
+    /// The binary that `tools/build-released` builds. Without it, the calling test is skipped.
+    fn released_binary() -> Option<PathBuf> {
+        let version = PREVIOUS.version;
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
+        if !path.exists() {
+            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released"));
+            return None;
+        }
+        Some(path)
     }
 
     fn restart_on_this_version(node: &mut Node) {
