@@ -75,7 +75,7 @@ fn main() -> ExitCode {
     }
 
     // Parsing these may read a secret from standard input, which a later restart would find empty.
-    let reads_secret = matches!(nodectl_cli::command_name(&args).as_deref(), Some("join" | "restore"));
+    let reads_secret = nodectl_cli::may_read_secret(&args);
     if reads_secret && !has_trial_flag && !args.iter().any(|arg| arg == "--service") {
         nodectl_runtime::run_from_sealed_copy();
     }

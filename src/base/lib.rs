@@ -14,7 +14,6 @@ pub mod query_values;
 pub mod relay;
 pub mod requests;
 pub mod shared_socket;
-pub mod spellings;
 pub mod telemetry;
 #[cfg(target_os = "linux")]
 pub mod tree;

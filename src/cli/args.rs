@@ -1,5 +1,4 @@
-//! Declares the commands; `tree.rs` arranges them as users see them. Each command's flags are defined with it, in
-//! `commands/`.
+//! Declares the top-level commands. Each command's subcommands and flags are defined with it, in `commands/`.
 
 use super::commands::apps::app::AppVerb;
 use super::commands::apps::events::EventsArguments;
@@ -12,17 +11,14 @@ use super::commands::apps::why::WhyArguments;
 use super::commands::completions::CompletionsArguments;
 use super::commands::deployments::deploy::DeployArguments;
 use super::commands::images::image::ImageVerb;
-use super::commands::nodes::chaos::ChaosVerb;
-use super::commands::nodes::cluster::{ClusterVerb, MetricsArguments, SimulateArguments};
+use super::commands::nodes::cluster::ClusterVerb;
 use super::commands::nodes::devcluster::DevArguments;
 use super::commands::nodes::enrol::{InitArguments, JoinArguments};
 use super::commands::nodes::login::LoginArguments;
-use super::commands::nodes::node::{LeaveArguments, NodeVerb};
-use super::commands::nodes::service::ServiceVerb;
-use super::commands::nodes::token::TokenVerb;
+use super::commands::nodes::node::NodeVerb;
 use super::output::OutputOnly;
 use super::target::{TargetOnly, parse_context, parse_tenant};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
 /// Run web applications on your own machines.
 #[derive(Parser, Debug)]
@@ -42,6 +38,11 @@ pub struct Arguments {
     pub(super) tenant: Option<String>,
     #[command(subcommand)]
     pub verb: Option<Verb>,
+}
+
+/// The tree of commands, as this system shows it.
+pub fn command() -> Command {
+    crate::platform::available(Arguments::command())
 }
 
 pub(super) const CONTEXT_ID: &str = "global_context";
@@ -64,23 +65,12 @@ pub enum Verb {
         nodectl dev --no-isolation .        your own app, without root\n  \
         nodectl dev --nodes 5 --zones 3     five nodes on this machine; then: nodectl help cluster chaos")]
     Dev(DevArguments),
-    /// Inject faults into a `nodectl dev --nodes` cluster
-    #[command(
-        subcommand,
-        after_help = "Examples:\n  nodectl cluster chaos kill leader\n  nodectl cluster chaos partition zone-a\n  \
-        nodectl cluster chaos partition node-1 from node-2 --one-way\n  nodectl cluster chaos heal\n\n\
-        Targets: a node (node-1), a zone (zone-a), or leader."
-    )]
-    Chaos(ChaosVerb),
     /// Create a cluster and run its first node
     #[command(after_help = "Example:\n  nodectl init --zone a")]
     Init(InitArguments),
     /// Join this machine to a cluster and run its node
     #[command(after_help = "Example:\n  nodectl join 10.0.0.1 --token nodectl1-server-… --zone b")]
     Join(JoinArguments),
-    /// Drain a node and remove it from the cluster
-    #[command(after_help = "Example:\n  nodectl node leave")]
-    Leave(LeaveArguments),
     /// Log in to a cluster from this machine
     #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
         nodectl login nodectl.example.com --oidc\n  \
@@ -92,41 +82,9 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl backups set --store s3://acme-backups/prod\n  nodectl backups show"
     )]
     Backups(super::commands::backups::Verb),
-    /// Write an encrypted backup of the cluster's state and keys
-    #[command(after_help = "Examples:\n  nodectl backups export shop-2026-11.nodectl-backup\n  \
-        nodectl backups export - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backups export --new-key")]
-    Backup(super::commands::nodes::backup::BackupArguments),
-    /// Restore a cluster from a backup and run this machine as its only node
-    #[command(
-        after_help = "Examples:\n  nodectl cluster restore today.nodectl-backup --zone a --recovery-key-file key.txt\n  \
-        nodectl cluster restore --from s3://acme-backups/prod --credentials keys.env --recovery-key-file key.txt"
-    )]
-    Restore(super::commands::nodes::restore::RestoreArguments),
-    /// Recover from quorum loss using one stopped server (dry run without --yes)
-    #[command(
-        after_help = "Examples:\n  nodectl cluster recover          preview recovery from this server\n  \
-     nodectl cluster recover --yes    make it the only server"
-    )]
-    Recover(super::commands::nodes::backup::RecoverArguments),
-    /// Check whether this machine can run a node
-    #[command(
-        after_help = "Examples:\n  nodectl node doctor\n  nodectl node doctor 10.0.0.1    also check that this server is reachable"
-    )]
-    Doctor(super::commands::nodes::doctor::DoctorArguments),
-    /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
-    #[command(
-        after_help = "Examples:\n  nodectl cluster upgrade ./nodectl\n  nodectl cluster upgrade ./nodectl --node node-4"
-    )]
-    Upgrade(super::commands::nodes::upgrade::UpgradeArguments),
-    /// Manage join, login and metrics tokens
-    #[command(subcommand)]
-    Token(TokenVerb),
     /// Manage tenants, their quotas and invitations
     #[command(subcommand)]
     Tenant(super::commands::teams::tenant::TenantVerb),
-    /// Set up sign-in through an OpenID Connect provider, and give its groups roles
-    #[command(subcommand)]
-    Oidc(super::commands::teams::oidc::OidcVerb),
     /// Manage users, their roles, tokens and single sign-on
     #[command(subcommand)]
     User(super::commands::teams::user::UserVerb),
@@ -135,13 +93,8 @@ pub enum Verb {
     /// Control connections between apps, tenants and outside networks
     #[command(subcommand)]
     Network(super::commands::routing::network::NetworkVerb),
-    /// Request another tenant's app, or answer such requests
-    #[command(subcommand)]
-    Dependency(super::commands::teams::dependency::DependencyVerb),
     /// Make the cluster match a directory of manifests and settings
     Apply(super::commands::deployments::apply::ApplyArguments),
-    /// Check manifests without a cluster
-    Validate(super::commands::deployments::validate::ValidateArguments),
     /// List and switch between the clusters that you are logged in to
     #[command(subcommand)]
     Context(super::commands::regions::context::ContextVerb),
@@ -176,32 +129,9 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl rollback            to the previous release\n  nodectl rollback v3 -a shop"
     )]
     Rollback(super::commands::deployments::releases::RollbackArguments),
-    /// Cancel a rollout and return to the previous release
-    #[command(after_help = "Example:\n  nodectl rollout abort shop")]
-    Abort(TargetOnly),
-    /// Promote a canary or blue-green release to receive all traffic
-    #[command(
-        long_about = "Promote a canary or blue-green release to receive all traffic as soon as its \
-         instances are ready, skipping the rest of the canary analysis.",
-        after_help = "Example:\n  nodectl rollout promote shop"
-    )]
-    Promote(TargetOnly),
-    /// Pause a rollout and its deadline
-    #[command(after_help = "Example:\n  nodectl rollout pause shop")]
-    Pause(TargetOnly),
-    /// Resume a paused rollout
-    #[command(after_help = "Example:\n  nodectl rollout resume shop")]
-    Resume(TargetOnly),
-    /// Show or set the traffic split between releases
-    #[command(
-        long_about = "Split an app's traffic between its releases by weight. A release's share \
-         increases once it has enough ready instances. The split lasts until the next deploy or \
-         rollback, or until one release has all traffic. During a canary deployment, this sets the \
-         canary's weight.",
-        after_help = "Examples:\n  nodectl rollout traffic                    show the current split\n  \
-         nodectl rollout traffic v12=90 v13=10\n  nodectl rollout traffic v13=100 -a shop"
-    )]
-    Traffic(super::commands::deployments::traffic::TrafficArguments),
+    /// Promote, pause or abort a rollout, and split traffic
+    #[command(subcommand)]
+    Rollout(super::commands::apps::lifecycle::RolloutVerb),
     /// Show the status of apps and instances
     #[command(
         visible_alias = "ps",
@@ -219,12 +149,6 @@ pub enum Verb {
          nodectl logs shop --since yesterday --until 9:00 --grep 'timeout|refused'\n\n\
          A time of day is in this machine's time zone, and a bare date is midnight UTC.")]
     Logs(LogsArguments),
-    /// Ship logs to syslog, OTLP or Loki
-    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-sink ls")]
-    LogSink(super::commands::monitoring::log_sink::SinkVerb),
-    /// Show or set how long logs are kept
-    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-retention set --age 14d")]
-    LogRetention(super::commands::monitoring::log_retention::RetentionVerb),
     /// Run a command inside an instance
     #[command(
         long_about = "Run a command inside an instance, with the same isolation as the instance. \
@@ -234,65 +158,24 @@ pub enum Verb {
         echo hello | nodectl exec -i shop/web -- cat"
     )]
     Exec(ExecArguments),
-    /// Forward a local port to an instance
-    #[command(
-        long_about = "Forward local TCP ports to an instance, until Ctrl-C. The connections go through the API, \
-         so the app needs no route, and may listen on localhost only. Each connection goes to an instance \
-         that is running at that time.",
-        after_help = "Examples:\n  nodectl app port-forward db 5432\n  nodectl app port-forward shop/web.2 9000:8080\n  \
-        nodectl app port-forward db :5432     choose a free local port"
-    )]
-    PortForward(super::commands::apps::port_forward::PortForwardArguments),
-    /// Copy files to or from an instance
-    #[command(
-        long_about = "Copy a file or directory to or from a running instance; its image needs no tar and no \
-         shell. An existing directory receives the source; any other destination is its new name. \
-         DIR/. copies only the contents, and - is a tar archive on standard input or output.\n\nFiles \
-         outside a volume are lost when the instance restarts.",
-        after_help = "Examples:\n  nodectl app cp db:/data/dump.sql .\n  nodectl app cp ./uploads shop/web.1:/data\n  \
-        nodectl app cp shop:/data/. - | gzip > data.tar.gz"
-    )]
-    Cp(super::commands::apps::copy::CopyArguments),
     /// Run a one-off command with an app's image, config and secrets
     #[command(
         after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -a shop sh\n  \
         nodectl run -a db --volumes     a shell on the data of a stopped app"
     )]
     Run(super::commands::apps::task::RunArguments),
-    /// List, read and cancel one-off commands and builds
-    #[command(subcommand, after_help = "Example:\n  nodectl job task ls")]
-    Task(super::commands::apps::task::TaskVerb),
     /// Manage scheduled jobs and one-off tasks
     #[command(
         subcommand,
         after_help = "Examples:\n  nodectl job ls -a shop\n  nodectl job run nightly -a shop"
     )]
     Job(super::commands::apps::job::JobVerb),
-    /// Run an app's uptests against its instances now
-    #[command(after_help = "Example:\n  nodectl app uptest shop")]
-    Uptest(super::commands::apps::uptest::UptestArguments),
-    /// Show live CPU, memory and request rates by app and node
-    #[command(after_help = "Example:\n  nodectl app top")]
-    Top(super::commands::monitoring::top::TopArguments),
     /// List and silence alerts, and configure their receivers
     #[command(subcommand, after_help = "Example:\n  nodectl alert ls")]
     Alert(super::commands::monitoring::alert::AlertVerb),
     /// Open the web dashboard in a browser, logged in
     #[command(after_help = "Examples:\n  nodectl dashboard\n  nodectl dashboard --no-open")]
     Dashboard(super::commands::monitoring::dashboard::DashboardArguments),
-    /// Build an image with a Dockerfile or a buildpack
-    #[command(
-        after_help = "Examples:\n  nodectl image build . -t shop:1.4\n  nodectl image build --target test --build-arg DEBUG=1"
-    )]
-    Build(super::commands::images::build::BuildArguments),
-    /// Manage stacks, the base images that apps are built on
-    #[command(
-        subcommand,
-        after_help = "Examples:\n  nodectl image stack add base --base debian:12 --script provision.sh\n  \
-        nodectl image stack build base     run the script again on a fresh base\n  \
-        nodectl image stack rebuild        rebuild the apps on outdated stacks"
-    )]
-    Stack(super::commands::images::stack::StackVerb),
     /// Set the number of instances of a process
     #[command(
         long_about = "Set the number of instances of a process. The count persists across deploys until \
@@ -303,12 +186,6 @@ pub enum Verb {
     /// Replace instances with new ones of the same release
     #[command(after_help = "Example:\n  nodectl restart shop/web")]
     Restart(TargetOnly),
-    /// Stop all instances of an app without removing it
-    #[command(after_help = "Example:\n  nodectl app stop shop")]
-    Stop(TargetOnly),
-    /// Start a stopped app
-    #[command(after_help = "Example:\n  nodectl app start shop")]
-    Start(TargetOnly),
     /// List, change, stop, start and remove apps, and reach their files and ports
     #[command(subcommand)]
     App(AppVerb),
@@ -321,24 +198,9 @@ pub enum Verb {
     /// Add, remove and check an app's domains
     #[command(subcommand)]
     Domain(super::commands::routing::domain::DomainVerb),
-    /// Manage floating addresses, which follow a healthy node
-    #[command(subcommand)]
-    Address(super::commands::routing::address::AddressVerb),
-    /// Route requests and connections to servers outside the cluster
-    #[command(subcommand)]
-    Outside(super::commands::routing::outside::OutsideVerb),
-    /// Keep DNS at the healthy nodes, and get wildcard certificates
-    #[command(subcommand)]
-    Dns(super::commands::routing::dns::DnsVerb),
-    /// Manage HTTPS certificates
-    #[command(subcommand)]
-    Cert(super::commands::routing::cert::CertVerb),
     /// Manage the cluster domain, routes, certificates, DNS and floating addresses
     #[command(subcommand)]
     Ingress(super::commands::routing::ingress::IngressVerb),
-    /// Manage the SSH keys that may deploy with git push
-    #[command(subcommand)]
-    Key(super::commands::images::git::KeyVerb),
     /// Deploy with git push, or from GitHub, GitLab or Gitea
     #[command(subcommand)]
     Git(super::commands::images::git::GitVerb),
@@ -348,18 +210,12 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl db add postgres main\n  nodectl db attach main -a shop"
     )]
     Db(super::commands::databases::Verb),
-    /// Deploy from GitHub, GitLab or Gitea on each push
-    #[command(subcommand)]
-    Repo(super::commands::deployments::repo::RepoVerb),
     /// Manage temporary copies of an app, such as those of pull requests
     #[command(subcommand)]
     Preview(super::commands::deployments::preview::PreviewVerb),
     /// List, show, copy and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),
-    /// List routing rules, or explain where a URL goes
-    #[command(subcommand)]
-    Route(super::commands::routing::route::RouteVerb),
     /// List events, oldest first
     #[command(
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
@@ -374,34 +230,14 @@ pub enum Verb {
     /// Show, upgrade, rebalance and restore the cluster, and ship its logs
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// Simulate losing or adding nodes
-    #[command(
-        after_help = "Examples:\n  nodectl cluster simulate --lose node-3\n  nodectl cluster simulate --lose zone-b\n  \
-        nodectl cluster simulate --lose node-3 --add 2x8GB"
-    )]
-    Simulate(SimulateArguments),
-    /// Even out stateless instances over zones and nodes
-    #[command(
-        after_help = "Examples:\n  nodectl cluster rebalance --dry-run\n  nodectl cluster rebalance\n  nodectl cluster rebalance --auto off"
-    )]
-    Rebalance(super::commands::nodes::rebalance::RebalanceArguments),
-    /// Print a node's Prometheus metrics
-    #[command(after_help = "Examples:\n  nodectl cluster metrics\n  nodectl cluster metrics node-2")]
-    Metrics(MetricsArguments),
     /// Build, load and pull images; manage base images and registries
     #[command(subcommand)]
     Image(ImageVerb),
-    /// Log in to image registries, and set mirrors and private CAs
-    #[command(subcommand)]
-    Registry(super::commands::images::registry::RegistryVerb),
     /// Explain the state of an app, instance or node
     #[command(
         after_help = "Examples:\n  nodectl why shop\n  nodectl why shop --since 12h\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
     )]
     Why(WhyArguments),
-    /// Convert a Docker Compose file to manifests
-    #[command(subcommand)]
-    Import(super::commands::projects::import::ImportVerb),
     /// List, show, convert and remove Compose projects
     #[command(subcommand, after_help = "Example:\n  nodectl project show shop")]
     Project(super::commands::projects::manage::ProjectVerb),
@@ -411,9 +247,6 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl template ls wiki\n  nodectl deploy --template outline"
     )]
     Template(super::commands::projects::template::TemplateVerb),
-    /// Install or remove the node's systemd service
-    #[command(subcommand)]
-    Service(ServiceVerb),
     /// Run OCI bundles with a runc-compatible command line
     #[command(
         disable_help_flag = true,
@@ -445,4 +278,12 @@ pub enum Verb {
 pub struct OciArguments {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
     pub args: Vec<std::ffi::OsString>,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn tree_of_commands_is_valid() {
+        super::command().debug_assert();
+    }
 }

@@ -1,6 +1,6 @@
 //! CLI errors with exit codes and hints, and the translation of gRPC statuses into them.
 
-use super::advice::render;
+use super::advice::qualify;
 use super::json_failure;
 use super::output::{fold, stderr_width};
 use nodectl_proto::{EXIT_STATUS_KEY, UNAUTHENTICATED_KEY};
@@ -70,10 +70,10 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
 
     // Indent further lines, such as a manifest's other errors, to align with the first.
     let text = format!("error: {}", format!("{error:#}").replace('\n', "\n       "));
-    _ = writeln!(stderr, "{}", fold(&render(&text), stderr_width(), 2));
+    _ = writeln!(stderr, "{}", fold(&qualify(&text), stderr_width(), 2));
 
     if let Some(hint) = hint {
-        for line in render(hint).lines() {
+        for line in qualify(hint).lines() {
             _ = writeln!(stderr, "  {line}");
         }
     }

@@ -1,10 +1,10 @@
 //! Accepts the commands that users of other tools try first, such as `apps` or `config:set`, or points to
 //! the right one. Only a command line that failed to parse is looked at, so no valid one changes meaning.
 
-use super::{help, json_failure, tree};
+use super::words::command_positions;
+use super::{args, former, help, json_failure};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
-use nodectl_base::spellings;
 use std::ffi::OsString;
 
 /// Other names of a command.
@@ -34,7 +34,7 @@ const ADVICE: &[(&[&str], &str)] = &[
         &["push"],
         "to deploy this directory: nodectl deploy; to upload an image archive: nodectl image load FILE",
     ),
-    (&["down", "kill"], "to stop an app: nodectl stop APP; to remove it: nodectl app rm APP"),
+    (&["down", "kill"], "to stop an app: nodectl app stop APP; to remove it: nodectl app rm APP"),
     (
         &["edit", "set"],
         "to change an app's settings: nodectl app set KEY=VALUE; its variables: nodectl config set KEY=VALUE",
@@ -75,11 +75,12 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
         return help::full_command().try_get_matches_from(["nodectl", "--help"]);
     }
 
+    let words = &former::resolve(words)?;
     let error = match parse(words) {
         Err(error) if error.use_stderr() => error,
         parsed => return parsed,
     };
-    let Some(&position) = spellings::command_positions(words).first() else { return Err(error) };
+    let Some(&position) = command_positions(words).first() else { return Err(error) };
     let (options, typed) = words.split_at(position);
     let Some(typed) = typed.iter().map(|word| Some(word.to_str()?.to_owned())).collect::<Option<Vec<_>>>()
     else {
@@ -90,7 +91,7 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
     };
 
     let corrected =
-        with_default_app(&typed, &error).or_else(|| correct(&tree::declared(), &typed)).unwrap_or(typed);
+        with_default_app(&typed, &error).or_else(|| correct(&args::command(), &typed)).unwrap_or(typed);
     attempt(&corrected).or_else(|error| {
         let advised =
             advice(&corrected, &error).map(|text| clap::Error::raw(error.kind(), format!("{text}\n")));
@@ -101,19 +102,9 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
     })
 }
 
-/// Parses the words after `nodectl` in either spelling. Help and errors keep the spelling that was typed.
+/// Parses the words after `nodectl`.
 fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    let line = |words: &[OsString]| [&[OsString::from("nodectl")][..], words].concat();
-    let declared = spellings::to_declared(words);
-    tree::declared().try_get_matches_from(line(&declared)).map_err(|error| {
-        // `import` alone has no visible spelling.
-        let is_import =
-            spellings::command_positions(words).first().is_some_and(|&first| words[first] == "import");
-        if is_import || spellings::to_visible(words) != words {
-            return error;
-        }
-        help::command().try_get_matches_from(line(&spellings::to_visible(&declared))).err().unwrap_or(error)
-    })
+    help::command().try_get_matches_from([&[OsString::from("nodectl")][..], words].concat())
 }
 
 /// Replaces an unknown verb with its synonym: `node keys inspect` is `node keys show`.
@@ -154,9 +145,9 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
     }
 
     let name = SYNONYMS.iter().find(|(other, _)| *other == words[0]).map_or(words[0], |(_, name)| name);
-    let singular = || root.find_subcommand(name.strip_suffix('s')?).filter(|it| it.has_subcommands());
-    let command = root.find_subcommand(name).or_else(singular)?;
-    let is_respelled = words[0] != command.get_name();
+    let singular = || find(root, name.strip_suffix('s')?).filter(|it| it.has_subcommands());
+    let command = find(root, name).or_else(singular)?;
+    let is_other_name = words[0] != command.get_name();
     words[0] = command.get_name();
 
     let has_app = words.iter().any(|word| is_app_flag(word));
@@ -164,8 +155,8 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
     let can_list = command.find_subcommand(list).is_some();
     let has_verb = words[1..].iter().any(|word| command.find_subcommand(word).is_some());
     match words.get(1).copied() {
-        None if can_list && is_respelled => words.push(list),
-        Some(flag) if can_list && flag.starts_with('-') && (is_respelled || has_app) && !has_verb => {
+        None if can_list && is_other_name => words.push(list),
+        Some(flag) if can_list && flag.starts_with('-') && (is_other_name || has_app) && !has_verb => {
             words.insert(1, list);
         }
         Some("ls" | "list") if can_list && has_app => words[1] = list,
@@ -182,7 +173,15 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
         words.remove(0);
         words[0] = "status";
     }
-    Some(words.into_iter().map(str::to_owned).collect())
+    Some(former::noun_of(words[0]).into_iter().chain(words).map(str::to_owned).collect())
+}
+
+/// Finds a command that other tools have at the top level, such as `cert`, also below its noun.
+fn find<'a>(root: &'a Command, name: &str) -> Option<&'a Command> {
+    match former::noun_of(name) {
+        Some(noun) => root.find_subcommand(noun)?.find_subcommand(name),
+        None => root.find_subcommand(name),
+    }
 }
 
 fn advice(typed: &[String], error: &clap::Error) -> Option<String> {
@@ -246,7 +245,7 @@ mod tests {
 
     #[test]
     fn mysql_points_to_the_example() {
-        for line in ["db create mysql shop", "db add MariaDB"] {
+        for line in ["db add mysql shop", "db add MariaDB"] {
             assert!(parse(line).unwrap_err().contains("examples/mariadb"), "{line}");
         }
         assert!(parse("db add mongo shop").unwrap_err().contains("postgres, valkey"));
@@ -272,8 +271,10 @@ mod tests {
             ("app show shop", "status"),
             ("config rm KEY -a shop", "config unset"),
             ("secret unset KEY", "secret rm"),
-            ("ingress cert list", "cert ls"),
-            ("db inspect main", "db status"),
+            ("ingress cert list", "ingress cert ls"),
+            ("certs", "ingress cert ls"),
+            ("ps:stop -a shop", "app stop"),
+            ("db inspect main", "db show"),
             ("node describe node-1", "node show"),
             ("domain create example.com", "domain add"),
         ] {

@@ -1,7 +1,7 @@
 //! The top-level help: the everyday commands on one screen, and all of them for `help --all`. clap has only one
 //! heading for its subcommands, so the lists are rendered here and placed in the help template.
 
-use crate::tree;
+use crate::args;
 use clap::Command;
 
 const EVERYDAY: &str = "dev init join login deploy apply status logs why dashboard run exec config secret \
@@ -26,16 +26,16 @@ const TARGETS: &str = "\
 Targets: shop (an app), shop/web (a process), shop/web.3 (an instance). The default is the app
 in ./nodectl.toml. Run `nodectl help COMMAND` for options and examples.";
 
-/// The visible commands, with a help of at most 24 lines and 80 columns.
+/// The commands, with a help of at most 24 lines and 80 columns.
 pub(super) fn command() -> Command {
-    let root = tree::visible();
+    let root = args::command();
     let list = list(&root, EVERYDAY.split(' '));
     root.help_template(format!("{{about-with-newline}}{{usage-heading}} {{usage}}\n{list}{FIRST_STEPS}"))
 }
 
-/// The visible commands, with a help that lists them all.
+/// The commands, with a help that lists them all.
 pub(super) fn full_command() -> Command {
-    let root = tree::visible();
+    let root = args::command();
     let header = *root.get_styles().get_header();
     let section = |heading: &str, list: String| format!("{header}{heading}:{header:#}\n{list}\n");
 

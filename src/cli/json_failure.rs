@@ -2,7 +2,7 @@
 //!
 //! The object is the last line of standard error, because scripts take any JSON on standard output for a result.
 
-use crate::advice::render;
+use crate::advice::qualify;
 use crate::failure::Failure;
 use crate::output::{Format, escapes};
 use clap::ArgMatches;
@@ -41,8 +41,8 @@ pub fn print(failure: &Failure) {
 
     let object = serde_json::json!({"error": {
         "code": code_of(failure),
-        "message": render(&failure.message),
-        "hint": failure.hint.as_deref().map(render),
+        "message": qualify(&failure.message),
+        "hint": failure.hint.as_deref().map(qualify),
         "exit_status": failure.code,
     }});
     _ = writeln!(io::stderr(), "{}", escapes::harmless_json(object.to_string()));

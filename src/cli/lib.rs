@@ -10,6 +10,7 @@ mod client;
 mod commands;
 mod confirm;
 mod failure;
+mod former;
 mod guesses;
 mod help;
 mod input;
@@ -21,12 +22,13 @@ mod signals;
 mod target;
 mod terminal;
 mod time;
-mod tree;
 mod views;
+mod words;
 
 use args::{Arguments, Verb};
 use clap::FromArgMatches;
 use commands::apps::app::AppVerb;
+use commands::apps::lifecycle::RolloutVerb;
 use commands::apps::volume::VolumeVerb;
 use commands::images::image::ImageVerb;
 pub use commands::nodes::addresses::{AddressOptions, AddressesHeld, held as addresses_held};
@@ -42,12 +44,10 @@ use commands::nodes::node::NodeVerb;
 pub use commands::nodes::restore::RestoreSource;
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
-use commands::nodes::token::TokenVerb;
 pub use commands::nodes::{
     dev::data_dir::relocation_target as dev_relocation_target, dev::serve as dev_serve,
     devcluster::serve as stage_serve,
 };
-use nodectl_base::spellings;
 use nodectl_model::edge::HttpsListen;
 
 use std::ffi::OsString;
@@ -168,7 +168,7 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
     extras.key_commands = match &arguments.verb {
         Some(Verb::Init(args)) => args.member.keys.commands(),
         Some(Verb::Join(args)) => args.member.keys.commands(),
-        Some(Verb::Restore(args)) => args.member.keys.commands(),
+        Some(Verb::Cluster(ClusterVerb::Restore(args))) => args.member.keys.commands(),
         _ => None,
     };
 
@@ -182,11 +182,11 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
         }
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
         Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
-        Some(Verb::Restore(args)) => {
+        Some(Verb::Cluster(ClusterVerb::Restore(args))) => {
             extras.is_rehearsal = args.read_only;
-            member(commands::nodes::restore::options(args, &mut extras.restore_source))
+            member(commands::nodes::restore::options(*args, &mut extras.restore_source))
         }
-        Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {
+        Some(Verb::Cluster(ClusterVerb::Recover(args))) => match commands::nodes::backup::recover(args) {
             Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
@@ -198,7 +198,7 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
         Some(Verb::Node(NodeVerb::Keys(verb))) => Parsed::Over(ended(
             commands::nodes::keys::options(verb).map(|keys| extras.node_keys = Some(keys)),
         )),
-        Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args, client) {
+        Some(Verb::Node(NodeVerb::Doctor(args))) => match commands::nodes::doctor::options(args, client) {
             Ok(options) => Parsed::Doctor(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
@@ -207,10 +207,9 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
     }
 }
 
-/// The declared name of the command in the words after `nodectl`: `join` for `node join`.
-pub fn command_name(words: &[OsString]) -> Option<String> {
-    let words = spellings::to_declared(words);
-    Some(words[*spellings::command_positions(&words).first()?].to_str()?.to_owned())
+/// Whether [`parse`] may read a secret from standard input for these words after `nodectl`.
+pub fn may_read_secret(words: &[OsString]) -> bool {
+    words::starts_with_any(&words::command_name(words), &["join", "cluster restore"])
 }
 
 /// Returns the arguments and the client that the global options select.
@@ -307,24 +306,17 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Dev(_)
         | Verb::Init(_)
         | Verb::Join(_)
-        | Verb::Restore(_)
-        | Verb::Recover(_)
-        | Verb::Doctor(_)
+        | Verb::Cluster(ClusterVerb::Restore(_) | ClusterVerb::Recover(_))
         | Verb::Oci(_)
-        | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_) | NodeVerb::Keys(_)) => {
+        | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_) | NodeVerb::Keys(_) | NodeVerb::Doctor(_)) => {
             unreachable!("parse hands nodes and the runtime to main")
         }
         Verb::Db(verb) => return Box::pin(commands::databases::run(verb, client)).await,
         Verb::Backups(verb) => return Box::pin(commands::backups::run(verb, client)).await,
-        Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
-        Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
-        Verb::Chaos(verb) => commands::nodes::chaos::run(verb, client).await?,
-        Verb::Leave(args) => return commands::nodes::node::leave(args, client).await,
+        Verb::Cluster(ClusterVerb::Upgrade(args)) => commands::nodes::upgrade::run(args, client).await?,
+        Verb::Cluster(ClusterVerb::Chaos(verb)) => commands::nodes::chaos::run(verb, client).await?,
+        Verb::Node(NodeVerb::Leave(args)) => return commands::nodes::node::leave(args, client).await,
         Verb::Login(args) => commands::nodes::login::login(args, client).await?,
-        Verb::Token(TokenVerb::Create(args)) => commands::nodes::token::create(args, client).await?,
-        Verb::Token(TokenVerb::Ls(args)) => commands::nodes::token::list(args, client).await?,
-        Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,
-        Verb::Token(TokenVerb::Rotate(args)) => commands::nodes::token::rotate(args, client).await?,
         Verb::Node(NodeVerb::Add(args)) => Box::pin(commands::nodes::add::run(*args, client)).await?,
         Verb::Node(NodeVerb::Reboot(args)) => Box::pin(commands::nodes::reboot::run(args, client)).await?,
         Verb::Node(NodeVerb::Label(args)) => commands::nodes::node::label(args, client).await?,
@@ -332,12 +324,12 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,
         Verb::Tenant(args) => return commands::teams::tenant::run(args, client).await,
         Verb::User(args) => return commands::teams::user::run(args, client).await,
-        Verb::Oidc(verb) => commands::teams::oidc::run(verb, client).await?,
         Verb::Audit(args) => return commands::teams::audit::run(args, client).await,
         Verb::Network(args) => return commands::routing::network::run(args, client).await,
-        Verb::Dependency(verb) => return Box::pin(commands::teams::dependency::run(verb, client)).await,
         Verb::Apply(args) => return commands::deployments::apply::run(args, client).await,
-        Verb::Validate(args) => return commands::deployments::validate::run(args, client).await,
+        Verb::App(AppVerb::Validate(args)) => {
+            return commands::deployments::validate::run(args, client).await;
+        }
         Verb::Context(args) => return commands::regions::context::run(args, client).await,
         Verb::Pipeline(args) => return commands::regions::pipeline::run(args, client).await,
         Verb::Plan(args) => commands::deployments::plan::run(args, client).await?,
@@ -345,41 +337,42 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Rollback(args) => return commands::deployments::releases::rollback(args, client).await,
         Verb::Config(verb) => return commands::apps::config::run(verb, client).await,
         Verb::Secret(verb) => return commands::apps::secret::run(verb, client).await,
-        Verb::Key(verb) => commands::images::git::key(verb, client).await?,
         Verb::Git(verb) => commands::images::git::run(verb, client).await?,
-        Verb::Repo(verb) => commands::deployments::repo::run(verb, client).await?,
         Verb::Preview(verb) => return commands::deployments::preview::run(verb, client).await,
         Verb::Domain(verb) => return commands::routing::domain::run(verb, client).await,
-        Verb::Outside(verb) => commands::routing::outside::run(verb, client).await?,
-        Verb::Address(verb) => commands::routing::address::run(verb, client).await?,
-        Verb::Dns(verb) => Box::pin(commands::routing::dns::run(verb, client)).await?,
-        Verb::Cert(verb) => commands::routing::cert::run(verb, client).await?,
-        Verb::Ingress(verb) => commands::routing::ingress::run(verb, client).await?,
+        Verb::Ingress(verb) => Box::pin(commands::routing::ingress::run(verb, client)).await?,
         Verb::Exec(args) => return commands::apps::exec::run(args, client).await,
-        Verb::PortForward(args) => commands::apps::port_forward::run(args, client).await?,
-        Verb::Cp(args) => commands::apps::copy::run(args, client).await?,
+        Verb::App(AppVerb::PortForward(args)) => commands::apps::port_forward::run(args, client).await?,
+        Verb::App(AppVerb::Cp(args)) => commands::apps::copy::run(args, client).await?,
         Verb::Run(args) => return commands::apps::task::run(args, client).await,
-        Verb::Task(verb) => commands::apps::task::manage(verb, "", client).await?,
         Verb::Job(args) => return commands::apps::job::run(args, client).await,
-        Verb::Uptest(args) => return commands::apps::uptest::run(args, client).await,
-        Verb::Top(args) => return commands::monitoring::top::run(args, client).await,
+        Verb::App(AppVerb::Uptest(args)) => return commands::apps::uptest::run(args, client).await,
+        Verb::App(AppVerb::Top(args)) => return commands::monitoring::top::run(args, client).await,
         Verb::Alert(args) => return commands::monitoring::alert::run(args, client).await,
         Verb::Dashboard(args) => return commands::monitoring::dashboard::run(args, client).await,
-        Verb::Build(args) => commands::images::build::run(args, client).await?,
-        Verb::Stack(verb) => return Box::pin(commands::images::stack::run(verb, client)).await,
-        Verb::Abort(args) => commands::apps::lifecycle::abort(args, client).await?,
-        Verb::Promote(args) => commands::apps::lifecycle::promote(args, client).await?,
-        Verb::Pause(args) => commands::apps::lifecycle::pause(args, client).await?,
-        Verb::Resume(args) => commands::apps::lifecycle::resume(args, client).await?,
-        Verb::Traffic(args) => commands::deployments::traffic::run(args, client).await?,
+        Verb::Image(ImageVerb::Build(args)) => commands::images::build::run(*args, client).await?,
+        Verb::Image(ImageVerb::Stack(verb)) => {
+            return Box::pin(commands::images::stack::run(verb, client)).await;
+        }
+        Verb::Rollout(RolloutVerb::Abort(args)) => commands::apps::lifecycle::abort(args, client).await?,
+        Verb::Rollout(RolloutVerb::Promote(args)) => commands::apps::lifecycle::promote(args, client).await?,
+        Verb::Rollout(RolloutVerb::Pause(args)) => commands::apps::lifecycle::pause(args, client).await?,
+        Verb::Rollout(RolloutVerb::Resume(args)) => commands::apps::lifecycle::resume(args, client).await?,
+        Verb::Rollout(RolloutVerb::Traffic(args)) => {
+            commands::deployments::traffic::run(args, client).await?
+        }
         Verb::Restart(args) => commands::apps::lifecycle::restart(args, client).await?,
-        Verb::Stop(args) => commands::apps::lifecycle::stop(args, client).await?,
-        Verb::Start(args) => commands::apps::lifecycle::start(args, client).await?,
+        Verb::App(AppVerb::Stop(args)) => commands::apps::lifecycle::stop(args, client).await?,
+        Verb::App(AppVerb::Start(args)) => commands::apps::lifecycle::start(args, client).await?,
         Verb::Status(args) => commands::apps::status::run(args, client).await?,
         Verb::Open(args) => commands::apps::open::run(args, client).await?,
         Verb::Logs(args) => commands::apps::logs::run(args, client).await?,
-        Verb::LogSink(verb) => commands::monitoring::log_sink::run(verb, client).await?,
-        Verb::LogRetention(verb) => commands::monitoring::log_retention::run(verb, client).await?,
+        Verb::Cluster(ClusterVerb::LogSink(verb)) => {
+            commands::monitoring::log_sink::run(verb, client).await?
+        }
+        Verb::Cluster(ClusterVerb::LogRetention(verb)) => {
+            commands::monitoring::log_retention::run(verb, client).await?
+        }
         Verb::Scale(args) => commands::apps::scale::run(args, client).await?,
         Verb::App(AppVerb::Ls(args)) => commands::apps::app::list(args, client).await?,
         Verb::App(AppVerb::Set(args)) => return commands::apps::edit::set(args, client).await,
@@ -388,14 +381,13 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::App(AppVerb::Rename(args)) => commands::apps::rename::rename(args, client).await?,
         Verb::App(AppVerb::Rm(args)) => return commands::apps::app::remove(args, client).await,
         Verb::Volume(VolumeVerb::Ls(args)) => commands::apps::volume::list(args, client).await?,
-        Verb::Volume(VolumeVerb::Inspect(args)) => commands::apps::volume::inspect(args, client).await?,
+        Verb::Volume(VolumeVerb::Show(args)) => commands::apps::volume::inspect(args, client).await?,
         Verb::Volume(VolumeVerb::Data(verb)) => commands::apps::volume_data::run(verb, client).await?,
         Verb::Volume(VolumeVerb::Rm(args)) => commands::apps::volume_trash::remove(args, client).await?,
         Verb::Volume(VolumeVerb::Undelete(args)) => {
             commands::apps::volume_trash::undelete(args, client).await?
         }
         Verb::Volume(VolumeVerb::Reset(args)) => commands::apps::volume_trash::reset(args, client).await?,
-        Verb::Route(verb) => commands::routing::route::run(verb, client).await?,
         Verb::Operation(verb) => Box::pin(commands::operations::run(verb, client)).await?,
         Verb::Events(args) => commands::apps::events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,
@@ -407,9 +399,11 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
             commands::nodes::node::set(args, commands::nodes::node::Mode::Uncordon, client).await?
         }
         Verb::Node(NodeVerb::Drain(args)) => commands::nodes::node::drain(args, client).await?,
-        Verb::Metrics(args) => commands::nodes::cluster::metrics(args, client).await?,
-        Verb::Rebalance(args) => commands::nodes::rebalance::run(args, client).await?,
-        Verb::Simulate(args) => commands::nodes::cluster::simulate(args, client).await?,
+        Verb::Cluster(ClusterVerb::Metrics(args)) => commands::nodes::cluster::metrics(args, client).await?,
+        Verb::Cluster(ClusterVerb::Rebalance(args)) => commands::nodes::rebalance::run(args, client).await?,
+        Verb::Cluster(ClusterVerb::Simulate(args)) => {
+            commands::nodes::cluster::simulate(args, client).await?
+        }
         Verb::Cluster(ClusterVerb::Subnet(verb)) => commands::nodes::subnets::run(verb, client).await?,
         Verb::Cluster(ClusterVerb::Export(args)) => {
             Box::pin(commands::deployments::apply::cluster::export::run(args, client)).await?
@@ -418,21 +412,22 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Cluster(ClusterVerb::RotateKeys(args)) => {
             commands::nodes::rotate_keys::run(args, client).await?
         }
-        Verb::Cluster(ClusterVerb::Status(args)) => commands::nodes::cluster::status(args, client).await?,
+        Verb::Cluster(ClusterVerb::Show(args)) => commands::nodes::cluster::status(args, client).await?,
         Verb::Image(ImageVerb::Load(args)) => commands::images::image::load(args, client).await?,
         Verb::Image(ImageVerb::Pull(args)) => commands::images::image_transfer::pull(args, client).await?,
         Verb::Image(ImageVerb::Save(args)) => commands::images::image_transfer::save(args, client).await?,
         Verb::Image(ImageVerb::Ls(args)) => commands::images::image::list(args, client).await?,
         Verb::Image(ImageVerb::Rm(args)) => commands::images::image::remove(args, client).await?,
         Verb::Image(ImageVerb::Gc(args)) => commands::images::image::gc(args, client).await?,
-        Verb::Image(ImageVerb::Inspect(args)) => commands::images::image::inspect(args, client).await?,
-        Verb::Registry(verb) => commands::images::registry::run(verb, client).await?,
-        Verb::Import(verb) => commands::projects::import::run(verb)?,
+        Verb::Image(ImageVerb::Show(args)) => commands::images::image::inspect(args, client).await?,
+        Verb::Image(ImageVerb::Registry(verb)) => commands::images::registry::run(verb, client).await?,
         Verb::Template(verb) => Box::pin(commands::projects::template::run(verb, client)).await?,
         Verb::Project(verb) => return Box::pin(commands::projects::manage::run(verb, client)).await,
         Verb::Why(args) => commands::apps::why::run(args, client).await?,
-        Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
-        Verb::Service(ServiceVerb::Uninstall(args)) => commands::nodes::service::uninstall::run(args)?,
+        Verb::Node(NodeVerb::Service(ServiceVerb::Install(args))) => commands::nodes::service::install(args)?,
+        Verb::Node(NodeVerb::Service(ServiceVerb::Uninstall(args))) => {
+            commands::nodes::service::uninstall::run(args)?
+        }
         Verb::Mcp(args) => Box::pin(commands::mcp::run(args, client)).await?,
         Verb::Completions(args) => commands::completions::run(args)?,
         Verb::ManPages(args) => commands::man_pages::run(args)?,

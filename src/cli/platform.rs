@@ -5,10 +5,20 @@ use clap::{ArgMatches, Command};
 
 const HAS_NODE: bool = cfg!(target_os = "linux");
 
-const NODE_COMMANDS: [&str; 9] =
-    ["dev", "chaos", "init", "join", "restore", "recover", "doctor", "service", "oci"];
-/// Below `nodectl node`.
-const NODE_SUBCOMMANDS: [&str; 3] = ["run", "address", "keys"];
+const NODE_COMMANDS: &[&str] = &[
+    "dev",
+    "init",
+    "join",
+    "oci",
+    "cluster chaos",
+    "cluster recover",
+    "cluster restore",
+    "node address",
+    "node doctor",
+    "node keys",
+    "node run",
+    "node service",
+];
 
 /// The commands to show on this system.
 pub fn available(root: Command) -> Command {
@@ -27,18 +37,16 @@ pub fn check(matches: &ArgMatches) -> Result<(), Failure> {
 
 fn hide_node_commands(root: Command) -> Command {
     let hide = |parent: Command, name: &str| parent.mut_subcommand(name, |command| command.hide(true));
-    NODE_COMMANDS
-        .into_iter()
-        .fold(root, hide)
-        .mut_subcommand("node", |node| NODE_SUBCOMMANDS.into_iter().fold(node, hide))
+    NODE_COMMANDS.iter().fold(root, |root, command| match command.split_once(' ') {
+        Some((noun, verb)) => root.mut_subcommand(noun, |parent| hide(parent, verb)),
+        None => hide(root, command),
+    })
 }
 
 fn needs_node(matches: &ArgMatches) -> bool {
-    match matches.subcommand() {
-        Some(("node", node)) => node.subcommand_name().is_some_and(|name| NODE_SUBCOMMANDS.contains(&name)),
-        Some((name, _)) => NODE_COMMANDS.contains(&name),
-        None => false,
-    }
+    let commands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let name: Vec<String> = commands.map(|(name, _)| name.to_owned()).collect();
+    crate::words::starts_with_any(&name, NODE_COMMANDS)
 }
 
 #[cfg(test)]
@@ -52,9 +60,14 @@ mod tests {
         let root = hide_node_commands(Arguments::command());
         assert!(root.find_subcommand("dev").unwrap().is_hide_set());
 
-        for (line, expected) in
-            [("dev", true), ("node run", true), ("node add web1", false), ("status", false)]
-        {
+        for (line, expected) in [
+            ("dev", true),
+            ("node run", true),
+            ("cluster recover", true),
+            ("cluster show", false),
+            ("node add web1", false),
+            ("status", false),
+        ] {
             let matches = root.clone().get_matches_from(["nodectl"].into_iter().chain(line.split(' ')));
             assert_eq!(needs_node(&matches), expected, "{line}");
         }

@@ -1,7 +1,4 @@
-//! Rewords the API's advice about CLI flags for the forms that have a control for the same thing, and gives
-//! commands the spelling that the manual uses.
-
-use nodectl_base::spellings::respell;
+//! Rewords the API's advice about CLI flags for the forms that have a control for the same thing.
 
 const PHRASES: [(&str, &str); 9] = [
     ("or add --allow-http", "or tick the box that allows plain http"),
@@ -17,15 +14,5 @@ const PHRASES: [(&str, &str); 9] = [
 
 pub(super) fn for_browser(message: &str) -> String {
     let found = PHRASES.iter().filter(|(advice, _)| message.contains(advice));
-    found.fold(respell(message), |text, (advice, replacement)| text.replace(advice, replacement))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn commands_have_the_spelling_of_the_manual() {
-        assert_eq!(for_browser("see `nodectl db show main`"), "see `nodectl db show main`");
-    }
+    found.fold(message.to_owned(), |text, (advice, replacement)| text.replace(advice, replacement))
 }

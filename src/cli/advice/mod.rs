@@ -1,7 +1,7 @@
 //! Makes a printed command act on the cluster and the tenant of the command that printed it.
 //!
 //! Commands and servers write advice as plain `nodectl …`. `output`, `failure` and `json_failure` pass all text
-//! through [`render`], [`qualify`] or [`qualify_json`], which add the caller's global options. A command prints a
+//! through [`qualify`] or [`qualify_json`], which add the caller's global options. A command prints a
 //! user's own text with [`Out::verbatim`](crate::output::Out::verbatim).
 
 mod selection;
@@ -10,7 +10,7 @@ mod tests;
 
 pub use selection::{Selection, cluster_name, select, with_client};
 
-use nodectl_base::spellings::{self, respell};
+use crate::words::{command_name, starts_with_any};
 use regex::Regex;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -19,26 +19,26 @@ use std::sync::LazyLock;
 
 const PROGRAM: &str = "nodectl ";
 
-/// The commands that act on this machine, or that select their clusters themselves. In the declared spelling.
+/// The commands that act on this machine, or that select their clusters themselves.
 const WITHOUT_OPTIONS: &[&str] = &[
-    "chaos",
+    "cluster chaos",
+    "cluster recover",
+    "cluster restore",
     "completions",
     "context ls",
     "context rm",
     "context use",
     "dev",
-    "doctor",
     "init",
     "join",
     "man-pages",
     "node address",
+    "node doctor",
     "node keys",
     "node run",
+    "node service",
     "oci",
     "pipeline",
-    "recover",
-    "restore",
-    "service",
 ];
 /// The commands that change a saved login.
 const WITH_CONTEXT_ONLY: &[&str] = &["context set-tenant", "login"];
@@ -53,9 +53,6 @@ const MESSAGE_FIELDS: &str = "advice cause command commands detail details error
     waiting waiting_for warning warnings why";
 /// The JSON fields whose whole content is from a user.
 const USER_FIELDS: &str = "config env labels pause settings silences values variables";
-
-/// The rest of a message is an app's output.
-const LOG_HEADING: &str = "its last lines:";
 
 /// Each matches an app's output or a user's words within a message. They are separate, since their matches overlap.
 static USER_TEXT: LazyLock<[Regex; 4]> = LazyLock::new(|| {
@@ -73,7 +70,7 @@ static COMMAND_END: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"[`\n;|)]|&&|, | -- | nodectl ").expect("a valid pattern"));
 /// The first words of all commands.
 static NOUNS: LazyLock<BTreeSet<String>> =
-    LazyLock::new(|| crate::tree::declared().get_subcommands().map(|it| it.get_name().to_owned()).collect());
+    LazyLock::new(|| crate::args::command().get_subcommands().map(|it| it.get_name().to_owned()).collect());
 
 /// The global options that a command accepts from its advisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,15 +78,6 @@ enum Accepts {
     Nothing,
     Context,
     All,
-}
-
-/// Gives the commands in a message their visible spelling and the caller's options.
-pub fn render(text: &str) -> String {
-    let (message, log) = text.split_at(text.find(LOG_HEADING).unwrap_or(text.len()));
-    let respell_line =
-        |line: &str| if line.trim_start().starts_with("| ") { line.to_owned() } else { respell(line) };
-    let respelled: String = message.split_inclusive('\n').map(respell_line).collect();
-    qualify(&(respelled + log))
 }
 
 /// Adds the caller's options to the commands in a text.
@@ -190,7 +178,7 @@ fn may_start_command(before: &str) -> bool {
 fn accepted_options(command: &str) -> Accepts {
     let words: Vec<OsString> =
         command.split([' ', '\x1b']).map(|it| it.trim_end_matches(['.', ',']).into()).collect();
-    let name = declared_name(&words);
+    let name = current_name(&words);
     if starts_with_any(&name, WITH_CONTEXT_ONLY) {
         Accepts::Context
     } else if starts_with_any(&name, WITHOUT_OPTIONS) || !name.first().is_some_and(|it| NOUNS.contains(it)) {
@@ -200,14 +188,7 @@ fn accepted_options(command: &str) -> Accepts {
     }
 }
 
-/// The words of a command line from its noun to its first option, in the declared spelling.
-fn declared_name(words: &[OsString]) -> Vec<String> {
-    let words = spellings::to_declared(words);
-    let positions = spellings::command_positions(&words);
-    positions.into_iter().map(|at| words[at].to_string_lossy().into_owned()).collect()
-}
-
-fn starts_with_any(name: &[String], commands: &[&str]) -> bool {
-    let name = name.join(" ") + " ";
-    commands.iter().any(|command| name.strip_prefix(command).is_some_and(|rest| rest.starts_with(' ')))
+/// The [`command_name`] in today's names. Stored messages, and those of a 0.7 server, have former ones.
+fn current_name(words: &[OsString]) -> Vec<String> {
+    command_name(&crate::former::translate(words))
 }

@@ -1,6 +1,6 @@
 //! The cluster and the tenant that the running command acts on, as options for advice and as a name for prompts.
 
-use super::{WITHOUT_OPTIONS, declared_name, starts_with_any};
+use super::{WITHOUT_OPTIONS, current_name, starts_with_any};
 use crate::client::Client;
 use crate::client::address::{self, Address};
 use crate::client::login::LOCAL;
@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 /// The name under which a server runs the CLI for a push or a template. Its socket lasts only for that deploy.
 const SERVER_PROGRAM: &str = "/proc/self/exe";
 /// Their messages are about all tenants, and name each tenant except the default one.
-const CLUSTER_COMMANDS: &[&str] = &["leave", "node", "cluster status", "rebalance", "simulate", "upgrade"];
+const CLUSTER_COMMANDS: &[&str] =
+    &["node", "cluster show", "cluster rebalance", "cluster simulate", "cluster upgrade"];
 
 /// Global, because the process's streams are.
 static CALLER: OnceLock<Caller> = OnceLock::new();
@@ -40,7 +41,7 @@ struct Caller {
 /// Variables count like flags, because they may have been set for this one command.
 pub fn select(line: &[OsString], client: &Client) {
     let Some((program, words)) = line.split_first() else { return };
-    let name = declared_name(words);
+    let name = current_name(words);
     if starts_with_any(&name, WITHOUT_OPTIONS) {
         return;
     }

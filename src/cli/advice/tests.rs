@@ -60,12 +60,6 @@ fn prose_logs_quotes_and_local_commands_stay() {
 }
 
 #[test]
-fn log_line_keeps_its_spelling() {
-    let text = "  | `nodectl db status main`\nsee `nodectl db status main`";
-    assert_eq!(render(text), "  | `nodectl db status main`\nsee `nodectl db show main`");
-}
-
-#[test]
 fn address_is_quoted_for_a_shell() {
     let selection = Selection { address: Some("unix:///my data/api.sock".into()), ..Selection::default() };
     assert_eq!(selection.qualify("nodectl status"), "nodectl --addr 'unix:///my data/api.sock' status");

@@ -11,7 +11,7 @@ pub struct CompletionsArguments {
 pub fn run(args: CompletionsArguments) -> anyhow::Result<()> {
     // Generate into memory first, because the generator panics on a broken pipe.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut crate::tree::visible(), "nodectl", &mut script);
+    clap_complete::generate(args.shell, &mut crate::args::command(), "nodectl", &mut script);
     let mut stdout = io::stdout().lock();
     stdout.write_all(&script)?;
     Ok(stdout.flush()?)

@@ -12,7 +12,7 @@ pub struct ManPagesArguments {
 }
 
 pub fn run(args: ManPagesArguments) -> anyhow::Result<()> {
-    let mut root = crate::tree::visible().disable_help_subcommand(true);
+    let mut root = crate::args::command().disable_help_subcommand(true);
     root.build();
 
     std::fs::create_dir_all(&args.dir)

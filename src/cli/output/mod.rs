@@ -182,7 +182,7 @@ impl Out {
 
     /// Prints text, wrapped at word boundaries to the terminal's width.
     pub fn prose(&self, text: impl AsRef<str>, indent: usize) -> anyhow::Result<()> {
-        self.verbatim().line(fold(&advice::render(text.as_ref()), self.width, indent))
+        self.verbatim().line(fold(&advice::qualify(text.as_ref()), self.width, indent))
     }
 
     /// Notes that the result may be stale, if a stale read was requested.
@@ -219,7 +219,7 @@ pub fn print_warnings(warnings: &[String]) {
 pub fn say(tone: Tone, text: &str) {
     let mut stderr = io::stderr().lock();
     let paint = Paint::for_stream(stderr.is_terminal());
-    _ = writeln!(stderr, "{}", paint.paint(tone, &advice::render(text)));
+    _ = writeln!(stderr, "{}", paint.paint(tone, &advice::qualify(text)));
 }
 
 /// Whether progress may be drawn: standard error is a capable terminal and the output is not JSON.

@@ -6,7 +6,7 @@ use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
-use crate::target::parse_app;
+use crate::target::{TargetOnly, parse_app};
 use crate::views;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -54,6 +54,39 @@ pub enum AppVerb {
     /// Remove an app and its releases, and wait until it is gone
     #[command(after_help = "Example:\n  nodectl app rm shop")]
     Rm(AppRmArguments),
+    /// Stop all instances of an app without removing it
+    #[command(after_help = "Example:\n  nodectl app stop shop")]
+    Stop(TargetOnly),
+    /// Start a stopped app
+    #[command(after_help = "Example:\n  nodectl app start shop")]
+    Start(TargetOnly),
+    /// Show live CPU, memory and request rates by app and node
+    #[command(after_help = "Example:\n  nodectl app top")]
+    Top(crate::commands::monitoring::top::TopArguments),
+    /// Copy files to or from an instance
+    #[command(
+        long_about = "Copy a file or directory to or from a running instance; its image needs no tar and no \
+         shell. An existing directory receives the source; any other destination is its new name. \
+         DIR/. copies only the contents, and - is a tar archive on standard input or output.\n\nFiles \
+         outside a volume are lost when the instance restarts.",
+        after_help = "Examples:\n  nodectl app cp db:/data/dump.sql .\n  nodectl app cp ./uploads shop/web.1:/data\n  \
+        nodectl app cp shop:/data/. - | gzip > data.tar.gz"
+    )]
+    Cp(super::copy::CopyArguments),
+    /// Forward a local port to an instance
+    #[command(
+        long_about = "Forward local TCP ports to an instance, until Ctrl-C. The connections go through the API, \
+         so the app needs no route, and may listen on localhost only. Each connection goes to an instance \
+         that is running at that time.",
+        after_help = "Examples:\n  nodectl app port-forward db 5432\n  nodectl app port-forward shop/web.2 9000:8080\n  \
+        nodectl app port-forward db :5432     choose a free local port"
+    )]
+    PortForward(super::port_forward::PortForwardArguments),
+    /// Run an app's uptests against its instances now
+    #[command(after_help = "Example:\n  nodectl app uptest shop")]
+    Uptest(super::uptest::UptestArguments),
+    /// Check manifests without a cluster
+    Validate(crate::commands::deployments::validate::ValidateArguments),
 }
 
 #[derive(Args, Debug)]

@@ -19,6 +19,16 @@ const TIMED_OUT: u8 = 124;
 
 #[derive(Subcommand, Debug)]
 pub enum JobVerb {
+    #[command(flatten)]
+    Scheduled(ScheduledVerb),
+    /// List, read and cancel one-off commands and builds
+    #[command(subcommand, after_help = "Example:\n  nodectl job task ls")]
+    Task(super::task::TaskVerb),
+}
+
+// The commands for a manifest's jobs. clap would take a doc comment for the help of `job`.
+#[derive(Subcommand, Debug)]
+pub enum ScheduledVerb {
     /// List jobs with their last and next runs
     #[command(alias = "list")]
     Ls {
@@ -132,12 +142,21 @@ struct Target {
 }
 
 pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        JobVerb::Scheduled(verb) => run_scheduled(verb, client).await,
+        JobVerb::Task(verb) => super::task::manage(verb, "", client).await.map(|()| ExitCode::SUCCESS),
+    }
+}
+
+async fn run_scheduled(verb: ScheduledVerb, client: Client) -> anyhow::Result<ExitCode> {
     let channel = client.channel().await?;
     match verb {
-        JobVerb::Ls { app, output } => show::jobs(&Out::new(output), &list(channel, app).await?)?,
-        JobVerb::Run { job, detach } => return run_now(Target::find(channel, job).await?, detach).await,
-        JobVerb::Stop { job, run } => stop(Target::find(channel, job).await?, run).await?,
-        JobVerb::History { job, run, app, output } => {
+        ScheduledVerb::Ls { app, output } => show::jobs(&Out::new(output), &list(channel, app).await?)?,
+        ScheduledVerb::Run { job, detach } => {
+            return run_now(Target::find(channel, job).await?, detach).await;
+        }
+        ScheduledVerb::Stop { job, run } => stop(Target::find(channel, job).await?, run).await?,
+        ScheduledVerb::History { job, run, app, output } => {
             let target = match job {
                 Some(name) => Target::find(channel, JobArguments { name, app, output }).await?,
                 None => {
@@ -150,7 +169,7 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
                 None => show::runs(&target.out, &target.history(0).await?)?,
             }
         }
-        JobVerb::Logs { job, run, filter } => {
+        ScheduledVerb::Logs { job, run, filter } => {
             let target = Target::find(channel, job).await?;
             let number = match run {
                 Some(number) => number,
@@ -158,16 +177,18 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
             };
             logs::print(&target, number, &filter).await?;
         }
-        JobVerb::Backfill { job, from, to, dry_run, ignore_upstream } => {
+        ScheduledVerb::Backfill { job, from, to, dry_run, ignore_upstream } => {
             let target = Target::find(channel, job).await?;
             let (from, to) = read_period(&target, &from, &to.unwrap_or_default()).await?;
             let runs = target.queue(Some(v1::JobBackfill { from, to, dry_run, ignore_upstream })).await?;
             show::backfill(&target.out, &runs, dry_run)?;
         }
-        JobVerb::Retry(args) => control::change_action(channel, args, true).await?,
-        JobVerb::Skip(args) => control::change_action(channel, args, false).await?,
-        JobVerb::Pause { job, reason } => control::pause(Target::find(channel, job).await?, reason).await?,
-        JobVerb::Resume { job, catch_up } => {
+        ScheduledVerb::Retry(args) => control::change_action(channel, args, true).await?,
+        ScheduledVerb::Skip(args) => control::change_action(channel, args, false).await?,
+        ScheduledVerb::Pause { job, reason } => {
+            control::pause(Target::find(channel, job).await?, reason).await?
+        }
+        ScheduledVerb::Resume { job, catch_up } => {
             control::resume(Target::find(channel, job).await?, catch_up).await?
         }
     }

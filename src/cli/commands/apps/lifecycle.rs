@@ -5,7 +5,38 @@ use crate::failure::{Failure, from_status};
 use crate::output::Out;
 use crate::target::{self, Target, TargetOnly};
 use crate::views;
+use clap::Subcommand;
 use nodectl_proto::v1::{AppRequest, ChangeReply, RestartRequest};
+
+#[derive(Subcommand, Debug)]
+pub enum RolloutVerb {
+    /// Promote a canary or blue-green release to receive all traffic
+    #[command(
+        long_about = "Promote a canary or blue-green release to receive all traffic as soon as its \
+         instances are ready, skipping the rest of the canary analysis.",
+        after_help = "Example:\n  nodectl rollout promote shop"
+    )]
+    Promote(TargetOnly),
+    /// Pause a rollout and its deadline
+    #[command(after_help = "Example:\n  nodectl rollout pause shop")]
+    Pause(TargetOnly),
+    /// Resume a paused rollout
+    #[command(after_help = "Example:\n  nodectl rollout resume shop")]
+    Resume(TargetOnly),
+    /// Cancel a rollout and return to the previous release
+    #[command(after_help = "Example:\n  nodectl rollout abort shop")]
+    Abort(TargetOnly),
+    /// Show or set the traffic split between releases
+    #[command(
+        long_about = "Split an app's traffic between its releases by weight. A release's share \
+         increases once it has enough ready instances. The split lasts until the next deploy or \
+         rollback, or until one release has all traffic. During a canary deployment, this sets the \
+         canary's weight.",
+        after_help = "Examples:\n  nodectl rollout traffic                    show the current split\n  \
+         nodectl rollout traffic v12=90 v13=10\n  nodectl rollout traffic v13=100 -a shop"
+    )]
+    Traffic(crate::commands::deployments::traffic::TrafficArguments),
+}
 
 pub async fn restart(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;

@@ -16,7 +16,7 @@ pub enum VolumeVerb {
     Ls(VolumeLsArguments),
     /// Show a volume's details and disk usage
     #[command(after_help = "Example:\n  nodectl volume show shop/data.1")]
-    Inspect(VolumeArguments),
+    Show(VolumeArguments),
     /// Delete an unused volume; it stays in the trash for a week, space permitting
     #[command(
         after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     for all instances"

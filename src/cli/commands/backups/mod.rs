@@ -29,7 +29,7 @@ pub enum Verb {
     Set(Box<store::SetArguments>),
     /// Show each volume's last backup, and what is failing
     #[command(after_help = "Examples:\n  nodectl backups show\n  nodectl backups show shop")]
-    Status(list::ListArguments),
+    Show(list::ListArguments),
     /// List backups
     #[command(alias = "list", after_help = "Examples:\n  nodectl backups ls\n  nodectl backups ls shop/data")]
     Ls(list::ListFromArguments),
@@ -58,6 +58,10 @@ pub enum Verb {
     /// Stop making and expiring backups; existing ones can still be restored
     #[command(after_help = "Example:\n  nodectl backups off")]
     Off(OutputOnly),
+    /// Write an encrypted backup of the cluster's state and keys
+    #[command(after_help = "Examples:\n  nodectl backups export shop-2026-11.nodectl-backup\n  \
+        nodectl backups export - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backups export --new-key")]
+    Export(crate::commands::nodes::backup::BackupArguments),
 }
 
 #[derive(Args, Debug)]
@@ -87,12 +91,13 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Set(args) => store::set(*args, &client).await?,
         Verb::Password(args) => store::password(args, &client).await?,
         Verb::Off(args) => store::turn_off(args, &client).await?,
-        Verb::Status(args) => list::status(args, &client).await?,
+        Verb::Show(args) => list::status(args, &client).await?,
         Verb::Ls(args) => list::list(args, &client).await?,
         Verb::Run(args) => return operations::run(args, &client).await,
         Verb::Verify(args) => return operations::verify(args, &client).await,
         Verb::Restore(args) => return operations::restore(args, &client).await,
         Verb::Drill(args) => return drill::run(args, client).await,
+        Verb::Export(args) => crate::commands::nodes::backup::run(args, client).await?,
         Verb::Rm(args) => return operations::remove(args, &client).await,
     }
     Ok(ExitCode::SUCCESS)

@@ -37,13 +37,13 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl db add postgres main\n  \
         nodectl db add postgres main --members 3 --memory 2GB --image postgres:17\n  \
         nodectl db add valkey cache")]
-    Create(change::CreateArguments),
+    Add(change::CreateArguments),
     /// List databases
     #[command(after_help = "Example:\n  nodectl db ls -o json")]
     Ls(ReadArguments),
     /// Show a database's connections, size, members and backups
     #[command(after_help = "Example:\n  nodectl db show main")]
-    Status(status::StatusArguments),
+    Show(status::StatusArguments),
     /// Give an app the database's URL, and roll the app out
     #[command(
         long_about = "Give an app the database's URL, as DATABASE_URL or REDIS_URL, and roll the app out. Its \
@@ -135,9 +135,9 @@ pub enum Verb {
 
 pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
-        Verb::Create(args) => change::create(args, &client).await,
+        Verb::Add(args) => change::create(args, &client).await,
         Verb::Ls(args) => status::list(args, &client).await.map(|()| ExitCode::SUCCESS),
-        Verb::Status(args) => status::show(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Show(args) => status::show(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Attach(args) => attach::attach(args, &client).await,
         Verb::Detach(args) => attach::detach(args, &client).await,
         Verb::Connect(args) => session::connect(args, client).await,

@@ -103,7 +103,7 @@ impl TerminalProgress {
         let waiting_for = if progress.waiting_for.is_empty() { "rolling out" } else { &progress.waiting_for };
         let mut own = progress.instances.iter().filter(|instance| instance.release == deployment.release);
         let port_warning = own.find_map(wrong_port);
-        let waiting_for = &crate::advice::render(port_warning.as_deref().unwrap_or(waiting_for));
+        let waiting_for = &crate::advice::qualify(port_warning.as_deref().unwrap_or(waiting_for));
         self.head.set_message(match Stage::try_from(deployment.stage) {
             Ok(Stage::Preparing | Stage::Trial) => {
                 format!("{}: {}", states::stage(deployment.stage), plain(waiting_for))
@@ -178,7 +178,7 @@ impl PrintedProgress {
 
         // Print waits that need a user action. Other waits are reported only when they end.
         if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
-            lines.push(format!("  {}", crate::advice::render(&plain(&progress.waiting_for))));
+            lines.push(format!("  {}", crate::advice::qualify(&plain(&progress.waiting_for))));
             self.asked.clone_from(&progress.waiting_for);
         }
 

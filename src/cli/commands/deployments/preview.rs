@@ -30,7 +30,7 @@ pub enum PreviewVerb {
         after_help = "Examples:\n  nodectl preview add new-checkout              this directory, as APP-new-checkout\n  \
         nodectl preview add demo --image shop:1.5 -a shop --preview-ttl 2h\n  nodectl preview add --pr 12 -a shop"
     )]
-    Create(Box<CreateArguments>),
+    Add(Box<CreateArguments>),
     /// Allow the preview of one commit of a pull request from a fork
     #[command(after_help = "Example:\n  nodectl preview approve 12 --commit 6dcb09b -a shop")]
     Approve {
@@ -97,7 +97,7 @@ fn parse_number(text: &str) -> Result<u64, String> {
 
 pub async fn run(verb: PreviewVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
-        PreviewVerb::Create(args) => return Box::pin(create(*args, client)).await,
+        PreviewVerb::Add(args) => return Box::pin(create(*args, client)).await,
         PreviewVerb::Approve { number, commit, app, output } => {
             let out = Out::new(output);
             let preview = approve(&client, app, number, commit.unwrap_or_default()).await?;

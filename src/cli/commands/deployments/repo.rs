@@ -32,7 +32,7 @@ pub enum RepoVerb {
         nodectl git repo add git@github.com:acme/shop.git --branch main -a shop\n  \
         nodectl git repo add https://gitlab.com/acme/all -a api --dir services/api --watch lib"
     )]
-    Connect(Box<ConnectArguments>),
+    Add(Box<ConnectArguments>),
     /// Change some options of a connection, and deploy the branch again
     #[command(
         long_about = "Change some options of a connection, keep all others, and deploy the branch again. A \
@@ -46,7 +46,7 @@ pub enum RepoVerb {
     Ls(ListArguments),
     /// Stop deploying an app from its repository, and remove the previews of its pull requests
     #[command(after_help = "Example:\n  nodectl git repo rm -a shop")]
-    Disconnect {
+    Rm {
         /// App name [default: the app in ./nodectl.toml]
         #[arg(value_name = "APP", value_parser = parse_app)]
         name: Option<String>,
@@ -207,11 +207,11 @@ fn milliseconds(duration: Option<Duration>) -> u64 {
 
 pub async fn run(verb: RepoVerb, client: Client) -> anyhow::Result<()> {
     match verb {
-        RepoVerb::Connect(args) if args.url.is_empty() => Err(Failure::usage("the URL is empty").into()),
-        RepoVerb::Connect(args) => connect(args.url, Vec::new(), args.options, &client).await,
+        RepoVerb::Add(args) if args.url.is_empty() => Err(Failure::usage("the URL is empty").into()),
+        RepoVerb::Add(args) => connect(args.url, Vec::new(), args.options, &client).await,
         RepoVerb::Set(args) => connect(String::new(), args.unset, args.options, &client).await,
         RepoVerb::Ls(args) => list(args, &client).await,
-        RepoVerb::Disconnect { name, app, output } => {
+        RepoVerb::Rm { name, app, output } => {
             let (out, app) = (Out::new(output), choose_app(name.or(app).as_ref())?.target.app);
             let message = v1::DisconnectRepositoryRequest { tenant: String::new(), app: app.clone() };
             let mut repositories = RepositoriesClient::new(client.channel().await?);

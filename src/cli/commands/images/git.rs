@@ -52,6 +52,12 @@ pub enum GitVerb {
         after_help = "Examples:\n  nodectl git remote && git push nodectl main\n  nodectl git remote -a shop-dev --remote dev"
     )]
     Remote(RemoteArguments),
+    /// Manage the SSH keys that may deploy with git push
+    #[command(subcommand)]
+    Key(KeyVerb),
+    /// Deploy from GitHub, GitLab or Gitea on each push
+    #[command(subcommand)]
+    Repo(crate::commands::deployments::repo::RepoVerb),
 }
 
 #[derive(Args, Debug)]
@@ -72,7 +78,7 @@ pub struct RemoteArguments {
     output: OutputArguments,
 }
 
-pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
+async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     let mut keys = client.ssh_keys().await?;
     let (output, outcome, reply) = match verb {
         KeyVerb::Add { file, name, app, output } => {
@@ -138,7 +144,15 @@ fn read_public_keys(file: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Result<()> {
+pub async fn run(verb: GitVerb, client: Client) -> anyhow::Result<()> {
+    match verb {
+        GitVerb::Remote(args) => remote(args, client).await,
+        GitVerb::Key(verb) => key(verb, client).await,
+        GitVerb::Repo(verb) => crate::commands::deployments::repo::run(verb, client).await,
+    }
+}
+
+async fn remote(args: RemoteArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let file = args.dir.as_deref().filter(|path| path.is_file());
     if let Some(dir) = file.and_then(Path::parent).or(args.dir.as_deref()).filter(|dir| *dir != Path::new(""))

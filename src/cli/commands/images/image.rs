@@ -43,7 +43,23 @@ pub enum ImageVerb {
     Gc(ImageGcArguments),
     /// Show an image's details
     #[command(after_help = "Example:\n  nodectl image show shop:1.4")]
-    Inspect(ImageArguments),
+    Show(ImageArguments),
+    /// Build an image with a Dockerfile or a buildpack
+    #[command(
+        after_help = "Examples:\n  nodectl image build . -t shop:1.4\n  nodectl image build --target test --build-arg DEBUG=1"
+    )]
+    Build(Box<super::build::BuildArguments>),
+    /// Manage stacks, the base images that apps are built on
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl image stack add base --base debian:12 --script provision.sh\n  \
+        nodectl image stack build base     run the script again on a fresh base\n  \
+        nodectl image stack rebuild        rebuild the apps on outdated stacks"
+    )]
+    Stack(super::stack::StackVerb),
+    /// Log in to image registries, and set mirrors and private CAs
+    #[command(subcommand)]
+    Registry(super::registry::RegistryVerb),
 }
 
 #[derive(Args, Debug)]

@@ -21,7 +21,7 @@ pub struct MetricsArguments {
 pub enum ClusterVerb {
     /// Show the leader, nodes and fault tolerance
     #[command(after_help = "Example:\n  nodectl cluster show")]
-    Status(OutputOnly),
+    Show(OutputOnly),
     /// Write the apps and settings into a directory for `nodectl apply`
     Export(crate::commands::deployments::apply::cluster::export::ExportArguments),
     /// Replace the CA key and the cluster key, while apps keep serving
@@ -36,6 +36,51 @@ pub enum ClusterVerb {
     /// Show the nodes' container subnets, and choose their ranges
     #[command(subcommand)]
     Subnet(super::subnets::SubnetVerb),
+    /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
+    #[command(
+        after_help = "Examples:\n  nodectl cluster upgrade ./nodectl\n  nodectl cluster upgrade ./nodectl --node node-4"
+    )]
+    Upgrade(super::upgrade::UpgradeArguments),
+    /// Simulate losing or adding nodes
+    #[command(
+        after_help = "Examples:\n  nodectl cluster simulate --lose node-3\n  nodectl cluster simulate --lose zone-b\n  \
+        nodectl cluster simulate --lose node-3 --add 2x8GB"
+    )]
+    Simulate(SimulateArguments),
+    /// Even out stateless instances over zones and nodes
+    #[command(
+        after_help = "Examples:\n  nodectl cluster rebalance --dry-run\n  nodectl cluster rebalance\n  nodectl cluster rebalance --auto off"
+    )]
+    Rebalance(super::rebalance::RebalanceArguments),
+    /// Print a node's Prometheus metrics
+    #[command(after_help = "Examples:\n  nodectl cluster metrics\n  nodectl cluster metrics node-2")]
+    Metrics(MetricsArguments),
+    /// Ship logs to syslog, OTLP or Loki
+    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-sink ls")]
+    LogSink(crate::commands::monitoring::log_sink::SinkVerb),
+    /// Show or set how long logs are kept
+    #[command(subcommand, after_help = "Example:\n  nodectl cluster log-retention set --age 14d")]
+    LogRetention(crate::commands::monitoring::log_retention::RetentionVerb),
+    /// Restore a cluster from a backup and run this machine as its only node
+    #[command(
+        after_help = "Examples:\n  nodectl cluster restore today.nodectl-backup --zone a --recovery-key-file key.txt\n  \
+        nodectl cluster restore --from s3://acme-backups/prod --credentials keys.env --recovery-key-file key.txt"
+    )]
+    Restore(Box<super::restore::RestoreArguments>),
+    /// Recover from quorum loss using one stopped server (dry run without --yes)
+    #[command(
+        after_help = "Examples:\n  nodectl cluster recover          preview recovery from this server\n  \
+     nodectl cluster recover --yes    make it the only server"
+    )]
+    Recover(super::backup::RecoverArguments),
+    /// Inject faults into a `nodectl dev --nodes` cluster
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl cluster chaos kill leader\n  nodectl cluster chaos partition zone-a\n  \
+        nodectl cluster chaos partition node-1 from node-2 --one-way\n  nodectl cluster chaos heal\n\n\
+        Targets: a node (node-1), a zone (zone-a), or leader."
+    )]
+    Chaos(super::chaos::ChaosVerb),
 }
 
 #[derive(Args, Debug)]
@@ -159,7 +204,7 @@ fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()
         "\n{}: {}\n  fix: {}",
         out.paint.paint(tone, &condition.kind),
         condition.message,
-        nodectl_base::spellings::respell(&condition.fix)
+        condition.fix
     ))
 }
 

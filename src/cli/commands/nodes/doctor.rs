@@ -113,7 +113,5 @@ fn print(out: &Out, check: &DoctorCheck) -> anyhow::Result<()> {
         Some(_) => (Tone::Warn, "warn"),
     };
     out.line(format!("{}  {:<9}{}", out.paint.paint(tone, verdict), check.name, check.detail))?;
-    check
-        .fix
-        .map_or(Ok(()), |fix| out.line(format!("{:15}fix: {}", "", nodectl_base::spellings::respell(fix))))
+    check.fix.map_or(Ok(()), |fix| out.line(format!("{:15}fix: {fix}", "")))
 }

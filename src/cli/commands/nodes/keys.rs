@@ -33,7 +33,7 @@ fn parse_command(text: &str) -> Result<String, String> {
 pub enum KeysVerb {
     /// Show whether the keys are wrapped, and check that the key service unwraps them
     #[command(after_help = "Example:\n  nodectl node keys show")]
-    Status(LocalArguments),
+    Show(LocalArguments),
     /// Wrap the stopped node's keys, change its key service, or without flags wrap them anew
     #[command(after_help = "Example:\n  nodectl node keys wrap \\\n    \
         --wrap-command 'age -e -i /media/token/age.key' \\\n    \
@@ -87,7 +87,7 @@ pub struct KeysOptions {
 
 pub fn options(verb: KeysVerb) -> anyhow::Result<KeysOptions> {
     let (request, local) = match verb {
-        KeysVerb::Status(local) => (KeysRequest::Status, local),
+        KeysVerb::Show(local) => (KeysRequest::Status, local),
         KeysVerb::Wrap(args) => (KeysRequest::Wrap(args.commands.commands()), args.local),
         KeysVerb::Unwrap(args) => (KeysRequest::Unwrap(args.unwrap_command), args.local),
     };

@@ -70,6 +70,17 @@ pub enum NodeVerb {
     /// Run the enrolled node in the foreground
     #[command(after_help = "Example:\n  nodectl node run --data-dir /var/lib/nodectl")]
     Run(RunArguments),
+    /// Drain a node and remove it from the cluster
+    #[command(after_help = "Example:\n  nodectl node leave")]
+    Leave(LeaveArguments),
+    /// Install or remove the node's systemd service
+    #[command(subcommand)]
+    Service(super::service::ServiceVerb),
+    /// Check whether this machine can run a node
+    #[command(
+        after_help = "Examples:\n  nodectl node doctor\n  nodectl node doctor 10.0.0.1    also check that this server is reachable"
+    )]
+    Doctor(super::doctor::DoctorArguments),
 }
 
 #[derive(Args, Debug)]

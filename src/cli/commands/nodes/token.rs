@@ -18,11 +18,11 @@ pub enum TokenVerb {
     #[command(after_help = "Examples:\n  nodectl user token add --kind worker --expires 1h --uses 3\n  \
                             nodectl user token add --kind push --role deployer --app shop\n  \
                             nodectl user token add --kind operator --app shop --expires 90d --login-expires 1h")]
-    Create(TokenCreateArguments),
+    Add(TokenCreateArguments),
     /// List tokens and their use
     Ls(OutputOnly),
     /// Revoke a token and the logins created with it
-    Revoke(TokenArguments),
+    Rm(TokenArguments),
     /// Replace a token with an equivalent one and revoke it
     Rotate(TokenArguments),
 }
@@ -85,7 +85,16 @@ pub struct TokenArguments {
     pub output: OutputArguments,
 }
 
-pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
+pub async fn run(verb: TokenVerb, client: Client) -> anyhow::Result<()> {
+    match verb {
+        TokenVerb::Add(args) => create(args, client).await,
+        TokenVerb::Ls(args) => list(args, client).await,
+        TokenVerb::Rm(args) => revoke(args, client).await,
+        TokenVerb::Rotate(args) => rotate(args, client).await,
+    }
+}
+
+async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let role = args.role.map_or(v1::TenantRole::Unknown, Into::into).into();
     let is_limited = args.role.is_some() || args.app.is_some();
@@ -227,7 +236,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
+async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let reply = client
         .tokens()
@@ -274,7 +283,7 @@ fn expiry(at_ms: Option<u64>) -> Cell {
     }
 }
 
-pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> {
+async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     confirm::warn(&send_revocation(&client, args.token.clone(), args.force).await?);
 
@@ -286,7 +295,7 @@ pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> 
 }
 
 /// Creates an equivalent token, then revokes the old one.
-pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
+async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut tokens = client.tokens().await?;
     let id = args.token.parse::<nodectl_pki::Token>().map_or(args.token, |token| token.id);

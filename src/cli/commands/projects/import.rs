@@ -6,24 +6,15 @@ use crate::failure::Failure;
 use crate::output::{Out, OutputArguments};
 use crate::target::parse_app;
 use anyhow::Context;
-use clap::{Args, Subcommand, ValueHint};
+use clap::{Args, ValueHint};
 use nodectl_project::compose::{KeyReport, Target};
 use serde::Serialize;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-#[derive(Subcommand, Debug)]
-pub enum ImportVerb {
-    /// Write manifests for a Docker Compose file, a fly.toml, a render.yaml or Heroku's app.json
-    #[command(
-        after_help = "Examples:\n  nodectl project convert compose.yaml\n  nodectl project convert fly.toml"
-    )]
-    Compose(ComposeArguments),
-}
-
 #[derive(Args, Debug)]
-pub struct ComposeArguments {
+pub struct ConvertArguments {
     /// The file, and any Compose files that override it [default: as for docker compose]
     #[arg(value_hint = ValueHint::FilePath)]
     file: Vec<PathBuf>,
@@ -56,7 +47,7 @@ struct Manifest {
     path: PathBuf,
 }
 
-pub fn run(ImportVerb::Compose(args): ImportVerb) -> anyhow::Result<()> {
+pub fn run(args: ConvertArguments) -> anyhow::Result<()> {
     let given = [args.file, args.file_flag].concat();
     // The smallest `fly.toml` is also a valid manifest, which only a deploy could take as one.
     let is_fly = |file: &&Path| given.len() == 1 && file.ends_with("fly.toml");

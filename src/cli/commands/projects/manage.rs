@@ -1,4 +1,4 @@
-//! `nodectl project ls`, `status` and `rm`. A project is the set of apps that name it.
+//! `nodectl project ls`, `show` and `rm`. A project is the set of apps that name it.
 
 use super::{backups, record, secrets};
 use crate::client::{Client, request};
@@ -20,12 +20,24 @@ use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub enum ProjectVerb {
+    #[command(flatten)]
+    Deployed(DeployedVerb),
+    /// Write manifests for a Docker Compose file, a fly.toml, a render.yaml or Heroku's app.json
+    #[command(
+        after_help = "Examples:\n  nodectl project convert compose.yaml\n  nodectl project convert fly.toml"
+    )]
+    Convert(super::import::ConvertArguments),
+}
+
+// The commands that need a cluster. clap would take a doc comment for the help of `project`.
+#[derive(Subcommand, Debug)]
+pub enum DeployedVerb {
     /// List projects
     #[command(after_help = "Example:\n  nodectl project ls -o json")]
     Ls(OutputOnly),
     /// Show the services of a project
     #[command(visible_alias = "ps", after_help = "Example:\n  nodectl project show shop")]
-    Status(StatusArguments),
+    Show(StatusArguments),
     /// Change a project's values, host or ports, and keep its template's version
     #[command(after_help = "Example:\n  nodectl project set wiki TITLE=Notes --host wiki.example.com")]
     Set(record::SetArguments),
@@ -86,6 +98,13 @@ struct ServiceView<'a> {
 }
 
 pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        ProjectVerb::Deployed(verb) => run_deployed(verb, client).await,
+        ProjectVerb::Convert(args) => super::import::run(args).map(|()| ExitCode::SUCCESS),
+    }
+}
+
+async fn run_deployed(verb: DeployedVerb, client: Client) -> anyhow::Result<ExitCode> {
     let reply = list_apps(&client).await?;
     let mut projects = BTreeMap::<&str, Vec<&v1::AppStatus>>::new();
     for status in &reply.apps {
@@ -95,8 +114,8 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
     }
 
     match verb {
-        ProjectVerb::Ls(args) => list(&Out::new(args.output), &projects, &reply.nodes)?,
-        ProjectVerb::Status(args) => {
+        DeployedVerb::Ls(args) => list(&Out::new(args.output), &projects, &reply.nodes)?,
+        DeployedVerb::Show(args) => {
             let name = match args.project {
                 Some(name) => name,
                 None => local_project()?,
@@ -108,12 +127,12 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
                 confirm::warn(&[stored.problem]);
             }
         }
-        ProjectVerb::Set(args) => Box::pin(record::set(args, &client)).await?,
-        ProjectVerb::Update(args) => Box::pin(record::update(args, &client)).await?,
-        ProjectVerb::Backup(args) => Box::pin(backups::back_up(args, &client)).await?,
-        ProjectVerb::Backups(args) => return Box::pin(backups::list_or_remove(args, &client)).await,
-        ProjectVerb::Restore(args) => Box::pin(backups::restore(args, &client)).await?,
-        ProjectVerb::Rm(args) => {
+        DeployedVerb::Set(args) => Box::pin(record::set(args, &client)).await?,
+        DeployedVerb::Update(args) => Box::pin(record::update(args, &client)).await?,
+        DeployedVerb::Backup(args) => Box::pin(backups::back_up(args, &client)).await?,
+        DeployedVerb::Backups(args) => return Box::pin(backups::list_or_remove(args, &client)).await,
+        DeployedVerb::Restore(args) => Box::pin(backups::restore(args, &client)).await?,
+        DeployedVerb::Rm(args) => {
             let (name, apps) = find(&projects, &args.project)?;
             if apps.iter().any(|status| status.has_hidden_project_apps) {
                 return Err(Failure::new(format!(

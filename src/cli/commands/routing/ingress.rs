@@ -39,6 +39,21 @@ pub enum IngressVerb {
         after_help = "Example:\n  nodectl ingress backends nginx /etc/nginx/conf.d/nodectl.conf --reload 'nginx -s reload'"
     )]
     Backends(super::backends::BackendsArguments),
+    /// List routing rules, or explain where a URL goes
+    #[command(subcommand)]
+    Route(super::route::RouteVerb),
+    /// Manage HTTPS certificates
+    #[command(subcommand)]
+    Cert(super::cert::CertVerb),
+    /// Keep DNS at the healthy nodes, and get wildcard certificates
+    #[command(subcommand)]
+    Dns(super::dns::DnsVerb),
+    /// Manage floating addresses, which follow a healthy node
+    #[command(subcommand)]
+    Address(super::address::AddressVerb),
+    /// Route requests and connections to servers outside the cluster
+    #[command(subcommand)]
+    Outside(Box<super::outside::OutsideVerb>),
 }
 
 #[derive(Args, Debug)]
@@ -107,6 +122,11 @@ pub struct UnsetArguments {
 pub async fn run(verb: IngressVerb, client: Client) -> anyhow::Result<()> {
     let (output, changes) = match verb {
         IngressVerb::Backends(args) => return super::backends::run(args, client).await,
+        IngressVerb::Route(verb) => return super::route::run(verb, client).await,
+        IngressVerb::Cert(verb) => return super::cert::run(verb, client).await,
+        IngressVerb::Dns(verb) => return super::dns::run(verb, client).await,
+        IngressVerb::Address(verb) => return super::address::run(verb, client).await,
+        IngressVerb::Outside(verb) => return super::outside::run(*verb, client).await,
         IngressVerb::Show(args) => (args.output, None),
         IngressVerb::Set(args) => (args.output, Some(args.into_values()?)),
         IngressVerb::Unset(args) => {

@@ -11,6 +11,16 @@ use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub enum NetworkVerb {
+    #[command(flatten)]
+    Policy(PolicyVerb),
+    /// Request another tenant's app, or answer such requests
+    #[command(subcommand)]
+    Dependency(crate::commands::teams::dependency::DependencyVerb),
+}
+
+// The commands for the tenant's policy. clap would take a doc comment for the help of `network`.
+#[derive(Subcommand, Debug)]
+pub enum PolicyVerb {
     /// Show the tenant's options and allowances
     #[command(after_help = "Example:\n  nodectl network ls")]
     Ls(OutputOnly),
@@ -102,27 +112,36 @@ pub struct RemoveGroupArguments {
 }
 
 pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        NetworkVerb::Policy(verb) => run_policy(verb, client).await,
+        NetworkVerb::Dependency(verb) => {
+            Box::pin(crate::commands::teams::dependency::run(verb, client)).await
+        }
+    }
+}
+
+async fn run_policy(verb: PolicyVerb, client: Client) -> anyhow::Result<ExitCode> {
     let mut network = NetworkClient::new(client.channel().await?);
     let tenant = String::new();
-    let is_about_groups = matches!(verb, NetworkVerb::Group(_));
+    let is_about_groups = matches!(verb, PolicyVerb::Group(_));
 
     let (output, reply, summary) = match verb {
-        NetworkVerb::Ls(args) | NetworkVerb::Group(GroupVerb::Ls(args)) => {
+        PolicyVerb::Ls(args) | PolicyVerb::Group(GroupVerb::Ls(args)) => {
             (args.output, network.get_policy(request(v1::GetNetworkPolicyRequest { tenant })).await, None)
         }
-        NetworkVerb::Allow(AllowanceArguments { app, app_flag, from, output }) => {
+        PolicyVerb::Allow(AllowanceArguments { app, app_flag, from, output }) => {
             let app = app.or(app_flag).unwrap_or_default();
             let summary = format!("allowed connections from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.allow(request(message)).await, Some(summary))
         }
-        NetworkVerb::Revoke(AllowanceArguments { app, app_flag, from, output }) => {
+        PolicyVerb::Revoke(AllowanceArguments { app, app_flag, from, output }) => {
             let app = app.or(app_flag).unwrap_or_default();
             let summary = format!("removed the allowance from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.revoke(request(message)).await, Some(summary))
         }
-        NetworkVerb::Set(args) => {
+        PolicyVerb::Set(args) => {
             let names = |list: String| list.split_terminator(',').map(str::to_owned).collect();
             let message = v1::SetNetworkOptionsRequest {
                 tenant,
@@ -132,12 +151,12 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
             };
             (args.output, network.set_options(request(message)).await, None)
         }
-        NetworkVerb::Group(GroupVerb::Set(SetGroupArguments { name, ranges, output })) => {
+        PolicyVerb::Group(GroupVerb::Set(SetGroupArguments { name, ranges, output })) => {
             let summary = format!("saved CIDR group {name}");
             let message = v1::SetCidrGroupRequest { tenant, name, ranges };
             (output, network.set_group(request(message)).await, Some(summary))
         }
-        NetworkVerb::Group(GroupVerb::Rm(RemoveGroupArguments { name, output })) => {
+        PolicyVerb::Group(GroupVerb::Rm(RemoveGroupArguments { name, output })) => {
             let summary = format!("removed CIDR group {name}");
             let message = v1::RemoveCidrGroupRequest { tenant, name };
             (output, network.remove_group(request(message)).await, Some(summary))

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 pub enum TenantVerb {
     /// Create a tenant; with self-service, users can create their own
     #[command(after_help = "Example:\n  nodectl tenant add billing --cpu 4 --memory 8GB --instances 20")]
-    Create(TenantQuotaArguments),
+    Add(TenantQuotaArguments),
     /// List tenants, with their usage and quotas
     Ls(OutputOnly),
     /// Remove a tenant that has no apps or volumes, with its images, config, secrets, tokens and users
@@ -89,7 +89,7 @@ pub struct JoinTenantArguments {
 
 pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
-        TenantVerb::Create(args) => create(args, &client).await?,
+        TenantVerb::Add(args) => create(args, &client).await?,
         TenantVerb::Ls(args) => list(args, &client).await?,
         TenantVerb::Rm(args) => remove(args, &client).await?,
         TenantVerb::Quota(args) => quota(args, &client).await?,

@@ -17,9 +17,15 @@ pub enum UserVerb {
     Rm(UserArguments),
     /// Change a user's role in the tenant
     #[command(after_help = "Example:\n  nodectl user set ann deployer")]
-    SetRole(SetRoleArguments),
+    Set(SetRoleArguments),
     /// Show your name, roles and current tenant
     Whoami(OutputOnly),
+    /// Manage join, login and metrics tokens
+    #[command(subcommand)]
+    Token(crate::commands::nodes::token::TokenVerb),
+    /// Set up sign-in through an OpenID Connect provider, and give its groups roles
+    #[command(subcommand)]
+    Oidc(Box<super::oidc::OidcVerb>),
 }
 
 #[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +77,10 @@ pub async fn run(verb: UserVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         UserVerb::Ls(args) => list(args, &client).await?,
         UserVerb::Rm(args) => remove(args, &client).await?,
-        UserVerb::SetRole(args) => set_role(args, &client).await?,
+        UserVerb::Set(args) => set_role(args, &client).await?,
         UserVerb::Whoami(args) => whoami(args, &client).await?,
+        UserVerb::Token(verb) => crate::commands::nodes::token::run(verb, client).await?,
+        UserVerb::Oidc(verb) => super::oidc::run(*verb, client).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

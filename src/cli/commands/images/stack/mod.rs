@@ -19,7 +19,7 @@ use std::process::ExitCode;
 pub enum StackVerb {
     /// Create a stack and build its first version
     #[command(after_help = "Example:\n  nodectl image stack add base --base debian:12 --script provision.sh")]
-    Create {
+    Add {
         /// The name for `FROM` and `[build] stack`
         name: String,
         /// The image or stack to start from
@@ -118,7 +118,7 @@ impl Named {
 
 pub async fn run(verb: StackVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
-        StackVerb::Create { name, base, cluster, build } => {
+        StackVerb::Add { name, base, cluster, build } => {
             return define_and_build(&client, Named { name, cluster }, true, Some(base), build).await;
         }
         StackVerb::Build { stack, base, build } => {

@@ -124,12 +124,7 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
     }
 
     for alert in list.alerts.iter().filter(|alert| has_details && alert.resolved_at_ms.is_none()) {
-        out.line(format!(
-            "\n{} {}: {}",
-            alert.rule,
-            alert.subject,
-            nodectl_base::spellings::respell(&alert.fix)
-        ))?;
+        out.line(format!("\n{} {}: {}", alert.rule, alert.subject, alert.fix))?;
         if !alert.runbook.is_empty() {
             out.line(format!("  runbook: {}", plain(&alert.runbook)))?;
         }

@@ -127,7 +127,7 @@ cd "$work"
 step=copy
 {download}
 step=doctor
-{PROGRAM} doctor {} {}
+{PROGRAM} node doctor {} {}
 step=join
 {zone}{}{zone_flag}"#,
         shlex::try_quote(&servers)?,

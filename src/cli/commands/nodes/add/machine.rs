@@ -304,7 +304,7 @@ impl Machine {
     pub async fn start(&mut self) -> Result<(), StepError> {
         let mut script = "systemctl enable --now nodectl".to_owned();
         if !self.has_service() {
-            script = format!("{} service install --data-dir {}\n{script}", self.program, self.data_dir);
+            script = format!("{} node service install --data-dir {}\n{script}", self.program, self.data_dir);
         }
         self.session.check(&script).await.map(drop).map_err(step(&self.destination, "service"))
     }
@@ -330,7 +330,7 @@ impl Machine {
 
         let (program, dir) = (&self.program, &self.data_dir);
         let script = format!(
-            "{program} --addr unix://{dir}/api.sock token create --kind operator --uses 1 --expires 10m -o json"
+            "{program} --addr unix://{dir}/api.sock user token add --kind operator --uses 1 --expires 10m -o json"
         );
         let output = self.session.check(&script).await?;
         let created: Created = json_in(&output).context("the server printed no token")?;
@@ -361,7 +361,8 @@ async fn stage(session: &mut Session, binary: &Binary) -> anyhow::Result<()> {
 
 /// Returns the warnings.
 async fn doctor(session: &mut Session, program: &str, flags: &MemberFlags) -> anyhow::Result<Vec<String>> {
-    let reply = session.run(&format!("{program} doctor -o json {}", quoted(&flags.of_doctor())?)).await?;
+    let reply =
+        session.run(&format!("{program} node doctor -o json {}", quoted(&flags.of_doctor())?)).await?;
     let Some(report) = json_in::<DoctorReport>(&reply.text) else {
         reply.require_success().context("the binary does not run there")?;
         bail!("the binary printed no report: is it nodectl?");

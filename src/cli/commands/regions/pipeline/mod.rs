@@ -40,7 +40,7 @@ pub enum PipelineVerb {
     )]
     Run(Box<RunArguments>),
     /// Show the release that each step runs, and the steps that remain
-    Status(Box<StatusArguments>),
+    Show(Box<StatusArguments>),
 }
 
 #[derive(Args, Debug)]
@@ -92,7 +92,7 @@ struct PipelineSource {
 pub async fn run(verb: PipelineVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         PipelineVerb::Run(args) => run::run(&Pipeline::load(&args.source, &client)?, &args).await,
-        PipelineVerb::Status(args) => status::run(&Pipeline::load(&args.source, &client)?, &args).await,
+        PipelineVerb::Show(args) => status::run(&Pipeline::load(&args.source, &client)?, &args).await,
     }
 }
 

@@ -29,10 +29,10 @@ pub enum DnsVerb {
     Set(Box<SetArguments>),
     /// Show the provider, its records and the nodes' public addresses
     #[command(alias = "ls", after_help = "Example:\n  nodectl ingress dns show")]
-    Status(OutputOnly),
+    Show(OutputOnly),
     /// Forget the provider; its records stay in the zone
     #[command(after_help = "Example:\n  nodectl ingress dns rm")]
-    Unset(OutputOnly),
+    Rm(OutputOnly),
     /// Tell an outside load balancer which nodes take clients
     #[command(subcommand)]
     Notify(NotifyVerb),
@@ -45,7 +45,7 @@ pub enum NotifyVerb {
     Set(NotifyArguments),
     /// Stop sending changes
     #[command(after_help = "Example:\n  nodectl ingress dns notify rm")]
-    Unset(OutputOnly),
+    Rm(OutputOnly),
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,9 +121,9 @@ struct CommonArguments {
 pub async fn run(verb: DnsVerb, client: Client) -> anyhow::Result<()> {
     let empty = || request(v1::DnsRequest {});
     let (output, new_key, reply) = match verb {
-        DnsVerb::Status(args) => (args.output, None, connect(&client).await?.status(empty()).await),
-        DnsVerb::Unset(args) => (args.output, None, connect(&client).await?.unset(empty()).await),
-        DnsVerb::Notify(NotifyVerb::Unset(args)) => {
+        DnsVerb::Show(args) => (args.output, None, connect(&client).await?.status(empty()).await),
+        DnsVerb::Rm(args) => (args.output, None, connect(&client).await?.unset(empty()).await),
+        DnsVerb::Notify(NotifyVerb::Rm(args)) => {
             (args.output, None, connect(&client).await?.unset_notify(empty()).await)
         }
         DnsVerb::Set(args) => {
