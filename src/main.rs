@@ -80,13 +80,8 @@ fn main() -> ExitCode {
         nodectl_runtime::run_from_sealed_copy();
     }
 
-    let mut extras = nodectl_cli::Extras::default();
-    let parsed = nodectl_cli::parse_with_extras(&mut extras);
-    if let Some(options) = &extras.node_keys {
-        return start::keys(options);
-    }
-
-    start::choose_mode(&parsed, &extras);
+    let parsed = nodectl_cli::parse();
+    start::choose_mode(&parsed);
     match parsed {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,
@@ -94,20 +89,21 @@ fn main() -> ExitCode {
         Parsed::Recover(data_dir, options) => start::recover(&data_dir, options),
         Parsed::Doctor(options) => start::doctor(&options),
         Parsed::Addresses(options) => start::addresses(&options),
+        Parsed::Keys(options) => start::keys(&options),
         Parsed::Member(options) => {
             // The unit needs the path of this program's file.
             if !options.service {
                 nodectl_runtime::run_from_sealed_copy();
             }
-            start::member(*options, extras)
+            start::member(*options)
         }
         Parsed::Stage(options) => {
             nodectl_runtime::run_from_sealed_copy();
-            start::devcluster(options, extras.watches)
+            start::devcluster(options)
         }
         Parsed::Dev(options) => {
             nodectl_runtime::run_from_sealed_copy();
-            let nodectl_cli::DevOptions { site, data_dir, http, https, leave_running } = options;
+            let nodectl_cli::DevOptions { site, data_dir, http, https, leave_running, mode } = options;
             nodectl_node::main(
                 nodectl_node::Options {
                     data_dir: data_dir.clone(),
@@ -118,7 +114,7 @@ fn main() -> ExitCode {
                 },
                 |up| {
                     nodectl_cli::dev_announce_https(up.https_port, &data_dir);
-                    nodectl_cli::dev_serve(up.socket, up.http, site, up.warnings, extras.watches)
+                    nodectl_cli::dev_serve(up.socket, up.http, site, up.warnings, mode.watches)
                 },
             )
         }

@@ -1,35 +1,44 @@
 //! Starts nodes from parsed options. Connects `cli`, `node` and `devcluster`, which do not import each
 //! other.
 
-use nodectl_cli::{How, MemberOptions, MemberUp, RecoverOptions, StageOptions, StageUp};
+use nodectl_cli::{
+    DevOptions, How, MemberOptions, MemberUp, Parsed, RecoverOptions, RestoreSource, StageOptions, StageUp,
+    StoreSource,
+};
 use nodectl_model::cluster::members::RequestedRole;
 use nodectl_node::devcluster;
 use std::path::Path;
 use std::process::ExitCode;
 
 /// Enables trial mode on request, for a node that was created in it, and for `dev` without privileges.
-pub fn choose_mode(parsed: &nodectl_cli::Parsed, extras: &nodectl_cli::Extras) {
-    if let Some(directory) = extras.host_directory.clone().or_else(devcluster::inherited_host_directory) {
+pub fn choose_mode(parsed: &Parsed) {
+    let dev_mode = match parsed {
+        Parsed::Dev(DevOptions { mode, .. }) | Parsed::Stage(StageOptions { mode, .. }) => Some(mode),
+        _ => None,
+    };
+    let host_directory = dev_mode.and_then(|mode| mode.host_directory.clone());
+    if let Some(directory) = host_directory.or_else(devcluster::inherited_host_directory) {
         return nodectl_base::trial::enable_with_host_processes(directory);
     }
 
     match parsed {
-        _ if extras.is_trial => nodectl_base::trial::enable(),
-        nodectl_cli::Parsed::Member(options)
+        _ if dev_mode.is_some_and(|mode| mode.is_trial) => nodectl_base::trial::enable(),
+        Parsed::Member(options) if options.is_trial => nodectl_base::trial::enable(),
+        Parsed::Member(options)
             if matches!(options.how, How::Run) && nodectl_node::trial::is_recorded(&options.data_dir) =>
         {
             nodectl_base::trial::enable();
         }
         // A service that has lost its privileges must fail.
-        nodectl_cli::Parsed::Dev(nodectl_cli::DevOptions { leave_running: false, .. })
-        | nodectl_cli::Parsed::Stage(_) => nodectl_node::trial::enable_if_unprivileged(),
+        Parsed::Dev(DevOptions { leave_running: false, .. }) | Parsed::Stage(_) => {
+            nodectl_node::trial::enable_if_unprivileged();
+        }
         _ => {}
     }
 }
 
 /// Enrols the node if that is asked for, and runs it.
-pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
-    let nodectl_cli::Extras { restore_source, is_rehearsal, key_commands, .. } = extras;
+pub fn member(options: MemberOptions) -> ExitCode {
     if !matches!(options.how, How::Run)
         && let Some(target) = nodectl_cli::dev_relocation_target(&options.data_dir)
     {
@@ -74,19 +83,15 @@ pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
         }
     };
 
-    let mut enrolment = match options.how.clone() {
+    let is_restored = matches!(options.how, How::Restore { .. });
+    let mut enrolment = match options.how {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(nodectl_node::Enrolment::Init { recovery_key_file }),
-        How::Restore { file, key } => {
-            let commands = key_commands.as_ref();
-            let restored = match restore_source {
-                Some(nodectl_cli::RestoreSource {
-                    store,
-                    credentials,
-                    at_ms,
-                    accepts_data_loss,
-                    previous_keys,
-                }) => {
+        How::Restore { source, key, is_rehearsal } => {
+            let commands = options.key_commands.as_ref();
+            let restored = match source {
+                RestoreSource::Store(source) => {
+                    let StoreSource { store, credentials, at_ms, accepts_data_loss, previous_keys } = *source;
                     let from = nodectl_node::StoreRestore {
                         store,
                         credentials,
@@ -98,7 +103,9 @@ pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
                     };
                     nodectl_node::restore_from_store(&choice, from, commands)
                 }
-                None => nodectl_node::restore_from_file(&choice, (file, key), is_rehearsal, commands),
+                RestoreSource::File(file) => {
+                    nodectl_node::restore_from_file(&choice, (file, key), is_rehearsal, commands)
+                }
             };
             if restored != ExitCode::SUCCESS {
                 return restored;
@@ -107,7 +114,7 @@ pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
         }
         How::Join { address, token } => Some(nodectl_node::Enrolment::Join { address, token: *token }),
     };
-    if let Some(commands) = &key_commands
+    if let Some(commands) = &options.key_commands
         && let Some(enrolment) = enrolment.take()
     {
         let enrolled = nodectl_node::enrol_wrapped(&choice, enrolment, commands);
@@ -119,7 +126,7 @@ pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
     if options.service {
         let enrolled = nodectl_node::enrol_for_service(&choice, enrolment);
         return if enrolled == ExitCode::SUCCESS {
-            nodectl_cli::ended(nodectl_cli::start_service(&options, is_new))
+            nodectl_cli::ended(nodectl_cli::start_service(&options.data_dir, is_new, is_restored))
         } else {
             enrolled
         };
@@ -129,7 +136,6 @@ pub fn member(options: MemberOptions, extras: nodectl_cli::Extras) -> ExitCode {
     }
 
     let data_dir = options.data_dir.clone();
-    let is_restored = matches!(options.how, How::Restore { .. });
     let client_port = std::env::var(devcluster::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
     let dev_https = std::env::var_os(devcluster::LOCAL_CA_DIR).map(|dir| nodectl_node::DevHttps::Forwarded {
         ca_dir: dir.into(),
@@ -270,13 +276,14 @@ fn choice(options: &MemberOptions) -> nodectl_node::Choice {
 }
 
 /// Runs several nodes on this machine.
-pub fn devcluster(options: StageOptions, watches: bool) -> ExitCode {
-    let StageOptions { site, data_dir, nodes, zones, http, https, subnet, wide, certificate_life } = options;
+pub fn devcluster(options: StageOptions) -> ExitCode {
+    let StageOptions { site, data_dir, nodes, zones, http, https, subnet, wide, certificate_life, mode } =
+        options;
     let options = devcluster::Options { data_dir, nodes, zones, http, https, subnet, wide, certificate_life };
     devcluster::main(options, |up| {
         nodectl_cli::dev_announce_https(up.https_port, &up.data_dir);
         let nodes = up.nodes.into_iter().map(|node| (node.name, node.zone, node.address, node.log)).collect();
         let up = StageUp { http: up.http, socket: up.socket, nodes };
-        nodectl_cli::stage_serve(up, site, watches)
+        nodectl_cli::stage_serve(up, site, mode.watches)
     })
 }

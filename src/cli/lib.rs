@@ -34,20 +34,17 @@ use commands::images::image::ImageVerb;
 pub use commands::nodes::addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 pub use commands::nodes::backup::{RecoverOptions, RecoveryReport, held};
 use commands::nodes::cluster::ClusterVerb;
-pub use commands::nodes::dev::{announce_https as dev_announce_https, is_up as dev_is_up};
+pub use commands::nodes::dev::data_dir::relocation_target as dev_relocation_target;
+pub use commands::nodes::dev::{announce_https as dev_announce_https, serve as dev_serve};
 use commands::nodes::devcluster::DevArguments;
-pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
+pub use commands::nodes::devcluster::{DevMode, StageOptions, StageUp, serve as stage_serve};
 pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
 pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
 pub use commands::nodes::keys::{KeysOptions, KeysRequest};
 use commands::nodes::node::NodeVerb;
-pub use commands::nodes::restore::RestoreSource;
+pub use commands::nodes::restore::{RestoreSource, StoreSource};
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
-pub use commands::nodes::{
-    dev::data_dir::relocation_target as dev_relocation_target, dev::serve as dev_serve,
-    devcluster::serve as stage_serve,
-};
 use nodectl_model::edge::HttpsListen;
 
 use std::ffi::OsString;
@@ -65,6 +62,7 @@ pub struct DevOptions {
     pub https: HttpsListen,
     /// SIGTERM stops the node but leaves its instances running.
     pub leave_running: bool,
+    pub mode: DevMode,
 }
 
 /// The parsed command line, grouped by the component that executes it.
@@ -79,6 +77,8 @@ pub enum Parsed {
     Recover(PathBuf, RecoverOptions),
     /// Show or change the addresses of this machine's node.
     Addresses(AddressOptions),
+    /// Show or change how this machine's node stores its keys.
+    Keys(KeysOptions),
     /// Check this machine.
     Doctor(DoctorOptions),
     /// The OCI command line, handled by the runtime.
@@ -95,48 +95,8 @@ pub struct Request {
     verb: Verb,
 }
 
-/// The parts of a command line that the released [`Parsed`] has no place for.
-#[derive(Default)]
-pub struct Extras {
-    /// The store of `restore --from`.
-    pub restore_source: Option<RestoreSource>,
-    /// `restore --read-only`.
-    pub is_rehearsal: bool,
-    /// `--trial`.
-    pub is_trial: bool,
-    /// The directory of `dev --no-isolation`.
-    pub host_directory: Option<String>,
-    /// `dev` deploys its directory after each save.
-    pub watches: bool,
-    /// The key service of a new node.
-    pub key_commands: Option<nodectl_pki::KeyCommands>,
-    /// The command `node keys`, which replaces the [`Parsed`] value.
-    pub node_keys: Option<KeysOptions>,
-}
-
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
-    let mut extras = Extras::default();
-    let parsed = parse_with_extras(&mut extras);
-
-    // Ignoring these would leave keys unprotected that the user believes wrapped.
-    if extras.key_commands.is_some() || extras.node_keys.is_some() {
-        let refusal = failure::Failure::usage("this program cannot wrap keys: use nodectl itself");
-        return Parsed::Over(failure::report(&refusal.into()));
-    }
-    if extras.is_trial {
-        let refusal = failure::Failure::usage("this program has no trial mode: use nodectl itself");
-        return Parsed::Over(failure::report(&refusal.into()));
-    }
-    if extras.is_rehearsal {
-        let refusal = failure::Failure::usage("this program cannot rehearse a restore: use nodectl itself");
-        return Parsed::Over(failure::report(&refusal.into()));
-    }
-    parsed
-}
-
-/// As [`parse`], and fills in `extras`.
-pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
     let line: Vec<OsString> = std::env::args_os().collect();
     let matches = guesses::matches(line.clone());
     json_failure::select(&line, matches.as_ref().ok());
@@ -159,49 +119,29 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
 
     advice::select(&line, &client);
 
-    extras.is_trial = match &arguments.verb {
-        Some(Verb::Dev(args)) => args.trial || args.no_isolation,
-        Some(Verb::Init(args)) => args.trial,
-        Some(Verb::Join(args)) => args.trial,
-        _ => false,
-    };
-    extras.key_commands = match &arguments.verb {
-        Some(Verb::Init(args)) => args.member.keys.commands(),
-        Some(Verb::Join(args)) => args.member.keys.commands(),
-        Some(Verb::Cluster(ClusterVerb::Restore(args))) => args.member.keys.commands(),
-        _ => None,
-    };
-
     match arguments.verb {
         None => {
             _ = help::command().print_help();
             Parsed::Over(ExitCode::SUCCESS)
         }
-        Some(Verb::Dev(args)) => {
-            dev(args, extras).unwrap_or_else(|error| Parsed::Over(failure::report(&error)))
-        }
+        Some(Verb::Dev(args)) => or_failure(dev(args)),
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
         Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
-        Some(Verb::Cluster(ClusterVerb::Restore(args))) => {
-            extras.is_rehearsal = args.read_only;
-            member(commands::nodes::restore::options(*args, &mut extras.restore_source))
+        Some(Verb::Cluster(ClusterVerb::Restore(args))) => member(commands::nodes::restore::options(*args)),
+        Some(Verb::Cluster(ClusterVerb::Recover(args))) => {
+            let recovery = commands::nodes::backup::recover(args);
+            or_failure(recovery.map(|(data_dir, options)| Parsed::Recover(data_dir, options)))
         }
-        Some(Verb::Cluster(ClusterVerb::Recover(args))) => match commands::nodes::backup::recover(args) {
-            Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
-            Err(error) => Parsed::Over(failure::report(&error)),
-        },
         Some(Verb::Node(NodeVerb::Run(args))) => member(commands::nodes::enrol::run(args)),
-        Some(Verb::Node(NodeVerb::Address(args))) => match commands::nodes::addresses::options(args) {
-            Ok(options) => Parsed::Addresses(options),
-            Err(error) => Parsed::Over(failure::report(&error)),
-        },
-        Some(Verb::Node(NodeVerb::Keys(verb))) => Parsed::Over(ended(
-            commands::nodes::keys::options(verb).map(|keys| extras.node_keys = Some(keys)),
-        )),
-        Some(Verb::Node(NodeVerb::Doctor(args))) => match commands::nodes::doctor::options(args, client) {
-            Ok(options) => Parsed::Doctor(options),
-            Err(error) => Parsed::Over(failure::report(&error)),
-        },
+        Some(Verb::Node(NodeVerb::Address(args))) => {
+            or_failure(commands::nodes::addresses::options(args).map(Parsed::Addresses))
+        }
+        Some(Verb::Node(NodeVerb::Keys(verb))) => {
+            or_failure(commands::nodes::keys::options(verb).map(Parsed::Keys))
+        }
+        Some(Verb::Node(NodeVerb::Doctor(args))) => {
+            or_failure(commands::nodes::doctor::options(args, client).map(Parsed::Doctor))
+        }
         Some(Verb::Oci(args)) => Parsed::Oci(args.args),
         Some(verb) => Parsed::Client(Box::new(Request { client, verb })),
     }
@@ -242,23 +182,23 @@ pub fn ended(result: anyhow::Result<()>) -> ExitCode {
 }
 
 fn member(options: anyhow::Result<MemberOptions>) -> Parsed {
-    match options {
-        Ok(options) => Parsed::Member(Box::new(options)),
-        Err(error) => Parsed::Over(failure::report(&error)),
-    }
+    or_failure(options.map(|options| Parsed::Member(Box::new(options))))
+}
+
+fn or_failure(parsed: anyhow::Result<Parsed>) -> Parsed {
+    parsed.unwrap_or_else(|error| Parsed::Over(failure::report(&error)))
 }
 
 /// Rejects an undeployable directory before a node is started for it.
-fn dev(args: DevArguments, extras: &mut Extras) -> anyhow::Result<Parsed> {
+fn dev(args: DevArguments) -> anyhow::Result<Parsed> {
     args.check_directory()?;
-    extras.host_directory = args.host_directory()?;
-    extras.watches = args.watches();
 
+    let is_trial = args.is_trial();
     let parsed = match args.nodes {
         None => Parsed::Dev(dev_options(args)?),
         Some(nodes) => Parsed::Stage(commands::nodes::devcluster::options(args, nodes)?),
     };
-    if !extras.is_trial {
+    if !is_trial {
         commands::nodes::sudo::offer()?;
     }
     Ok(parsed)
@@ -266,6 +206,7 @@ fn dev(args: DevArguments, extras: &mut Extras) -> anyhow::Result<Parsed> {
 
 /// Fills in defaults. Paths become absolute, because a node may change its working directory.
 fn dev_options(args: DevArguments) -> anyhow::Result<DevOptions> {
+    let mode = args.mode()?;
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
         None => commands::nodes::dev::data_dir::choose(client::address::default_data_dir()?),
@@ -276,6 +217,7 @@ fn dev_options(args: DevArguments) -> anyhow::Result<DevOptions> {
         http: args.http,
         https: args.https.unwrap_or_default(),
         leave_running: args.leave_running,
+        mode,
     })
 }
 

@@ -70,12 +70,24 @@ impl DevArguments {
         infer_kind(dir, instead).map(drop)
     }
 
-    pub fn watches(&self) -> bool {
+    pub fn is_trial(&self) -> bool {
+        self.trial || self.no_isolation
+    }
+
+    pub fn mode(&self) -> anyhow::Result<DevMode> {
+        Ok(DevMode {
+            is_trial: self.is_trial(),
+            host_directory: self.host_directory()?,
+            watches: self.watches(),
+        })
+    }
+
+    fn watches(&self) -> bool {
         self.watch || (!self.no_watch && crate::confirm::is_interactive(&Out::new(Default::default())))
     }
 
     /// The canonical directory of `--no-isolation`.
-    pub fn host_directory(&self) -> anyhow::Result<Option<String>> {
+    fn host_directory(&self) -> anyhow::Result<Option<String>> {
         let Some(dir) = self.dir.as_ref().filter(|_| self.no_isolation) else { return Ok(None) };
         if rustix::process::geteuid().is_root() && nodectl_base::shared_socket::invoking_user().is_some() {
             return Err(Failure::usage("with sudo, --no-isolation would run the app as root")
@@ -86,6 +98,17 @@ impl DevArguments {
         let path = dir.canonicalize()?.into_os_string().into_string();
         Ok(Some(path.map_err(|_| Failure::usage(format!("the path of {} is not UTF-8", dir.display())))?))
     }
+}
+
+/// How `dev` runs apps, on one node or on several.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DevMode {
+    /// Trial mode was requested.
+    pub is_trial: bool,
+    /// The directory of `--no-isolation`.
+    pub host_directory: Option<String>,
+    /// The directory is deployed after each save.
+    pub watches: bool,
 }
 
 /// The options of `dev --nodes`.
@@ -100,6 +123,7 @@ pub struct StageOptions {
     pub subnet: Ipv4Addr,
     pub wide: bool,
     pub certificate_life: Option<Duration>,
+    pub mode: DevMode,
 }
 
 /// The running nodes of a local cluster.
@@ -114,6 +138,7 @@ pub struct StageUp {
 const SUBNET: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 0);
 
 pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
+    let mode = args.mode()?;
     let zones = args.zones.unwrap_or_else(|| nodes.min(3));
     if zones > nodes {
         return Err(Failure::usage(format!("{nodes} nodes cannot be in {zones} zones"))
@@ -135,6 +160,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
         subnet: args.subnet.unwrap_or(SUBNET),
         wide: args.timing == Timing::Wan,
         certificate_life: lifetime.map_err(Failure::usage)?,
+        mode,
     })
 }
 
@@ -143,14 +169,10 @@ pub(super) fn default_data_dir() -> anyhow::Result<PathBuf> {
 }
 
 /// Deploys `site`, if given, and prints the nodes' addresses and logs.
+/// With `watches`, it goes on to deploy `site` after each save, and does not return.
 ///
 /// # Errors
 /// The directory could not be deployed.
-pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
-    serve(up, site, false).await
-}
-
-/// As [`is_up`]. With `watches`, it goes on to deploy `site` after each save, and does not return.
 pub async fn serve(up: StageUp, site: Option<PathBuf>, watches: bool) -> anyhow::Result<()> {
     session::run(&up.socket, site, watches, &|| announce(&up)).await
 }

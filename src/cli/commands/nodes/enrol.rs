@@ -1,6 +1,7 @@
 //! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
 
 use super::keys::KeyCommandArguments;
+use super::restore::RestoreSource;
 use crate::client::address::PORT;
 use crate::client::{Client, request};
 use crate::confirm;
@@ -8,7 +9,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use clap::{Args, ValueHint};
 use nodectl_model::edge::HttpsListen;
-use nodectl_pki::Token;
+use nodectl_pki::{KeyCommands, Token};
 use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::v1;
 use nodectl_proto::v1::TokenKind;
@@ -160,7 +161,6 @@ pub struct RunArguments {
 }
 
 /// The options for starting a cluster member.
-#[derive(Debug, Clone)]
 pub struct MemberOptions {
     pub data_dir: PathBuf,
     pub name: Option<String>,
@@ -184,6 +184,10 @@ pub struct MemberOptions {
     /// Enrol, and have systemd run the node.
     pub service: bool,
     pub container_subnet: Option<String>,
+    /// Trial mode was requested.
+    pub is_trial: bool,
+    /// The key service of a new node.
+    pub key_commands: Option<KeyCommands>,
     pub how: How,
 }
 
@@ -195,15 +199,16 @@ pub enum Role {
     Worker,
 }
 
-#[derive(Debug, Clone)]
 pub enum How {
     Init {
         recovery_key_file: Option<PathBuf>,
         no_tokens: bool,
     },
     Restore {
-        file: PathBuf,
+        source: RestoreSource,
         key: Arc<RecoveryKey>,
+        /// `--read-only`.
+        is_rehearsal: bool,
     },
     Join {
         address: SocketAddr,
@@ -224,7 +229,7 @@ pub fn init(mut args: InitArguments) -> anyhow::Result<MemberOptions> {
     let wide = args.timing == Timing::Wan;
     let recovery_key_file = args.recovery_key_file.map(std::path::absolute).transpose()?;
     let options = member(args.member, How::Init { recovery_key_file, no_tokens: args.no_tokens })?;
-    Ok(MemberOptions { wide, ..options })
+    Ok(MemberOptions { wide, is_trial: args.trial, ..options })
 }
 
 pub fn join(mut args: JoinArguments) -> anyhow::Result<MemberOptions> {
@@ -253,7 +258,7 @@ pub fn join(mut args: JoinArguments) -> anyhow::Result<MemberOptions> {
     {
         super::stranding::confirm_replace(address, token, options.name.as_deref())?;
     }
-    Ok(MemberOptions { role, witness: args.witness, replace: args.replace, ..options })
+    Ok(MemberOptions { role, witness: args.witness, replace: args.replace, is_trial: args.trial, ..options })
 }
 
 pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
@@ -317,6 +322,8 @@ pub(crate) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
         no_run: args.no_run,
         service: args.service,
         container_subnet: args.container_subnet,
+        is_trial: false,
+        key_commands: args.keys.commands(),
         how,
     })
 }

@@ -44,8 +44,14 @@ pub struct RestoreArguments {
     pub member: MemberArguments,
 }
 
-/// The store of `restore --from`.
-pub struct RestoreSource {
+/// Where the backup is.
+pub enum RestoreSource {
+    File(PathBuf),
+    Store(Box<StoreSource>),
+}
+
+/// The store of `cluster restore --from`.
+pub struct StoreSource {
     /// Only its address is set.
     pub store: Store,
     pub credentials: Credentials,
@@ -55,27 +61,25 @@ pub struct RestoreSource {
     pub previous_keys: Vec<RecoveryKey>,
 }
 
-/// With `--from`, also sets `source`; the file in the options is then only the store's name.
-pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> anyhow::Result<MemberOptions> {
+pub fn options(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
     if let Some(url) = args.file.as_ref().and_then(|file| file.to_str()).filter(|it| it.starts_with("s3://"))
     {
         return Err(Failure::usage(format!("{url} is a store, not a file: use --from {url}")).into());
     }
 
     let key = read_key(&args.recovery_key_file)?;
-    let file = match args.file {
-        Some(file) => std::path::absolute(file)?,
+    let source = match args.file {
+        Some(file) => RestoreSource::File(std::path::absolute(file)?),
         None => {
             At::explain(args.at, "--at", &Out::new(OutputArguments::default()));
             let located = locate(&args.from.unwrap_or_default(), &args.connection, args.at.map(At::ms))?;
             let previous_keys =
                 args.previous_key_file.iter().map(|file| read_key(file)).collect::<anyhow::Result<_>>()?;
-            let located =
-                RestoreSource { accepts_data_loss: args.accept_data_loss, previous_keys, ..located };
-            PathBuf::from(&source.insert(located).store.url)
+            let located = StoreSource { accepts_data_loss: args.accept_data_loss, previous_keys, ..located };
+            RestoreSource::Store(Box::new(located))
         }
     };
-    member(args.member, How::Restore { file, key: Arc::new(key) })
+    member(args.member, How::Restore { source, key: Arc::new(key), is_rehearsal: args.read_only })
 }
 
 /// The key is never an argument: any local user can read those for as long as the node runs.
@@ -85,7 +89,7 @@ fn read_key(file: &Path) -> anyhow::Result<RecoveryKey> {
     Ok(text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 
-fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow::Result<RestoreSource> {
+fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow::Result<StoreSource> {
     let given = connection.request(url)?;
     let mut store = Store::locate(&given.url, given.endpoint(), given.region(), given.ca_pem())
         .map_err(Failure::usage)?;
@@ -106,5 +110,5 @@ fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow:
         return Err(Failure::usage("the bucket's credentials are missing").hint(hint).into());
     }
 
-    Ok(RestoreSource { store, credentials, at_ms, accepts_data_loss: false, previous_keys: Vec::new() })
+    Ok(StoreSource { store, credentials, at_ms, accepts_data_loss: false, previous_keys: Vec::new() })
 }

@@ -18,19 +18,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Deploys `site`, if one was named, and prints the line that starts with `ready`.
+/// With `watches`, it goes on to deploy `site` after each save, and does not return.
 ///
 /// # Errors
 /// The directory could not be deployed.
-pub async fn is_up(
-    socket: PathBuf,
-    http: SocketAddr,
-    site: Option<PathBuf>,
-    warnings: Vec<String>,
-) -> anyhow::Result<()> {
-    serve(socket, http, site, warnings, false).await
-}
-
-/// As [`is_up`]. With `watches`, it goes on to deploy `site` after each save, and does not return.
 pub async fn serve(
     socket: PathBuf,
     http: SocketAddr,

@@ -3,7 +3,7 @@
 use super::unit::{UNIT_PATH, argument};
 use super::{Part, check_machine, systemctl, write_units};
 use crate::client::{Client, is_listening, request};
-use crate::commands::nodes::enrol::{How, MemberOptions, print_join_commands};
+use crate::commands::nodes::enrol::print_join_commands;
 use crate::failure::Failure;
 use nodectl_proto::v1;
 use std::path::Path;
@@ -27,23 +27,21 @@ pub fn check(data_dir: &Path) -> Result<(), Failure> {
 ///
 /// # Errors
 /// systemd refuses, or the node does not come up.
-pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> {
+pub fn start(data_dir: &Path, shows_tokens: bool, is_restored: bool) -> anyhow::Result<()> {
     let program = std::env::current_exe()?;
-    write_units(&program, &options.data_dir, Part::Member)?;
+    write_units(&program, data_dir, Part::Member)?;
     systemctl("daemon-reload")?;
     systemctl("enable --now nodectl")?;
 
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let client = Client::new(Some(format!("unix://{}/api.sock", options.data_dir.display())));
-        let started = tokio::time::timeout(START_TIMEOUT, wait_until_up(&client, &options.data_dir)).await;
+        let client = Client::new(Some(format!("unix://{}/api.sock", data_dir.display())));
+        let started = tokio::time::timeout(START_TIMEOUT, wait_until_up(&client, data_dir)).await;
         let address = started.map_err(|_| {
             Failure::new("the service is installed, but the node did not come up")
                 .hint("see `journalctl -u nodectl` and `nodectl node doctor`")
         })?;
         match address.filter(|_| shows_tokens) {
-            Some(address) => {
-                print_join_commands(&client, &address, matches!(options.how, How::Restore { .. })).await
-            }
+            Some(address) => print_join_commands(&client, &address, is_restored).await,
             None => Ok(()),
         }
     })?;
@@ -52,7 +50,7 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
         "ready: the service nodectl runs {} now and at every boot; its log: journalctl -u nodectl",
         program.display()
     );
-    if nodectl_base::shared_socket::invoking_user().is_some() && options.data_dir.join("api.sock").exists() {
+    if nodectl_base::shared_socket::invoking_user().is_some() && data_dir.join("api.sock").exists() {
         println!("to use nodectl here without sudo: `sudo usermod -aG nodectl $USER`, then log in again");
     }
 
