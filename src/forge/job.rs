@@ -411,7 +411,7 @@ fn without_preview(commit: String) -> Attempt {
 
 /// A repository may be public, so a status quotes no output.
 fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatus {
-    let (suffix, command) = if target == Target::Branch { ("", "repo") } else { ("/preview", "preview") };
+    let (suffix, command) = if target == Target::Branch { ("", "git repo") } else { ("/preview", "preview") };
     let (state, description) = match (attempt.status, target) {
         (Status::NeedsApproval, Target::PullRequest(number)) => {
             let commit = attempt.commit.get(..12).unwrap_or_default();

@@ -71,7 +71,7 @@ impl ClusterState {
         let tasks = self.task_records_of(name);
         if let Some((_, task)) = tasks.iter().find(|(_, task)| task.observed_state(self) == State::Running) {
             return Err(Rejection::Conflict(format!(
-                "task {} of tenant {name} is still running: see `nodectl --tenant {name} task ls`",
+                "task {} of tenant {name} is still running: see `nodectl --tenant {name} job task ls`",
                 task.id
             )));
         }
