@@ -170,7 +170,7 @@ pub fn member(options: MemberOptions) -> ExitCode {
 fn is_of_another(data_dir: &Path) -> anyhow::Error {
     let dir = data_dir.display();
     anyhow::anyhow!(
-        "the node in {dir} belongs to a different cluster than this token: run `nodectl \
+        "the node in {dir} belongs to a different cluster than this token: run `nodectl node \
          leave` and move {dir} away, or choose another directory with --data-dir"
     )
 }

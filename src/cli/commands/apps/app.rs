@@ -1,4 +1,4 @@
-//! `nodectl app ls` and `app rm`.
+//! The subcommands of `nodectl app`; `app ls` and `app rm` run here.
 
 use crate::client::follow::{self, Backoff};
 use crate::client::{Client, request};

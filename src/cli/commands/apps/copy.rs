@@ -1,4 +1,4 @@
-//! `nodectl cp`: copies files to or from an instance as a tar stream. `base::files` has the rules of both ends.
+//! `nodectl app cp`: copies files to or from an instance as a tar stream. `base::files` has the rules of both ends.
 
 use crate::client::Client;
 use crate::client::upload::{TransferBar, spawn_upload};

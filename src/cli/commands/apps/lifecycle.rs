@@ -1,4 +1,4 @@
-//! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each.
+//! `restart`, `app stop`, `app start` and the commands of `rollout`, which send one request each.
 
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
@@ -48,7 +48,7 @@ pub async fn restart(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn stop(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "stop", "`nodectl scale PROCESS=0` stops one process")?;
+    let message = whole_app(&target, "app stop", "`nodectl scale PROCESS=0` stops one process")?;
     let reply = client.apps().await?.stop(request(message)).await.map_err(from_status)?.into_inner();
     reply.notes.iter().for_each(|note| out.note(note));
     end(&out, &target, &reply, "stopping", "is already stopped")
@@ -56,7 +56,7 @@ pub async fn stop(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "start", "`nodectl scale PROCESS=N` starts one process")?;
+    let message = whole_app(&target, "app start", "`nodectl scale PROCESS=N` starts one process")?;
     let reply = client.apps().await?.start(request(message)).await.map_err(from_status)?.into_inner();
     reply.notes.iter().for_each(|note| out.note(note));
     end(&out, &target, &reply, "starting", "was not stopped")
@@ -64,7 +64,7 @@ pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn abort(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "abort", "a rollout applies to the whole app")?;
+    let message = whole_app(&target, "rollout abort", "a rollout applies to the whole app")?;
     let reply =
         client.apps().await?.cancel_deployment(request(message)).await.map_err(from_status)?.into_inner();
     end(&out, &target, &reply, "cancelling the rollout of", "has no running rollout")
@@ -72,14 +72,14 @@ pub async fn abort(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn promote(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "promote", "a rollout applies to the whole app")?;
+    let message = whole_app(&target, "rollout promote", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.promote(request(message)).await.map_err(from_status)?.into_inner();
     end(&out, &target, &reply, "promoting the new release of", "is already promoted")
 }
 
 pub async fn pause(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "pause", "a rollout applies to the whole app")?;
+    let message = whole_app(&target, "rollout pause", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.pause(request(message)).await.map_err(from_status)?.into_inner();
     if reply.changed && !out.is_json() {
         out.line(format!("paused the rollout of {target}"))?;
@@ -91,7 +91,7 @@ pub async fn pause(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn resume(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "resume", "a rollout applies to the whole app")?;
+    let message = whole_app(&target, "rollout resume", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.resume(request(message)).await.map_err(from_status)?.into_inner();
     end(&out, &target, &reply, "resuming the rollout of", "was not paused")
 }
@@ -105,10 +105,10 @@ fn begin(args: &TargetOnly) -> anyhow::Result<(Out, Target)> {
     Ok((out, chosen.target))
 }
 
-fn whole_app(target: &Target, verb: &str, instead: &str) -> Result<AppRequest, Failure> {
+fn whole_app(target: &Target, command: &str, instead: &str) -> Result<AppRequest, Failure> {
     if target.process.is_some() {
-        return Err(Failure::usage(format!("{verb} applies to a whole app, not to {target}"))
-            .hint(format!("nodectl {verb} {}; {instead}", target.app)));
+        return Err(Failure::usage(format!("{command} applies to a whole app, not to {target}"))
+            .hint(format!("nodectl {command} {}; {instead}", target.app)));
     }
     Ok(AppRequest { app: target.app.clone(), ..Default::default() })
 }

@@ -1,4 +1,4 @@
-//! `nodectl port-forward`: listens on local ports, and carries each connection to an instance in a call of its own.
+//! `nodectl app port-forward`: listens on local ports, and carries each connection to an instance in a call of its own.
 
 use crate::client::Client;
 use crate::failure::{Failure, from_status};

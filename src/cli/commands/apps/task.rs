@@ -1,4 +1,4 @@
-//! `nodectl run` and `nodectl task`: one-off commands, and the history that they share with builds.
+//! `nodectl run` and `nodectl job task`: one-off commands, and the history that they share with builds.
 
 use super::{exec, run_flags};
 use crate::client::{Channel, Client, request};

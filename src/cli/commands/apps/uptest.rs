@@ -1,4 +1,4 @@
-//! `nodectl uptest`: runs an app's uptests, or shows their latest results.
+//! `nodectl app uptest`: runs an app's uptests, or shows their latest results.
 
 use crate::client::{Client, request};
 use crate::failure::from_status;

@@ -1,4 +1,4 @@
-//! `nodectl backups status` and `ls`, and the line on backups in `cluster status`.
+//! `nodectl backups show` and `ls`, and the line on backups in `cluster show`.
 
 use super::{Selection, connect, operations, store, with_tenant};
 use crate::client::{Client, request};
@@ -269,7 +269,7 @@ pub(super) fn backup_json(tenant: &str, volume: &str, backup: &v1::BackupView) -
     })
 }
 
-/// Part of the `-o json` output of `cluster status`.
+/// Part of the `-o json` output of `cluster show`.
 #[derive(Serialize)]
 pub struct Overview {
     on: bool,

@@ -1,4 +1,4 @@
-//! `db create`, `db resize`, `db upgrade` and `db rm`.
+//! `db add`, `db resize`, `db upgrade` and `db rm`.
 
 use super::status::DatabaseView;
 use super::{failure, parse_name, service, wait};

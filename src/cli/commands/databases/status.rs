@@ -1,4 +1,4 @@
-//! `db ls` and `db status`.
+//! `db ls` and `db show`.
 
 use super::{fetch, fetch_one, parse_name};
 use crate::client::Client;

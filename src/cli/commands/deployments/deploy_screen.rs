@@ -341,7 +341,8 @@ mod tests {
         );
 
         let mut awaiting_promotion = trial(Phase::Running, true, Some(7));
-        awaiting_promotion.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
+        awaiting_promotion.waiting_for =
+            "v3 is ready: `nodectl rollout promote shop` gives it all requests".into();
         assert_eq!(
             printed.new_lines(&awaiting_promotion),
             ["  v3 is ready: `nodectl rollout promote shop` gives it all requests"]

@@ -1,4 +1,4 @@
-//! `nodectl repo`: connects apps to repositories on GitHub, GitLab and Gitea.
+//! `nodectl git repo`: connects apps to repositories on GitHub, GitLab and Gitea.
 
 use crate::client::{Client, request, request_within};
 use crate::commands::projects::manage::list_apps;
@@ -87,7 +87,7 @@ pub struct SetArguments {
     options: ConnectionArguments,
 }
 
-// The flags that `repo connect` and `repo set` share.
+// The flags that `git repo add` and `repo set` share.
 #[derive(Args, Debug)]
 struct ConnectionArguments {
     /// The app to deploy [default: the app in ./nodectl.toml]
@@ -158,7 +158,7 @@ struct ConnectionArguments {
     preview: PreviewArguments,
 }
 
-// The flags that `repo connect` and `preview create` share.
+// The flags that `git repo add` and `preview add` share.
 #[derive(Args, Debug, Default, PartialEq, Eq)]
 pub struct PreviewArguments {
     /// Remove a preview this long after its last deploy [default: 7d]

@@ -1,4 +1,4 @@
-//! `nodectl traffic v12=90 v13=10`: how an app's requests are divided between its releases.
+//! `nodectl rollout traffic v12=90 v13=10`: how an app's requests are divided between its releases.
 
 use super::releases::parse_release;
 use crate::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl validate`: checks manifests without a cluster.
+//! `nodectl app validate`: checks manifests without a cluster.
 
 use super::apply::cluster::file::ClusterFile;
 use super::apply::cluster::references::check_projects;

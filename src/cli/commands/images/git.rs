@@ -1,4 +1,4 @@
-//! `nodectl key` and `nodectl git remote`: set up deploys by `git push`.
+//! `nodectl git key` and `nodectl git remote`: set up deploys by `git push`.
 
 use crate::client::address::Address;
 use crate::client::{Client, request};

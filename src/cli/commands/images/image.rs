@@ -207,7 +207,7 @@ pub fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> any
     for image in images {
         let name = if image.names.is_empty() { "(no name)".to_owned() } else { image.names.join(", ") };
         let size = units::bytes(image.size_bytes);
-        // The full digest is too wide for a terminal; `image inspect` shows it.
+        // The full digest is too wide for a terminal; `image show` shows it.
         let digest = if out.is_terminal { short_digest(&image.digest) } else { image.digest.clone() };
         out.line(format!("{}  {digest}  {size}  {}", out.paint.paint(Tone::Bold, &name), image.platform))?;
     }

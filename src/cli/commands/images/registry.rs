@@ -1,4 +1,4 @@
-//! `nodectl registry`: logins, mirrors and TLS settings of the registries that the cluster pulls from.
+//! `nodectl image registry`: logins, mirrors and TLS settings of the registries that the cluster pulls from.
 
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};

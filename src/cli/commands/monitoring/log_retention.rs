@@ -1,4 +1,4 @@
-//! `nodectl log-retention`: shows and sets how long and how much of the logs the nodes keep.
+//! `nodectl cluster log-retention`: shows and sets how long and how much of the logs the nodes keep.
 
 use crate::client::{Client, request};
 use crate::failure::from_status;

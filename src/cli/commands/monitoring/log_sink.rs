@@ -1,4 +1,4 @@
-//! `nodectl log-sink`: ships app and access logs to syslog, OTLP or Loki.
+//! `nodectl cluster log-sink`: ships app and access logs to syslog, OTLP or Loki.
 
 use super::alert::receiver::read_secret;
 use crate::client::{Channel, Client, request};

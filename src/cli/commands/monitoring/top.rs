@@ -1,4 +1,4 @@
-//! `nodectl top`: live CPU, memory and request rates by app and node.
+//! `nodectl app top`: live CPU, memory and request rates by app and node.
 
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl chaos`: injects faults into a local development cluster.
+//! `nodectl cluster chaos`: injects faults into a local development cluster.
 
 use super::devcluster::default_data_dir;
 use crate::client::{Client, address, request};

@@ -1,4 +1,4 @@
-//! `nodectl cluster status`.
+//! `nodectl cluster show`.
 
 use super::node;
 use crate::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl doctor`: its arguments and its report. The checks themselves are in `node`.
+//! `nodectl node doctor`: its arguments and its report. The checks themselves are in `node`.
 
 use crate::client::Client;
 use crate::failure::Failure;

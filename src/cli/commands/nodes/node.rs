@@ -153,7 +153,7 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
     out.table(&table(&reply.nodes))
 }
 
-/// A line for each node; `cluster status` shows the same.
+/// A line for each node; `cluster show` shows the same.
 pub fn table(nodes: &[NodeView]) -> Table {
     let mut table = Table::new(&[
         "NODE",

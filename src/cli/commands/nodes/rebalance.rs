@@ -1,4 +1,4 @@
-//! `nodectl rebalance`: evens out instances now, or sets the policy for doing so automatically.
+//! `nodectl cluster rebalance`: evens out instances now, or sets the policy for doing so automatically.
 
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};

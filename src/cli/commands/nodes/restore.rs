@@ -1,4 +1,4 @@
-//! `nodectl restore`, from a backup file or from a backup store. `node` does the work.
+//! `nodectl cluster restore`, from a backup file or from a backup store. `node` does the work.
 
 use super::enrol::{How, MemberArguments, MemberOptions, member};
 use crate::commands::backups::store::StoreArguments;

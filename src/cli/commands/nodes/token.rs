@@ -1,4 +1,4 @@
-//! `nodectl token`: creates, lists, revokes and rotates tokens.
+//! `nodectl user token`: creates, lists, revokes and rotates tokens.
 
 use crate::client::{Client, request};
 use crate::commands::teams::user::RoleArgument;

@@ -1,4 +1,4 @@
-//! `nodectl upgrade`: stages a binary on every node, then has the leader restart the nodes one at a time.
+//! `nodectl cluster upgrade`: stages a binary on every node, then has the leader restart the nodes one at a time.
 
 use super::before_level_5;
 use super::restart::{self, WaitArguments};

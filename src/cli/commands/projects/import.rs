@@ -1,4 +1,4 @@
-//! `nodectl import compose`: writes the manifests of a Compose project and reports on every key. Needs no cluster.
+//! `nodectl project convert`: writes the manifests of a Compose project and reports on every key. Needs no cluster.
 
 use super::{ComposeOptions, report};
 use crate::commands::deployments::platforms;

@@ -1,4 +1,4 @@
-//! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
+//! Compose projects: `deploy -f compose.yaml`, `project convert` and `project`.
 //!
 //! `check.rs` builds and plans a project with the steps of `step.rs`, and `deploy.rs` submits that plan to the leader.
 //! `planned.rs` does the same for `apply`. `values.rs` supplies the values that a checkout lacks.

@@ -7,7 +7,7 @@ use nodectl_project::compose::{KeyReport, Options, Outcome, Project, Target};
 use serde_json::json;
 use std::path::Path;
 
-/// One key, as `import compose` lists it.
+/// One key, as `project convert` lists it.
 pub fn line(out: &Out, report: &KeyReport) -> String {
     let key = &report.key;
     let (tone, word, text) = match &report.outcome {

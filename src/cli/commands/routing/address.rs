@@ -1,4 +1,4 @@
-//! `nodectl address`: floating addresses.
+//! `nodectl ingress address`: floating addresses.
 
 use crate::client::{Client, request};
 use crate::failure::from_status;

@@ -1,4 +1,4 @@
-//! `nodectl cert`: uploads, lists, renews and removes HTTPS certificates.
+//! `nodectl ingress cert`: uploads, lists, renews and removes HTTPS certificates.
 
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};

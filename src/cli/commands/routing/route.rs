@@ -1,4 +1,4 @@
-//! `nodectl route`: lists the routing rules, and explains which one a request would take.
+//! `nodectl ingress route`: lists the routing rules, and explains which one a request would take.
 
 use crate::client::{Client, request};
 use crate::failure::from_status;

@@ -1,4 +1,4 @@
-//! `nodectl dependency`: requests for another tenant's app, their approval, and their values.
+//! `nodectl network dependency`: requests for another tenant's app, their approval, and their values.
 
 use crate::client::{Channel, Client, request};
 use crate::commands::apps::secret::read_value_for;
@@ -212,7 +212,7 @@ impl Selection {
 impl ValueArguments {
     fn message(&self, verb: &str) -> anyhow::Result<v1::DependencyValuesRequest> {
         let message = self.selection.without_values()?;
-        let command = format!("dependency {verb} {} -a {}", message.peer, message.app);
+        let command = format!("network dependency {verb} {} -a {}", message.peer, message.app);
 
         // The words are not quoted: they may be values.
         if self

@@ -1,4 +1,4 @@
-//! `nodectl oidc`: the cluster's identity provider, and the roles of its groups.
+//! `nodectl user oidc`: the cluster's identity provider, and the roles of its groups.
 
 use super::user::RoleArgument;
 use crate::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl build`, and the build step of `nodectl deploy`.
+//! `nodectl image build`, and the build step of `nodectl deploy`.
 
 mod project;
 mod pull_request;

@@ -1,4 +1,4 @@
-//! `nodectl stack`: creates and builds stacks. `list.rs` shows them, and `rebuild.rs` updates their apps.
+//! `nodectl image stack`: creates and builds stacks. `list.rs` shows them, and `rebuild.rs` updates their apps.
 
 mod list;
 mod rebuild;

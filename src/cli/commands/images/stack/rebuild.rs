@@ -1,4 +1,4 @@
-//! `nodectl stack rebuild`: builds each outdated app, and then follows the rollouts.
+//! `nodectl image stack rebuild`: builds each outdated app, and then follows the rollouts.
 //!
 //! A rollout starts as soon as its build ends, so one that waits for a promotion holds up no other app.
 

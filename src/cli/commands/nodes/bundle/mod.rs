@@ -1,4 +1,4 @@
-//! `nodectl doctor --bundle`: one archive for a bug report.
+//! `nodectl node doctor --bundle`: one archive for a bug report.
 //!
 //! It is built from a list of sources that describe the cluster, never from apps' variables, manifests or logs.
 //! Messages can still quote those, so all text also passes `redact.rs`.

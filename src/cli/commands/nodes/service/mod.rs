@@ -1,4 +1,4 @@
-//! `nodectl service`: installs and removes the node's systemd units, whose text is in `unit.rs`.
+//! `nodectl node service`: installs and removes the node's systemd units, whose text is in `unit.rs`.
 
 pub mod enable;
 pub mod hint;

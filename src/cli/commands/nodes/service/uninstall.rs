@@ -1,4 +1,4 @@
-//! `nodectl service uninstall`: removes the units and everything that the node runs on this machine.
+//! `nodectl node service uninstall`: removes the units and everything that the node runs on this machine.
 
 use super::unit::{TEARDOWN_VERB, UNIT_PATH, WORKLOADS_UNIT_PATH, installed_data_dir};
 use super::{DEFAULT_DATA_DIR, has_systemd, systemctl};

@@ -21,7 +21,7 @@ pub(super) fn unit(program: &Path, data_dir: &Path, part: Part) -> Result<String
         Part::Alone(http) => ("dev", format!(" --http {http}")),
     };
     Ok(format!(
-        "# Written by `nodectl service install`.
+        "# Written by `nodectl node service install`.
 [Unit]
 Description=nodectl node
 After=network-online.target nodectl-workloads.service
@@ -62,7 +62,7 @@ WantedBy=multi-user.target
 pub(super) fn workloads_unit(program: &Path, data_dir: &Path) -> Result<String, Failure> {
     let (mounts, program, data_dir) = (mount_paths(data_dir)?, argument(program)?, argument(data_dir)?);
     Ok(format!(
-        "# Written by `nodectl service install`.
+        "# Written by `nodectl node service install`.
 [Unit]
 Description=nodectl containers and proxy
 # Units stop in reverse order, so containers keep the network and their file systems to the end.

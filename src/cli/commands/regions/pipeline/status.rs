@@ -1,4 +1,4 @@
-//! `nodectl pipeline status`: the release that each step runs, compared with the local files.
+//! `nodectl pipeline show`: the release that each step runs, compared with the local files.
 
 use super::approval::Approval;
 use super::image::{Image, Source};

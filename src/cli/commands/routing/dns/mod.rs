@@ -1,4 +1,4 @@
-//! `nodectl dns`: the DNS provider, and the webhook that is told which nodes take clients.
+//! `nodectl ingress dns`: the DNS provider, and the webhook that is told which nodes take clients.
 
 pub(crate) mod departure;
 mod secret;
