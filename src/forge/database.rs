@@ -10,7 +10,7 @@ use nodectl_model::database::origin::Purpose;
 use nodectl_model::ids::AppKey;
 use std::time::Duration;
 
-/// Shorter than a client waits for `preview create`.
+/// Shorter than a client waits for `preview add`.
 const FORK_TIMEOUT: Duration = Duration::from_mins(25);
 
 /// The name of a preview's fork, if it has one.

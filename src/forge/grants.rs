@@ -46,7 +46,7 @@ impl Preview {
     }
 }
 
-/// Names the previews from `preview create` that lack a grant of the connection. The cluster has no manifest of theirs.
+/// Names the previews from `preview add` that lack a grant of the connection. The cluster has no manifest of theirs.
 pub fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
     let Some(granted) = Connection::of(state, app).and_then(|it| it.previews) else { return Vec::new() };
     let mut previews = Preview::all_of(state, &app.tenant);

@@ -155,7 +155,7 @@ pub struct Preview {
     pub expires_at_ms: u64,
     /// As of its last reservation, less the grants that its connection has withdrawn since.
     pub options: PreviewOptions,
-    /// The grants that it has from `preview create` and not from the connection. Version 0.3 did not record them.
+    /// The grants that it has from `preview add` and not from the connection. Version 0.3 did not record them.
     #[serde(default)]
     pub own_grants: Option<PreviewOptions>,
     /// It was stopped to take a grant away, and is to be started again.

@@ -46,7 +46,7 @@ impl fmt::Display for Kind {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     pub kind: Kind,
-    /// The public id, used by `token ls` and `token revoke`.
+    /// The public id, used by `user token ls` and `user token rm`.
     pub id: String,
     secret: [u8; 20],
     /// SHA-256 of the public key (SubjectPublicKeyInfo) of the cluster's authority.

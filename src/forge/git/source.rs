@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 
 const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
-/// Shorter than a client waits for `repo connect`.
+/// Shorter than a client waits for `git repo add`.
 const LIST_TIMEOUT: Duration = Duration::from_secs(45);
 const OUTPUT_BYTES_MAX: u64 = 16 << 10;
 /// The name of the server in `known_hosts`. The address that ssh sees is the relay's.

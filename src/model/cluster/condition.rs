@@ -1,4 +1,4 @@
-//! Conditions: the one list of cluster problems that `cluster status`, `why`, metrics and alerts show.
+//! Conditions: the one list of cluster problems that `cluster show`, `why`, metrics and alerts show.
 //!
 //! Some are findings, which a node or the leader observes and stores in the node's record; each
 //! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].

@@ -3,7 +3,7 @@
 //! A record is unreadable if a newer version or a fault wrote it. That is not the same as absent:
 //!
 //! - A *kept* record holds something that a user gave, or that cannot be observed again. While it is
-//!   unreadable, it is not overwritten, its limits count as the strictest, and `cluster status` names it.
+//!   unreadable, it is not overwritten, its limits count as the strictest, and `cluster show` names it.
 //!   `cluster record rm` removes it.
 //! - Any other record holds progress or an observation. Its loop starts again, and replaces it.
 //!

@@ -138,7 +138,7 @@ impl ClusterState {
         self.setting(&record_key(key)).is_some()
     }
 
-    /// `None` also while its record is unreadable, which `cluster status` reports.
+    /// `None` also while its record is unreadable, which `cluster show` reports.
     pub fn declared_service(&self, key: &AppKey) -> Option<OutsideService> {
         self.readable(&OUTSIDE_SERVICE, &record_key(key))
     }

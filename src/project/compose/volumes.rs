@@ -250,7 +250,7 @@ impl Decider<'_> {
         };
         let has_several_users = mounts.len() > 1 || (!origin.is_empty() && mounts.iter().any(has_replicas));
 
-        // `import compose` has always named a directory's volume after its mount point.
+        // `project convert` has always named a directory's volume after its mount point.
         let by_target =
             label_from(first["target"].as_str().unwrap_or_default()).filter(|_| content.is_some());
         let by_target = by_target.filter(|name| match self.target {

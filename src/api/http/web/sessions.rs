@@ -37,7 +37,7 @@ impl TokenSessions {
             return self.api.log_in_with_key(request, key, host).await;
         }
 
-        // Users paste a whole link, or the `nodectl login` command that `token create` prints.
+        // Users paste a whole link, or the `nodectl login` command that `user token add` prints.
         let mut words = form.secret.split(|c: char| c.is_whitespace() || c == '=');
         let token = words.find_map(|word| word.parse::<nodectl_pki::Token>().ok());
         let token = token.ok_or_else(|| Fault::Denied(INVALID.into()))?;

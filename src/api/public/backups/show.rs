@@ -1,4 +1,4 @@
-//! Backups as the API shows them: in lists, in `cluster status` and in `why`.
+//! Backups as the API shows them: in lists, in `cluster show` and in `why`.
 
 use nodectl_controller::backups::operation::{Operation, Replacement, Task};
 use nodectl_controller::backups::series::{Series, subjects};
@@ -141,7 +141,7 @@ fn describe_replacement(state: &ClusterState, replacement: &Replacement) -> Stri
     format!("restore {target}{node} from backup {}{of} ({time}, {consistency})", backup.short_id())
 }
 
-/// For `cluster status`; `None` if there is nothing to say.
+/// For `cluster show`; `None` if there is nothing to say.
 pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOverview> {
     let store = state.backup_store().or_else(|| (!state.volumes.is_empty()).then(Store::default))?;
     let mut overview = v1::BackupOverview { is_on: store.is_on, ..Default::default() };

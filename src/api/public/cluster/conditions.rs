@@ -163,7 +163,7 @@ pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
 }
 
 /// The unreadable records of all crates. Reading them all is too slow for the alert loop, so only
-/// `cluster status` has this condition.
+/// `cluster show` has this condition.
 pub(crate) fn unreadable_records(state: &ClusterState) -> impl Iterator<Item = v1::ClusterCondition> {
     let unreadable = super::records::unreadable(state, "").into_iter().take(UNREADABLE_SHOWN_MAX);
     unreadable.map(|record| v1::ClusterCondition {

@@ -1,5 +1,5 @@
 //! The DatabaseRoles service. A handler only records the request in the database's roles; the leader's loop in
-//! `controller::databases` carries it out. `show.rs` describes the members for `db status` and `why`.
+//! `controller::databases` carries it out. `show.rs` describes the members for `db show` and `why`.
 
 pub(crate) mod show;
 

@@ -88,7 +88,7 @@ pub(super) fn list(state: &ClusterState, tenant: &TenantName) -> Vec<v1::Registr
 
 /// `scope` is a host, with the prefix of a login if it has one.
 pub(super) fn view(state: &ClusterState, tenant: &TenantName, scope: &str) -> v1::RegistryView {
-    // `cluster status` names an unreadable record, which must not hide the other registries.
+    // `cluster show` names an unreadable record, which must not hide the other registries.
     let settings = Settings::of(state, logins::host_of(scope)).unwrap_or_default();
     let login = state.setting(&(logins::key_prefix(tenant) + scope)).map(|login| login.value.as_str());
     let helper = login.and_then(logins::helper_in);
