@@ -34,7 +34,7 @@ class Stage:
             sys.exit("the stage did not come up")
 
     def chaos(self, *words):
-        return run(NODECTL, "chaos", *words, "--data-dir", self.data)
+        return run(NODECTL, "cluster", "chaos", *words, "--data-dir", self.data)
 
     def lose(self, name, silently=False):
         """The whole machine dies; when it was lost. The kernel closes its connections as it dies, so
@@ -119,7 +119,7 @@ class Loopback(Stage):
         def made():
             nonlocal token
             try:
-                token = json.loads(self.at("node-1", "token", "create", "--kind", "server", "-o", "json"))["token"]
+                token = json.loads(self.at("node-1", "user", "token", "add", "--kind", "server", "-o", "json"))["token"]
             except Failed:
                 time.sleep(0.1)
             return token
@@ -141,7 +141,7 @@ class Loopback(Stage):
         found = []
 
         def somebody():
-            found[:] = [json.loads(self.at("node-1", "cluster", "status", "-o", "json")).get("leader")]
+            found[:] = [json.loads(self.at("node-1", "cluster", "show", "-o", "json")).get("leader")]
             return found[0]
 
         until("a leader", somebody, 60)

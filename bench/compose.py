@@ -97,7 +97,7 @@ def classify(
     """The file's verdict, and its reasons."""
     theirs, their_seconds = run(peer, "-f", str(file), "config", "--format", "json")
     ours, our_seconds = run(
-        binary, "import", "compose", str(file), "--force", "-o", "json"
+        binary, "project", "convert", str(file), "--force", "-o", "json"
     )
     seconds[0] += our_seconds
     seconds[1] += their_seconds

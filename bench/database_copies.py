@@ -85,7 +85,7 @@ def cluster(home: Path, image: Path) -> Iterator[Node]:
     home.mkdir()
     with powered(home / "first", "init", "--recovery-key-file", str(home / "key")) as node:
         node.run("image", "load", str(image))
-        node.run("db", "create", "postgres", "main", "--image", "postgres:test")
+        node.run("db", "add", "postgres", "main", "--image", "postgres:test")
         yield node
 
 
@@ -140,8 +140,8 @@ def lost_seconds(home: Path, image: Path) -> float:
     with cluster(home, image) as node:
         node.query("main", "create table rows (n serial)")
         node.run("backups", "set", "--store", str(store))
-        node.await_status("restorable from", "db", "status", "main")
-        node.await_status("cluster ok", "backups", "status")
+        node.await_status("restorable from", "db", "show", "main")
+        node.await_status("cluster ok", "backups", "show")
         with log.open("w") as output:
             script = f'{WRITER} | "$0" db connect main -qAt'
             writer = subprocess.Popen(["sh", "-c", script, NODECTL], env=node.environment, stdout=output, stderr=subprocess.DEVNULL)
@@ -149,8 +149,8 @@ def lost_seconds(home: Path, image: Path) -> float:
     writer.wait()
 
     acknowledged = dict(line.split("|") for line in log.read_text().splitlines() if "|" in line)
-    with powered(home / "second", "restore", "--from", str(store), "--recovery-key-file", str(home / "key")) as node:
-        node.await_status(" ready", "db", "status", "main")
+    with powered(home / "second", "cluster", "restore", "--from", str(store), "--recovery-key-file", str(home / "key")) as node:
+        node.await_status(" ready", "db", "show", "main")
         count, last = node.query("main", "select count(*), max(n) from rows").split("|")
     if count != last:
         sys.exit(f"the restore has {count} rows up to row {last}")

@@ -54,7 +54,7 @@ class Ours:
         archive = f"{nodes.data}/postgres.tar"
         run("sh", str(ROOT / "tests/cluster/postgres-image.sh"), archive, "postgres:test", str(POSTGRES))
         self.run("image", "load", archive)
-        self.run("db", "create", "postgres", "main", "--members", "3", "--image", "postgres:test", "--memory", "1GB")
+        self.run("db", "add", "postgres", "main", "--members", "3", "--image", "postgres:test", "--memory", "1GB")
         address = json.loads(self.run("status", "main", "-o", "json"))["apps"][0]["internal"]["address"]
         self.url = self.run("db", "url", "main", "--host", address).strip()
 
@@ -62,7 +62,7 @@ class Ours:
         return self.nodes.at("node-1", *words)
 
     def status(self) -> Any:
-        return json.loads(self.run("db", "status", "main", "-o", "json"))
+        return json.loads(self.run("db", "show", "main", "-o", "json"))
 
     def node_of(self, role: str) -> str:
         return next(member["node"] for member in self.status()["members"] if member["role"] == role)

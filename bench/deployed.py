@@ -237,7 +237,7 @@ def start_proxies() -> Iterator[tuple[Client, list[Proxy]]]:
         )
         common.run("openssl", *request.split())
         client, _, _ = stack.enter_context(common.nodectl())
-        client("cert", "add", "--cert", "site.pem", "--key", "site.pem.key")
+        client("ingress", "cert", "add", "--cert", "site.pem", "--key", "site.pem.key")
         client("deploy", "site")
         common.until("the site responds", lambda: common.answers("127.0.0.1:8080", HOST))
         # The proxy's pooled connection gives both the container's address and the proxy's pid.

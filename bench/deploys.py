@@ -127,7 +127,7 @@ def segment(nodes, strategies, first, count, totals, order=ORDER):
         if options.kill and n % SEGMENT == SEGMENT - 1:
             killed = nodes.leader()
             at = next(name for name in nodes.names() if name != killed)
-            fall = subprocess.Popen(["sh", "-c", f"sleep 0.3; exec {NODECTL} chaos kill {killed} --data-dir {nodes.data}"], stdout=subprocess.DEVNULL)
+            fall = subprocess.Popen(["sh", "-c", f"sleep 0.3; exec {NODECTL} cluster chaos kill {killed} --data-dir {nodes.data}"], stdout=subprocess.DEVNULL)
             took.append(deploy(nodes, at, kind, strategies[name]))
             fall.wait()
         else:

@@ -94,7 +94,7 @@ def marked_down_at(data: str, leader: str, victim: str) -> float:
 def measure(directory: Path, rounds: int, names: int) -> list[tuple[float, float]]:
     """For each round, the seconds from the kill and from the mark."""
     data = f"{directory}/data"
-    chaos = functools.partial(run, NODECTL, "chaos")
+    chaos = functools.partial(run, NODECTL, "cluster", "chaos")
     addresses = {
         it["name"]: it["address"] for it in json.loads(chaos("ls", "-o", "json", "--data-dir", data))["machines"]
     }
@@ -111,10 +111,10 @@ def measure(directory: Path, rounds: int, names: int) -> list[tuple[float, float
     results = []
     with knot(directory, server) as config:
         options = [f"--server={server}", f"--secret-file={config}", "--zone=example.test"]
-        client(data, "node-1", "dns", "set", "rfc2136", *options)
+        client(data, "node-1", "ingress", "dns", "set", "rfc2136", *options)
         for _ in range(rounds):
             until("all nodes in DNS", functools.partial(answers, set(addresses.values())))
-            leader = json.loads(client(data, "node-1", "cluster", "status", "-o", "json"))["leader"]
+            leader = json.loads(client(data, "node-1", "cluster", "show", "-o", "json"))["leader"]
             victim = next(name for name in addresses if name != leader)
 
             killed_at = time.monotonic()
@@ -125,7 +125,7 @@ def measure(directory: Path, rounds: int, names: int) -> list[tuple[float, float
             chaos("restart", victim, "--data-dir", data)
 
         until("all nodes in DNS", functools.partial(answers, set(addresses.values())))
-        client(data, "node-1", "dns", "unset")
+        client(data, "node-1", "ingress", "dns", "rm")
     return results
 
 

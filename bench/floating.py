@@ -80,9 +80,9 @@ def measure(data: str, directory: Path, rounds: int) -> list[tuple[float, float]
     (directory / "shop.toml").write_text(MANIFEST)
     client("image", "load", str(directory / "shop.tar"))
     client("deploy", "-f", str(directory / "shop.toml"))
-    nodes: list[Machine] = json.loads(client("chaos", "ls", "-o", "json"))["machines"]
+    nodes: list[Machine] = json.loads(client("cluster", "chaos", "ls", "-o", "json"))["machines"]
     ours, theirs = (f"{nodes[0]['address'].rsplit('.', 1)[0]}.{host}" for host in (200, 201))
-    client("address", "add", f"{ours}/24")
+    client("ingress", "address", "add", f"{ours}/24")
 
     results = []
     for _ in range(rounds):

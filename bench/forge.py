@@ -93,7 +93,7 @@ def commit(line: str) -> None:
 
 def repository(nodectl: Callable[..., str]) -> dict[str, str]:
     listed: dict[str, str]
-    (listed,) = json.loads(nodectl("repo", "ls", "-o", "json"))["repositories"]
+    (listed,) = json.loads(nodectl("git", "repo", "ls", "-o", "json"))["repositories"]
     return listed
 
 
@@ -106,7 +106,7 @@ def measure(nodectl: Callable[..., str], line: str) -> tuple[float, float, float
 
     head = common.run("git", "rev-parse", "HEAD").strip()
     assert repository(nodectl)["commit"] == head
-    builds = json.loads(nodectl("build", "ls", "-o", "json"))["tasks"]
+    builds = json.loads(nodectl("image", "build", "ls", "-o", "json"))["tasks"]
     (build,) = [task for task in builds if task["revision"] == head]
 
     start = time.monotonic()
@@ -143,9 +143,9 @@ def main() -> None:
             *["-addext", f"subjectAltName=DNS:{HOOK_HOST}"],
             *["-out", certificate, "-keyout", key],
         )
-        nodectl("cert", "add", "--cert", certificate, "--key", key)
+        nodectl("ingress", "cert", "add", "--cert", certificate, "--key", key)
         common.run("ssh-keygen", "-t", "ed25519", "-N", "", "-f", f"{root}/key")
-        nodectl("key", "add", f"{root}/key.pub")
+        nodectl("git", "key", "add", f"{root}/key.pub")
         os.environ["GIT_SSH_COMMAND"] = (
             f"ssh -F none -i {root}/key -o UserKnownHostsFile={root}/known"
             " -o StrictHostKeyChecking=accept-new"
@@ -163,7 +163,7 @@ def main() -> None:
 
             access = ["--token-file", f"{root}/gitea/ada.token", "--allow-http"]
             url = f"http://{GITEA}/ada/shop"
-            nodectl("repo", "connect", url, "-a", "shop", "--poll", "1h", *access)
+            nodectl("git", "repo", "add", url, "-a", "shop", "--poll", "1h", *access)
 
             # After a webhook the leader looks once more, which could find the next push early.
             results = []

@@ -55,7 +55,7 @@ def load():
 def counted(nodes, what):
     """A counter of the app's, over the proxies of all nodes."""
     pattern = re.compile(rf'^nodectl_proxy_{what}_total{{[^}}]*app="gate"[^}}]*}} ([\d.e+]+)$', re.M)
-    return sum(float(value) for name in nodes.names() for value in pattern.findall(nodes.at("node-1", "metrics", name)))
+    return sum(float(value) for name in nodes.names() for value in pattern.findall(nodes.at("node-1", "cluster", "metrics", name)))
 
 
 class Deploys:

@@ -69,7 +69,7 @@ def main() -> None:
         root = Path(data).parent
         nodectl("image", "load", common.busybox_archive(f"{root}/base.tar", "base:1"))
         common.run("ssh-keygen", "-t", "ed25519", "-N", "", "-f", f"{root}/key")
-        nodectl("key", "add", f"{root}/key.pub")
+        nodectl("git", "key", "add", f"{root}/key.pub")
         known_hosts = (
             f"-o UserKnownHostsFile={root}/known -o StrictHostKeyChecking=accept-new"
         )

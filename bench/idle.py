@@ -36,7 +36,7 @@ def populate(nodes: Stage, has_database: bool) -> None:
         programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
         run("sh", str(ROOT / "tests/cluster/postgres-image.sh"), archive, "postgres:test", str(programs))
         nodes.at("node-1", "image", "load", archive)
-        nodes.at("node-1", "db", "create", "postgres", "main", "--members", "3", "--image", "postgres:test")
+        nodes.at("node-1", "db", "add", "postgres", "main", "--members", "3", "--image", "postgres:test")
 
 
 def field(path: str, name: str) -> int:

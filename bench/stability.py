@@ -94,7 +94,7 @@ def measure(nodes: Stage, options: argparse.Namespace) -> bool:
     """Prints the counts so far after each period. Returns whether the fast paths stayed unused."""
     pids = [one["process"] for one in nodes.machines()]
     writers = [Calls(nodes.socket(name), *RESTART) for name in nodes.names()]
-    first_term, first_instances = ask(nodes, "cluster", "status")["term"], instances(nodes)
+    first_term, first_instances = ask(nodes, "cluster", "show")["term"], instances(nodes)
     logged_before = count_in_logs(nodes)
     replacements: dict[int, str] = {}
     loads = []
@@ -109,7 +109,7 @@ def measure(nodes: Stage, options: argparse.Namespace) -> bool:
         loads.append(os.getloadavg()[0])
         replacements |= {key: reason for key, reason in instances(nodes).items() if key not in first_instances}
         logged = {phrase: count - logged_before[phrase] for phrase, count in count_in_logs(nodes).items()}
-        terms = ask(nodes, "cluster", "status")["term"] - first_term
+        terms = ask(nodes, "cluster", "show")["term"] - first_term
         early_replacements = sum("confirmed gone" in reason for reason in replacements.values())
         results = [is_acknowledged for writer in writers for _, _, is_acknowledged in writer.done]
         minutes = (time.monotonic() - start) / 60

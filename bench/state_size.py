@@ -2,7 +2,7 @@
 """Deploys one app again and again on one node, and reports how its state, disk and memory grow.
 
 Each deploy changes a variable, replaces the instance, and must then be served. The state's size is that of
-`nodectl backup`. It includes the audit log, which gets two entries for each deploy and is full after 5,000, so
+`nodectl backups export`. It includes the audit log, which gets two entries for each deploy and is full after 5,000, so
 the default run is longer than that. Debian: busybox-static iproute2.
 """
 
@@ -57,7 +57,7 @@ def memory_mb(pid: int) -> float:
 def measure(nodectl: Callable[..., str], deploys: int, pid: int, data: Path) -> Sample:
     memory = memory_mb(pid)
     backup = data.with_suffix(".backup")
-    nodectl("backup", "--force", str(backup))
+    nodectl("backups", "export", "--force", str(backup))
     audit = json.loads(nodectl("audit", "verify", "-o", "json"))
     entries = sum(log["entries"] for log in audit["logs"])
     # du still prints the total when it fails over a file that the node has just removed.

@@ -80,7 +80,7 @@ try:
             time.sleep(0.1)
 
     until("the server answers", answers_now, 60)
-    made = json.loads(client("token", "create", "--kind", "worker", "--expires", "1h", "-o", "json"))
+    made = json.loads(client("user", "token", "add", "--kind", "worker", "--expires", "1h", "-o", "json"))
     client("image", "load", busybox_archive(f"{folder}/shop.tar"))
     driver = Driver(made["token"], node.pid)
     following = driver.line()

@@ -47,7 +47,7 @@ class Cluster:
 
     def client(self, *flags: str) -> Callable[[str, object], None]:
         """Calls the API over one connection, with a new token."""
-        token = re.findall(r"nodectl1-\S+", self.run("token", "create", "--kind=operator", *flags))[0]
+        token = re.findall(r"nodectl1-\S+", self.run("user", "token", "add", "--kind=operator", *flags))[0]
         context = ssl.create_default_context(cafile=self.folder / "data/keys/authority.pem")
         context.check_hostname = False
         connection = http.client.HTTPSConnection("127.0.0.1", self.port, context=context)
@@ -106,7 +106,7 @@ def compare_writes(baseline: str | None, calls: int) -> None:
         clients = {"baseline": stack.enter_context(cluster(baseline, 7600)).client()} if baseline else {}
         clients["administrator"] = stack.enter_context(cluster(common.NODECTL, 7700)).client()
         node = stack.enter_context(cluster(common.NODECTL, 7800))
-        node.run("tenant", "create", "team")
+        node.run("tenant", "add", "team")
         clients["deployer"] = node.client("--tenant=team", "--role=deployer")
         compare("Write, µs", {name: partial(write_us, call) for name, call in clients.items()}, calls)
 

@@ -80,7 +80,7 @@ with stage(3) as nodes:
     deploy(nodes, "second")
     print(machine())
     for weight in (1, 5, 33):
-        nodes.at("node-1", "traffic", f"v1={100 - weight}", f"v2={weight}", "-a", "shop")
+        nodes.at("node-1", "rollout", "traffic", f"v1={100 - weight}", f"v2={weight}", "-a", "shop")
         time.sleep(4)  # instances of both have their places by then, and warmth counts among one release's alone
         first = second = failed = 0
         while first + second < options.requests:
@@ -89,7 +89,7 @@ with stage(3) as nodes:
         error = math.sqrt(wanted * (1 - wanted) / total)
         print(f"{weight:3} %: {100 * second / total:.3f} % of {total} requests, {abs(second / total - wanted) / error:.2f} "
               f"standard errors off (wanted: at most 3); {failed} failed", flush=True)
-    nodes.at("node-1", "traffic", "v1=100", "-a", "shop")
+    nodes.at("node-1", "rollout", "traffic", "v1=100", "-a", "shop")
     wrk = load(nodes, 30)
     time.sleep(1)
     began = time.monotonic()

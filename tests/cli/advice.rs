@@ -9,7 +9,7 @@ use tonic::Status;
 #[test]
 fn advice_has_the_options_of_flags_and_variables() {
     let node = Node::start();
-    node.scripts.why.fail(Status::not_found("see `nodectl db status main`"));
+    node.scripts.why.fail(Status::not_found("see `nodectl db show main`"));
     let address = node.address();
 
     for (args, tenant, options) in [

@@ -40,10 +40,10 @@ fn restart_stop_start_and_abort_report_their_results() {
     node.run(&["restart", "shop/web.2"]).matches("restart", &[]);
     node.run(&["restart", "shop", "-o", "json"]).matches("restart-json", &[]);
 
-    for verb in ["stop", "start", "abort"] {
-        node.run(&[verb, "shop"]).matches(verb, &[]);
-        node.run(&[verb, "-a", "shop"]).matches(&format!("{verb}-already"), &[]);
-        let json = node.run(&[verb, "shop", "-o", "json"]).json();
+    for (noun, verb) in [("app", "stop"), ("app", "start"), ("rollout", "abort")] {
+        node.run(&[noun, verb, "shop"]).matches(verb, &[]);
+        node.run(&[noun, verb, "-a", "shop"]).matches(&format!("{verb}-already"), &[]);
+        let json = node.run(&[noun, verb, "shop", "-o", "json"]).json();
         assert_eq!(json, serde_json::json!({ "target": "shop", "changed": false, "index": 43 }), "{verb}");
     }
     assert_eq!(scripts.restart.requests()[0].target, "shop/web.2");
@@ -58,11 +58,11 @@ fn a_rollout_is_promoted_paused_and_resumed() {
     {
         script.answer(change(true));
         script.answer(change(false));
-        node.run(&[verb, "shop"]).matches(verb, &[]);
-        node.run(&[verb, "-a", "shop"]).matches(&format!("{verb}-already"), &[]);
-        let json = node.run(&[verb, "shop", "-o", "json"]).json();
+        node.run(&["rollout", verb, "shop"]).matches(verb, &[]);
+        node.run(&["rollout", verb, "-a", "shop"]).matches(&format!("{verb}-already"), &[]);
+        let json = node.run(&["rollout", verb, "shop", "-o", "json"]).json();
         assert_eq!(json, serde_json::json!({ "target": "shop", "changed": false, "index": 43 }), "{verb}");
-        assert_eq!(node.run(&[verb, "shop/web"]).code, Some(2), "{verb}");
+        assert_eq!(node.run(&["rollout", verb, "shop/web"]).code, Some(2), "{verb}");
     }
 }
 
@@ -70,12 +70,12 @@ fn a_rollout_is_promoted_paused_and_resumed() {
 fn traffic_sets_and_shows_release_weights() {
     let node = Node::start();
     node.scripts.traffic.answer(change(true));
-    node.run(&["traffic", "v2=90", "v3=10", "-a", "shop"]).matches("traffic", &[]);
-    let json = node.run(&["traffic", "v3=100", "-a", "shop", "-o", "json"]).json();
+    node.run(&["rollout", "traffic", "v2=90", "v3=10", "-a", "shop"]).matches("traffic", &[]);
+    let json = node.run(&["rollout", "traffic", "v3=100", "-a", "shop", "-o", "json"]).json();
     assert_eq!(json, serde_json::json!({ "target": "shop", "changed": true, "index": 43 }));
     let weights = |n: usize| node.scripts.traffic.requests()[n].weights.clone();
     assert_eq!((weights(0), weights(1)), ([(2, 90), (3, 10)].into(), [(3, 100)].into()));
-    node.run(&["traffic", "v2=90", "v2=10", "-a", "shop"]).matches("traffic-twice", &[]);
+    node.run(&["rollout", "traffic", "v2=90", "v2=10", "-a", "shop"]).matches("traffic-twice", &[]);
 
     let mut status = healthy();
     status.apps[0].instances[1].release = 2;
@@ -83,11 +83,11 @@ fn traffic_sets_and_shows_release_weights() {
     let (wanted, live) = ([(2, 70), (3, 30)].into(), [(2, 90), (3, 10)].into());
     app.split = Some(nodectl_proto::v1::Split { wanted, live, since_ms: None });
     node.scripts.status.answer(status);
-    node.run(&["traffic", "-a", "shop"]).matches("traffic-split", &[]);
-    node.run(&["traffic", "-a", "shop", "-o", "json"]).matches("traffic-split-json", &[]);
+    node.run(&["rollout", "traffic", "-a", "shop"]).matches("traffic-split", &[]);
+    node.run(&["rollout", "traffic", "-a", "shop", "-o", "json"]).matches("traffic-split-json", &[]);
     let node = Node::start();
     node.scripts.status.answer(healthy());
-    node.run(&["traffic", "-a", "shop"]).matches("traffic-one", &[]);
+    node.run(&["rollout", "traffic", "-a", "shop"]).matches("traffic-one", &[]);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
         |data: &[u8]| Step::Send(nodectl_proto::v1::BackupPiece { data: data.to_vec().into(), report: None });
     node.scripts.backup.reply(vec![piece(&first), Step::Fail(tonic::Status::unavailable("it went away"))]);
     node.scripts.backup.reply(vec![piece(&first), piece(&second)]);
-    node.run(&["backup", "all"]).matches("backup-broken", &[]);
+    node.run(&["backups", "export", "all"]).matches("backup-broken", &[]);
     assert!(
         std::fs::read_dir(node.dir.path())
             .expect("a folder")
@@ -180,10 +180,10 @@ fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
     );
 
     node.write("all", "from before");
-    node.run(&["backup", "all"]).matches("backup-there", &[]);
+    node.run(&["backups", "export", "all"]).matches("backup-there", &[]);
     assert_eq!(std::fs::read_to_string(node.dir.path().join("all")).expect("it is there"), "from before");
 
-    node.run(&["backup", "all", "--force"]).matches("backup", &[]);
-    let json = node.run(&["backup", "all", "--force", "-o", "json"]).json();
+    node.run(&["backups", "export", "all", "--force"]).matches("backup", &[]);
+    let json = node.run(&["backups", "export", "all", "--force", "-o", "json"]).json();
     assert_eq!((&json["index"], &json["size_bytes"]), (&42.into(), &(40 + second.len()).into()));
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 fn validate(text: &str) -> Run {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("nodectl-cluster.toml"), text).unwrap();
-    Run::of(nodectl(home.path(), &["validate", home.path().to_str().unwrap()]))
+    Run::of(nodectl(home.path(), &["app", "validate", home.path().to_str().unwrap()]))
 }
 
 #[test]

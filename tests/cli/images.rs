@@ -167,8 +167,8 @@ fn an_image_is_inspected() {
         config_json: br#"{"architecture":"amd64"}"#.as_slice().into(),
         holders: vec!["node-1".into(), "node-2".into()],
     });
-    node.run(&["image", "inspect", "shop:1.4"]).matches("image-inspect", &[]);
-    node.run(&["image", "inspect", "shop:1.4", "-o", "json"]).matches("image-inspect-json", &[]);
+    node.run(&["image", "show", "shop:1.4"]).matches("image-inspect", &[]);
+    node.run(&["image", "show", "shop:1.4", "-o", "json"]).matches("image-inspect-json", &[]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod config;
 mod deploy;
 mod exec;
 mod fixtures;
+mod former_names;
 mod golden;
 mod images;
 mod json_failures;
@@ -24,7 +25,6 @@ mod repositories;
 mod secret;
 #[path = "../support/skipped.rs"]
 mod skipped;
-mod spellings;
 mod terminal;
 mod upgrade;
 mod usage;

@@ -1,4 +1,4 @@
-//! Read-only commands: status, app ls, why, events, node ls, cluster status.
+//! Read-only commands: status, app ls, why, events, node ls, cluster show.
 
 use crate::fixtures::*;
 use crate::golden::{Following, WHILE_AWAY};
@@ -208,8 +208,8 @@ fn cluster_status_is_printed() {
         version: "0.1.0".into(),
     });
 
-    node.run(&["cluster", "status"]).matches("cluster-status", &[]);
-    node.run(&["cluster", "status", "-o", "json"]).matches("cluster-status-json", &[]);
+    node.run(&["cluster", "show"]).matches("cluster-status", &[]);
+    node.run(&["cluster", "show", "-o", "json"]).matches("cluster-status-json", &[]);
     node.run(&["version"]).matches("version-with-node", &[]);
 }
 

@@ -91,7 +91,7 @@ class Format:
             for file, text in zip(errors, texts, strict=True):
                 Path(scratch, file).parent.mkdir()
                 Path(scratch, file).write_text(text)
-            command = [str(Path(sys.argv[1]).resolve()), "validate", "-ojson", *errors]
+            command = [str(Path(sys.argv[1]).resolve()), "app", "validate", "-ojson", *errors]
             done = subprocess.run(command, cwd=scratch, capture_output=True, check=False)
         for error in json.loads(done.stdout)["errors"]:
             errors[error["file"]] += error["message"] + "\n"

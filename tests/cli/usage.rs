@@ -18,22 +18,39 @@ fn no_arguments_prints_quick_start_help() {
 }
 
 #[test]
+fn help_fits_one_screen_and_leads_to_the_other_commands() {
+    let help = run(&["--help"]).stdout;
+    assert!(help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80), "{help}");
+    assert_eq!(listed(&help).len(), 19, "{help}");
+    assert!(help.contains("nodectl help --all"));
+
+    let all = run(&["help", "--all"]);
+    all.matches("help-all", &[]);
+    assert_eq!(run(&["--help", "--all"]).stdout, all.stdout);
+}
+
+fn listed(help: &str) -> Vec<&str> {
+    let names = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    names.filter(|name| name.starts_with(char::is_lowercase)).collect()
+}
+
+#[test]
 fn every_verb_has_help_with_an_example() {
     let verbs: [&[&str]; 33] = [
         &["dev"],
         &["deploy"],
-        &["abort"],
-        &["promote"],
-        &["pause"],
-        &["resume"],
-        &["traffic"],
+        &["rollout", "abort"],
+        &["rollout", "promote"],
+        &["rollout", "pause"],
+        &["rollout", "resume"],
+        &["rollout", "traffic"],
         &["status"],
         &["logs"],
         &["exec"],
         &["scale"],
         &["restart"],
-        &["stop"],
-        &["start"],
+        &["app", "stop"],
+        &["app", "start"],
         &["app", "ls"],
         &["app", "rm"],
         &["events"],
@@ -41,26 +58,24 @@ fn every_verb_has_help_with_an_example() {
         &["node", "cordon"],
         &["node", "uncordon"],
         &["node", "drain"],
-        &["cluster", "status"],
+        &["cluster", "show"],
         &["image", "load"],
         &["image", "ls"],
         &["image", "rm"],
         &["image", "gc"],
-        &["image", "inspect"],
+        &["image", "show"],
         &["why"],
-        &["service", "install"],
-        &["service", "uninstall"],
+        &["node", "service", "install"],
+        &["node", "service", "uninstall"],
         &["completions"],
         &["version"],
         &["deploy"],
     ];
 
-    let renamed = crate::spellings::renamed();
     for verb in verbs {
         let run = run(&[verb, &["--help"]].concat());
         assert_eq!(run.code, Some(0), "{verb:?}");
-        let command = verb.join(" ");
-        let example = format!("nodectl {}", crate::spellings::visible_spelling(&renamed, &command));
+        let example = format!("nodectl {}", verb.join(" "));
         let after = run.stdout.split("Example").nth(1).unwrap_or_else(|| panic!("{verb:?} has no example"));
         assert!(after.contains(&example), "{verb:?}: {after}");
     }
@@ -74,7 +89,7 @@ fn usage_errors_exit_with_2_and_show_a_hint() {
         ("usage-bad-count", &["scale", "web"]),
         ("usage-two-counts", &["scale", "web=1", "web=2", "-a", "shop"]),
         ("usage-no-target", &["restart"]),
-        ("usage-part-of-app", &["stop", "shop/web"]),
+        ("usage-part-of-app", &["app", "stop", "shop/web"]),
         ("usage-bad-since", &["logs", "shop", "--since", "lately"]),
         ("usage-two-sources", &["deploy", ".", "--image", "x"]),
         ("usage-port-without-image", &["deploy", "--port", "80"]),
@@ -84,7 +99,7 @@ fn usage_errors_exit_with_2_and_show_a_hint() {
         ("usage-https", &["status", "--addr", "https://example.com:7443"]),
         ("usage-bad-address", &["status", "--addr", "/run/api.sock"]),
         ("usage-exec-without-command", &["exec", "shop"]),
-        ("usage-relative-data-folder", &["service", "install", "--print", "--data-dir", "x"]),
+        ("usage-relative-data-folder", &["node", "service", "install", "--print", "--data-dir", "x"]),
     ] {
         let run = run(args);
         run.matches(name, &[]);
@@ -206,7 +221,7 @@ fn completions_are_generated_for_each_shell() {
 
 #[test]
 fn service_install_print_only_prints_the_unit() {
-    let run = run(&["service", "install", "--print", "--data-dir", "/srv/node"]);
+    let run = run(&["node", "service", "install", "--print", "--data-dir", "/srv/node"]);
     run.matches("service-print", &[(env!("CARGO_BIN_EXE_nodectl"), "/usr/local/bin/nodectl")]);
 }
 
@@ -221,5 +236,23 @@ fn installing_a_service_without_systemd_is_refused_with_the_reason() {
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
         mount(none, "/run/systemd", Some("tmpfs"), MsFlags::empty(), none).expect("an empty directory");
     }
-    run(&["service", "install"]).matches("service-no-systemd", &[]);
+    run(&["node", "service", "install"]).matches("service-no-systemd", &[]);
+}
+
+#[test]
+fn a_time_without_a_zone_is_printed_as_it_was_understood() {
+    let home = tempfile::tempdir().unwrap();
+    for (line, time, note) in [
+        ("logs shop --since", "2026-03-01 14:30", "--since is read as 2026-03-01T13:30:00.000Z"),
+        ("audit --since", "2026-03-01 14:30", "--since is read as 2026-03-01T13:30:00.000Z"),
+        ("backups restore shop/data --at", "2026-03-01", "--at is read as 2026-03-01T23:59:59.999Z"),
+        ("db restore main --at", "2026-03-01 14:30", "--at is read as 2026-03-01T14:30:00.000Z"),
+    ] {
+        let mut command = nodectl(home.path(), &line.split(' ').chain([time]).collect::<Vec<_>>());
+        command
+            .env("TZ", "Europe/Berlin")
+            .env("NODECTL_ADDR", format!("unix://{}/api.sock", home.path().display()));
+        let stderr = Run::of(command).stderr;
+        assert!(stderr.contains(note), "{line}: {stderr}");
+    }
 }

@@ -69,8 +69,8 @@ fn volume_ls_reports_an_empty_list() {
 fn volume_inspect_works_when_the_node_is_down() {
     let node = Node::start();
     node.scripts.inspect_volume.answer(InspectVolumesReply { volumes: vec![volume(1), left()] });
-    node.run(&["volume", "inspect", "shop/data"]).matches("volume-inspect", &[]);
-    let json = node.run(&["volume", "inspect", "shop/data", "-o", "json"]).json();
+    node.run(&["volume", "show", "shop/data"]).matches("volume-inspect", &[]);
+    let json = node.run(&["volume", "show", "shop/data", "-o", "json"]).json();
     assert_eq!(json["volumes"][0]["used_bytes"], 1_234_567);
     assert_eq!(json["volumes"][1]["usage_unknown"], "node node-2 is down");
 }
@@ -82,7 +82,7 @@ fn volume_rm_refuses_volumes_in_use() {
     node.run(&["volume", "rm", "shop/data.2"]).matches("volume-rm", &[]);
     assert_eq!(node.scripts.remove_volume.requests()[0].volume, "shop/data.2");
     let node = Node::start();
-    let reason = "volume shop/data.1 is in use by shop/db.1: stop it first, with `nodectl stop shop`";
+    let reason = "volume shop/data.1 is in use by shop/db.1: stop it first, with `nodectl app stop shop`";
     node.scripts.remove_volume.fail(Status::failed_precondition(reason));
     node.run(&["volume", "rm", "shop/data.1"]).matches("volume-rm-in-use", &[]);
 }

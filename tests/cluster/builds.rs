@@ -28,7 +28,7 @@ impl Project {
         let parent = self.node.data.parent().unwrap().to_owned();
         self.node.ok(&["image", "load", image::busybox(&parent, "seed", &["sh"]).to_str().unwrap()]);
         self.write("Dockerfile", "FROM seed\nRUN /bin/busybox --install -s /bin");
-        self.ok("build -t base");
+        self.ok("image build -t base");
         self
     }
 
@@ -77,7 +77,7 @@ impl Project {
     }
 
     fn builds(&self) -> serde_json::Value {
-        self.node.json(&["build", "ls"])["tasks"].clone()
+        self.node.json(&["image", "build", "ls"])["tasks"].clone()
     }
 
     fn cache_entries(&self) -> Vec<PathBuf> {
@@ -131,14 +131,14 @@ fn a_dockerfile_is_built_cached_and_deployed() {
         assert!(!project.ok("image ls").contains("shop:latest"), "an app must not shadow a public image");
 
         project.shell("touch -d 2001-01-01 page src/a.txt");
-        let cached = project.ok(&format!("build {flags}")).matches("  cached").count();
+        let cached = project.ok(&format!("image build {flags}")).matches("  cached").count();
         assert_eq!(project.builds()[0]["image"], project.builds()[1]["image"]);
         project.write("page", "changed");
         assert_eq!(project.ok(&format!("deploy {flags}")).matches("  cached").count(), cached - 2);
         wait_for_page("/page", "changed");
-        assert!(project.ok("build logs").contains("+ id -u"));
-        assert!(!project.ok("build --target parent --no-cache -t other").contains("cached"));
-        project.ok("build prune");
+        assert!(project.ok("image build logs").contains("+ id -u"));
+        assert!(!project.ok("image build --target parent --no-cache -t other").contains("cached"));
+        project.ok("image build prune");
         wait_for("an empty cache", 30, || {
             project.cache_entries().first().map_or(Ok(()), |left| Err(format!("{left:?}")))
         });
@@ -165,15 +165,15 @@ fn failed_build_is_isolated_and_reports_the_cause() {
             ("RUN sleep 1000", "--timeout 1s", "timed out after 1s"),
         ] {
             project.write("Dockerfile", format!("FROM base\n{steps}"));
-            let output = project.expect(&format!("build {flags}"), 1);
+            let output = project.expect(&format!("image build {flags}"), 1);
             assert!(output.contains(cause), "{steps}: {output}");
         }
         project.write("Dockerfile", "FROM base\nCOPY . /\nCOPY Dockerfile /link/\nRUN cat /link/Dockerfile");
-        project.ok("build");
+        project.ok("image build");
         assert_eq!(project.shell("ls ../outside"), "file\n");
 
         project.write("Dockerfile", "FROM base\nRUN sleep 1000");
-        let mut client = project.command("build").stderr(Stdio::null()).spawn().unwrap();
+        let mut client = project.command("image build").stderr(Stdio::null()).spawn().unwrap();
         crate::apps::tasks::wait_for_state("running", || project.builds()[0].clone());
         client.kill().unwrap();
         client.wait().unwrap();
@@ -198,7 +198,7 @@ fn build_stack(project: &Project) {
     );
     project.shell("cp --parents /bin/bash $(ldd /bin/bash | grep -o '/[^ ]*') ../stack");
     project.write("../stack/Dockerfile", "FROM base\nCOPY --chmod=755 . /\nUSER app");
-    project.ok("build ../stack -t stack");
+    project.ok("image build ../stack -t stack");
 }
 
 #[test]
@@ -322,8 +322,8 @@ fn a_cloud_native_builder_is_driven_through_oci_layouts() {
     on_own_network(|| {
         let project = Project::new();
         project.write("Dockerfile", include_str!("../fixtures/builds/builder.dockerfile"));
-        project.ok("build -t run --target run");
-        project.ok("build -t builder");
+        project.ok("image build -t run --target run");
+        project.ok("image build -t builder");
         project.write("page", "from the app");
 
         let output = project.ok("deploy --builder builder --build-arg BP_OPTION=on");
@@ -341,11 +341,13 @@ fn a_cloud_native_builder_is_driven_through_oci_layouts() {
             [("second", "", "found"), ("third", "", "found"), ("", " --no-cache", "none")]
         {
             project.write("page", page);
-            let output = project.ok(&format!("build --builder builder{flag}"));
+            let output = project.ok(&format!("image build --builder builder{flag}"));
             assert!(output.contains(&format!("previous image: {previous}")), "{output}");
         }
         assert!(
-            project.expect("build --builder base", 1).contains("is not a Cloud Native Buildpacks builder")
+            project
+                .expect("image build --builder base", 1)
+                .contains("is not a Cloud Native Buildpacks builder")
         );
     });
 }

@@ -82,7 +82,7 @@ fn a_project_deploys_in_order_and_a_second_deploy_changes_only_what_changed() {
         node.ok(&["project", "rm", "shop", "--volumes"]);
         let projects = node.json(&["project", "ls"]);
         assert_eq!(projects["projects"].as_array().unwrap().len(), 1);
-        assert_eq!(node.json(&["project", "status", "wiki"])["state"], "running");
+        assert_eq!(node.json(&["project", "show", "wiki"])["state"], "running");
     });
 }
 
@@ -164,7 +164,7 @@ fn a_refused_project_changes_nothing_and_a_failed_one_stops_there() {
         let task = "{prepare: !reset null, web: !reset null, job: {image: 'box:1', command: ls /, x-nodectl: {once: true}}}";
         assert_eq!(results(&with(task)), ["unchanged", "completed"]);
         assert_eq!(results(&with(task)), ["unchanged"; 2]);
-        assert_eq!(node.json(&["project", "status", "shop"])["services"].as_array().unwrap().len(), 2);
+        assert_eq!(node.json(&["project", "show", "shop"])["services"].as_array().unwrap().len(), 2);
     });
 }
 
@@ -218,7 +218,7 @@ fn services_start_and_end_as_under_docker() {
         let file = write(&node, "shop", "compose.yaml", services);
         node.ok(&["deploy", "-f", &file]);
         wait_for("both tasks to complete", 120, || {
-            let status = node.json(&["project", "status", "shop"]);
+            let status = node.json(&["project", "show", "shop"]);
             let services = status["services"].as_array().unwrap();
             let completed = services.iter().filter(|service| service["state"] == "completed");
             if completed.count() == 2 { Ok(()) } else { Err(status.to_string()) }
@@ -246,7 +246,7 @@ fn a_failed_task_runs_again_only_at_the_next_deploy() {
         };
         let wait_until = |state: &str| {
             wait_for(state, 120, || {
-                let status = node.json(&["project", "status", "shop"]);
+                let status = node.json(&["project", "show", "shop"]);
                 if status["services"][1]["state"] == state { Ok(()) } else { Err(status.to_string()) }
             })
         };

@@ -133,7 +133,7 @@ fn a_new_image_keeps_the_apps_volume_and_environment() {
         assert_contains(&nodectl("scale web=2 -a shop"), "separate data");
         assert_contains(&nodectl("ps -a shop"), "web.1");
         assert_contains(&nodectl("volume ls -a shop"), "data.1");
-        assert_contains(&nodectl("volume inspect data.1 -a shop"), "/data");
+        assert_contains(&nodectl("volume show data.1 -a shop"), "/data");
         nodectl("app rm -a shop");
     });
 }
@@ -197,7 +197,7 @@ fn imported_compose_services_find_each_other_by_name() {
           shop: { image: 'shop:1', ports: ['80:8080'], depends_on: [cache, api] }
           api: { image: 'shop:1', command: httpd -f -h /www, expose: [80] }
           cache: { image: 'redis:7', volumes: ['data:/data'] }";
-        let import = ["import", "compose", &write(&node, "compose.yaml", compose)];
+        let import = ["project", "convert", &write(&node, "compose.yaml", compose)];
         for manifest in node.json(&import)["manifests"].as_array().unwrap() {
             node.ok(&["deploy", "-f", manifest["path"].as_str().unwrap()]);
         }

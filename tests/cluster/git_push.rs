@@ -77,8 +77,8 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
         let node = Node::start();
         let ada = Workstation::new(node.data.join("api.sock"));
         assert!(TcpStream::connect("127.0.0.1:7422").is_err(), "closed without keys");
-        ada.fails("nodectl key add ~/key", "private key");
-        ada.sh("nodectl key add ~/key.pub; nodectl git remote").unwrap();
+        ada.fails("nodectl git key add ~/key", "private key");
+        ada.sh("nodectl git key add ~/key.pub; nodectl git remote").unwrap();
         wait_for_port("127.0.0.1:7422");
         for _ in 0..2 {
             let output = ada.sh("git push nodectl main").unwrap();
@@ -120,7 +120,7 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
         wait_for_page("shop", "one");
 
         ada.sh(
-            "ssh-keygen -q -t ecdsa -N '' -C bob -f ~/other; nodectl key add ~/other.pub; nodectl key rm ada",
+            "ssh-keygen -q -t ecdsa -N '' -C bob -f ~/other; nodectl git key add ~/other.pub; nodectl git key rm ada",
         )
         .unwrap();
         ada.fails("git push nodectl main", "Permission denied");
@@ -135,7 +135,7 @@ fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
     on_own_network(|| {
         let node = Node::start();
         let ada = Workstation::new(node.data.join("api.sock"));
-        ada.sh("nodectl key add ~/key.pub; nodectl git remote").unwrap();
+        ada.sh("nodectl git key add ~/key.pub; nodectl git remote").unwrap();
         wait_for_port("127.0.0.1:7422");
         ada.sh("git push nodectl main").unwrap();
 
@@ -183,7 +183,7 @@ fn servers_and_workers_take_pushes_over_https_and_ssh() {
         stage.inside().enter();
         let (server, worker) = (stage.addresses()["node-1"], stage.addresses()[&workers::worker(stage)]);
         let ada = Workstation::new(stage.socket("node-1"));
-        ada.sh("nodectl git remote --https; nodectl token create --kind push > ~/token").unwrap();
+        ada.sh("nodectl git remote --https; nodectl user token add --kind push > ~/token").unwrap();
         ada.fails(
             &format!("git push https://git:wrong@{server}:7400/git/shop.git main"),
             "Authentication failed",
@@ -193,7 +193,7 @@ fn servers_and_workers_take_pushes_over_https_and_ssh() {
         ada.sh("git -c credential.helper='!echo password=$(cat ~/token); :' push nodectl main").unwrap();
         wait_for_text("\none", || workers::get_at(worker, "shop.localhost"));
 
-        ada.sh("nodectl key add ~/key.pub; echo two > page; git commit -qam two").unwrap();
+        ada.sh("nodectl git key add ~/key.pub; echo two > page; git commit -qam two").unwrap();
         for node in [stage.addresses()["node-2"], server, worker] {
             // All nodes share one entry in the known hosts, so a differing host key would fail here.
             wait_for_text("your key is accepted", || {

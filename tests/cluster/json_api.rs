@@ -121,7 +121,7 @@ impl Drop for Stream {
 
 /// A new token's id and text.
 pub fn token(stage: &Stage, options: &[&str]) -> (String, String) {
-    let created = stage.ok_at("node-1", &[&["token", "create", "-o", "json"], options].concat());
+    let created = stage.ok_at("node-1", &[&["user", "token", "add", "-o", "json"], options].concat());
     let created: Value = serde_json::from_str(&created).unwrap();
     (created["id"].as_str().unwrap().to_owned(), created["token"].as_str().unwrap().to_owned())
 }
@@ -172,7 +172,7 @@ fn curl_and_a_token_can_deploy_scale_and_follow_events() {
         refuses_other_credentials(stage, &anonymous, &secret);
         describes_itself(&anonymous);
 
-        stage.ok_at("node-1", &["token", "revoke", &id]);
+        stage.ok_at("node-1", &["user", "token", "rm", &id]);
         events.find("UNAUTHENTICATED");
         events.ends();
         api.get("/api/v1/Apps/List").expect(401, "revoked");

@@ -150,7 +150,7 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
 
         let second = registry.push("library/shop:1", "second", "oci");
         node.ok(&["deploy", "--image", name]);
-        assert!(node.ok(&["image", "inspect", name]).contains(&first));
+        assert!(node.ok(&["image", "show", name]).contains(&first));
         node.ok(&["deploy", "--image", name, "--pull"]);
         wait_for_page("second");
         assert!(node.ok(&["image", "pull", &format!("{name}@{first}")]).contains(&format!("  {first}")));
@@ -161,7 +161,7 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
 
         // The first mirror lacks the image. A loaded image wins over both.
         let mirrors = ["--mirror=127.0.0.1:5000/empty", "--mirror=http://127.0.0.1:5000"];
-        node.ok(&["registry", "set", "docker.io", mirrors[0], mirrors[1]]);
+        node.ok(&["image", "registry", "set", "docker.io", mirrors[0], mirrors[1]]);
         node.ok(&["image", "load", &web_image(registry.dir.path(), "shop:1", "loaded")]);
         node.ok(&["deploy", "--image", "shop:1"]);
         wait_for_page("loaded");
@@ -202,11 +202,13 @@ fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
             drop(writer);
             let mut command = stage.person(registry.dir.path());
             command.env("NODECTL_ADDR", format!("unix://{}", stage.socket("node-1").display()));
-            command.args(["registry", "login", host, "-u", "ann"]).stdin(input).output().unwrap()
+            command.args(["image", "registry", "login", host, "-u", "ann"]).stdin(input).output().unwrap()
         };
         assert_fails(login(PASSWORD), "--ca FILE");
-        stage
-            .ok_at("node-3", &["registry", "set", host, "--ca", registry.path("cert.pem").to_str().unwrap()]);
+        stage.ok_at(
+            "node-3",
+            &["image", "registry", "set", host, "--ca", registry.path("cert.pem").to_str().unwrap()],
+        );
         assert_fails(login("wrong"), "wrong username or password");
         assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "needs `nodectl image registry login");
         assert!(login(PASSWORD).status.success());
@@ -232,7 +234,7 @@ fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
         let downloads = log.lines().filter(|line| line.contains("/blobs/") && line.contains("nodectl/"));
         assert_eq!(downloads.count(), 3, "two configurations and one shared layer: {log}");
 
-        stage.ok_at("node-3", &["registry", "logout", host]);
+        stage.ok_at("node-3", &["image", "registry", "logout", host]);
         assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "denied access");
     });
 }

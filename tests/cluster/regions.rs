@@ -118,7 +118,7 @@ fn a_pipeline_builds_once_waits_for_approval_and_copies_only_missing_blobs() {
         assert_contains(&login(), "and tenant default");
         write_source(lab, "aliased", &MANIFEST.replace("context = \"us\"", "context = \"alias\""));
         assert_contains(&eu.fails("pipeline run aliased"), "steps eu and alias both deploy app store");
-        eu.ok("image inspect 10.77.0.1:7400/shop:1");
+        eu.ok("image show 10.77.0.1:7400/shop:1");
 
         let waiting = Run::expect(&eu, "first --rebuild", 3);
         assert_eq!(waiting.outcomes(), ["deployed", "needs_approval"]);
@@ -135,11 +135,11 @@ fn a_pipeline_builds_once_waits_for_approval_and_copies_only_missing_blobs() {
         }
 
         // Another checkout on another machine resumes without building.
-        let builds = eu.json("build ls")["tasks"].as_array().unwrap().len();
+        let builds = eu.json("image build ls")["tasks"].as_array().unwrap().len();
         write_source(lab, "second", MANIFEST);
         let approved = Run::expect(&us, "second --approve production", 0);
         assert_eq!(approved.outcomes(), ["skipped", "approved", "deployed", "deployed"]);
-        assert_eq!(eu.json("build ls")["tasks"].as_array().unwrap().len(), builds);
+        assert_eq!(eu.json("image build ls")["tasks"].as_array().unwrap().len(), builds);
         let transfers: Vec<&Value> = approved.of_type("copy").map(|line| &line["transfer"]).collect();
         let [transfer] = transfers[..] else { panic!("{transfers:?}") };
         // The new layer and the configuration, but not the base layer.
@@ -147,7 +147,7 @@ fn a_pipeline_builds_once_waits_for_approval_and_copies_only_missing_blobs() {
         assert_eq!(us.page("store", "/"), "the store\n");
         assert_eq!(us.ok("exec store -- sh -c 'echo $REGION'"), "us\n");
 
-        let (steps, digest) = (&eu.json("pipeline status first")["steps"], waiting.digest());
+        let (steps, digest) = (&eu.json("pipeline show first")["steps"], waiting.digest());
         assert_eq!(column(steps, "progress"), json!(["current", "approved", "current", "current"]));
         assert_eq!(column(steps, "digest"), json!([digest, null, digest, digest]));
         assert_eq!(Run::expect(&eu, "first", 0).outcomes(), ["skipped"; 4]);
@@ -176,7 +176,7 @@ fn a_failed_step_reverts_and_stops_the_pipeline() {
         let failed = Run::expect(&eu, "source --approve production", 1);
         assert_eq!(failed.outcomes(), ["skipped", "approved", "failed"]);
         assert_eq!(failed.of_type("result").next().unwrap()["status"], "reverted");
-        assert_eq!(column(&eu.json("pipeline status source")["steps"], "release"), json!([1, null, 1, 1]));
+        assert_eq!(column(&eu.json("pipeline show source")["steps"], "release"), json!([1, null, 1, 1]));
         assert_eq!(eu.page("store", "/"), "the store\n");
         assert_eq!(us.ok("exec store -- sh -c 'echo $REGION'"), "us\n");
     });

@@ -36,7 +36,8 @@ impl Client {
     fn new(server: &Node, kind: &str) -> Client {
         let dir = tempfile::tempdir().unwrap();
         std::fs::copy(server.data.join("keys/authority.pem"), dir.path().join("ca.crt")).unwrap();
-        let token = server.json(&["token", "create", "--kind", kind])["token"].as_str().unwrap().to_owned();
+        let token =
+            server.json(&["user", "token", "add", "--kind", kind])["token"].as_str().unwrap().to_owned();
         Client { token, dir }
     }
 
@@ -210,7 +211,7 @@ fn every_node_is_a_registry_and_a_push_survives_the_loss_of_its_node() {
         );
         second.ok(&["image", "rm", "shop:1"]);
         client.send(2, "GET /v2/shop/manifests/1", &[], 404);
-        second.ok(&["token", "revoke", &client.token]);
+        second.ok(&["user", "token", "rm", &client.token]);
         client.send(2, "GET /v2/", &[], 401);
     });
 }

@@ -154,7 +154,7 @@ fn teammates_sign_in_with_an_invitation_or_a_provider() {
             "roots.pem",
             &[&chain, &provider_ca].map(|path| std::fs::read_to_string(path).unwrap()).concat(),
         );
-        site.nodectl(&format!("cert add --cert {chain} --key {key}"));
+        site.nodectl(&format!("ingress cert add --cert {chain} --key {key}"));
         site.nodectl("ingress set --dashboard-host dash.corp.localhost:443");
         deploy_wiki(&site);
         invitation_works_once_and_ends_with_its_user(&site);
@@ -164,10 +164,11 @@ fn teammates_sign_in_with_an_invitation_or_a_provider() {
         site.set_groups_of_ann(&["staff", "dev"]);
         site.start_provider(&issuer);
         let secret = site.write("secret", SECRET);
-        let set = format!("oidc set --issuer {issuer} --client-id nodectl --client-secret-file {secret}");
+        let set =
+            format!("user oidc set --issuer {issuer} --client-id nodectl --client-secret-file {secret}");
         site.nodectl(&format!("{set} --ca {provider_ca}"));
-        site.nodectl("oidc map dev default --role deployer");
-        site.nodectl("oidc map email:ann@corp.test default --role viewer");
+        site.nodectl("user oidc map dev default --role deployer");
+        site.nodectl("user oidc map email:ann@corp.test default --role viewer");
 
         app_gets_the_identity_of_its_groups_members(&site);
         refused_user_can_change_to_another_account(&site);
@@ -311,6 +312,6 @@ fn command_line_follows_the_groups(site: &Site<'_>) {
     site.expect("ann", &[&format!("{DASHBOARD}/ui/sign-in/start")], 200, "ann@corp.test");
     wait_for_text("viewer", || Ok(text(&whoami().stdout)));
 
-    site.nodectl("oidc rm");
+    site.nodectl("user oidc rm");
     wait_for("the login to end", SOON, || (!whoami().status.success()).then_some(()).ok_or(String::new()));
 }

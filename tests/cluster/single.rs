@@ -87,12 +87,12 @@ fn unknown_host_gets_404_and_stopped_app_gets_503() {
         assert_eq!(page.status, 404);
         assert!(page.body_text().contains("nobody.localhost"), "{page:?}");
 
-        node.ok(&["stop", "shop"]);
+        node.ok(&["app", "stop", "shop"]);
         wait_for("503", 20, || match get("shop.localhost", "/").unwrap().status {
             503 => Ok(()),
             other => Err(other.to_string()),
         });
-        node.ok(&["start", "shop"]);
+        node.ok(&["app", "start", "shop"]);
         wait_for("200", 20, || match get("shop.localhost", "/").unwrap().status {
             200 => Ok(()),
             other => Err(other.to_string()),
@@ -246,7 +246,7 @@ fn logs_come_with_both_streams_and_outlive_the_instance() {
         let logs = node.ok(&["logs", "shop"]);
         assert!(logs.contains("one") && logs.contains("two"), "{logs}");
 
-        node.ok(&["stop", "shop"]);
+        node.ok(&["app", "stop", "shop"]);
         wait_for("the instance to go", 20, || {
             let count = node.json(&["status", "shop"])["apps"][0]["instances"].as_array().map_or(0, Vec::len);
             if count == 0 { Ok(()) } else { Err(format!("{count} are left")) }

@@ -1,5 +1,5 @@
 //! Several real nodes for a test: `nodectl dev --nodes` in a network namespace of the test's
-//! own, harmed through `nodectl chaos`. Four stages at a time: each is several nodes, which mostly wait.
+//! own, harmed through `nodectl cluster chaos`. Four stages at a time: each is several nodes, which mostly wait.
 
 use super::harness::{BINARY, HTTP, on_own_network, signal, text, wait_for};
 use super::selection::{can_run_trial_nodes, uses_trial_mode};
@@ -225,15 +225,15 @@ impl Stage {
         self.data.join("nodes").join(node).join("api.sock")
     }
 
-    /// `nodectl chaos WORDS`, which must do it.
+    /// `nodectl cluster chaos WORDS`, which must do it.
     pub fn chaos(&self, words: &str) {
         let output = self.try_chaos(words);
-        assert!(output.status.success(), "chaos {words}: {}\n{}", text(&output.stderr), self.logs());
+        assert!(output.status.success(), "cluster chaos {words}: {}\n{}", text(&output.stderr), self.logs());
     }
 
     pub fn try_chaos(&self, words: &str) -> Output {
         let mut command = Command::new(BINARY);
-        command.arg("chaos").args(words.split(' ')).arg("--data-dir").arg(&self.data);
+        command.args(["cluster", "chaos"]).args(words.split(' ')).arg("--data-dir").arg(&self.data);
         command.env_remove("NODECTL_ADDR").stdin(Stdio::null()).output().expect("the client runs")
     }
 

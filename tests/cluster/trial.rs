@@ -17,9 +17,9 @@ fn site_survives_the_loss_of_the_leader_and_leaves_no_process() {
     let mut cluster = start_dev(&["--nodes", "3", SITE]);
     cluster.ok(&["scale", "web=3", "-a", "site"]);
     wait_for_sites(&cluster, 3);
-    assert_refused(&cluster, &["chaos", "partition", "leader"], "network faults");
+    assert_refused(&cluster, &["cluster", "chaos", "partition", "leader"], "network faults");
 
-    cluster.ok(&["chaos", "kill", "leader"]);
+    cluster.ok(&["cluster", "chaos", "kill", "leader"]);
     cluster.ok(&["scale", "web=4", "-a", "site"]);
     let sites = wait_for_sites(&cluster, 4);
     wait_for_page(&cluster, "/", "It runs.");
@@ -45,7 +45,7 @@ fn sites_are_confined_and_everything_else_is_refused() {
     wait_for_page(&node, "/", "first");
     let status = node.ok(&["status", "site"]);
     assert!(status.contains(NOTICE) && !status.contains(".internal"), "{status}");
-    assert!(node.ok(&["doctor", "--data-dir", node.data.to_str().unwrap()]).contains(NOTICE));
+    assert!(node.ok(&["node", "doctor", "--data-dir", node.data.to_str().unwrap()]).contains(NOTICE));
 
     let site = wait_for_sites(&node, 1)[0];
     assert_ne!(status_field(site, "Uid").unwrap(), "0");

@@ -108,7 +108,7 @@ pub struct Person<'a> {
 
 impl Person<'_> {
     pub fn logs_in(stage: &Stage, address: Ipv4Addr) -> Person<'_> {
-        let made = stage.ok_at("node-1", &["token", "create", "--kind", "operator", "-o", "json"]);
+        let made = stage.ok_at("node-1", &["user", "token", "add", "--kind", "operator", "-o", "json"]);
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let home = tempfile::tempdir().expect("a folder");
         let operator = Person { stage, home, address: format!("https://{address}:7400") };
@@ -163,27 +163,27 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
 
         let operator = Person::logs_in(stage, address);
         // Whoever answers from afar is not who asks.
-        let unnamed = text(&operator.run(&["leave"]).stderr);
+        let unnamed = text(&operator.run(&["node", "leave"]).stderr);
         assert!(unnamed.contains("--node is required"), "{unnamed}");
         for words in [
             &["status"][..],
             &["status", "shop"],
             &["node", "ls"],
-            &["cluster", "status"],
+            &["cluster", "show"],
             &["app", "ls"],
             &["image", "ls"],
             &["events"],
             &["logs", "bank"],
             &["why", "bank"],
-            &["token", "create", "--kind", "worker"],
-            &["token", "ls"],
+            &["user", "token", "add", "--kind", "worker"],
+            &["user", "token", "ls"],
             &["volume", "ls"],
             &["scale", "web=3", "-a", "bank"],
             &["exec", "bank/web.1", "--", "echo", "here"],
             &["exec", "shop/web.1", "--", "echo", "here"],
             &["restart", "bank"],
-            &["stop", "bank"],
-            &["start", "bank"],
+            &["app", "stop", "bank"],
+            &["app", "start", "bank"],
             &["node", "cordon", "node-1"],
             &["node", "uncordon", "node-1"],
         ] {

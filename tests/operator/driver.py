@@ -31,7 +31,7 @@ class Driver:
         node.run("nodectl", "image", "load", write_image(Path("base.tar")))
         node.run("nodectl", "secret", "set", "mail-key", stdin=MAIL_KEY)
         node.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key")
-        node.run("nodectl", "key", "add", "key.pub")
+        node.run("nodectl", "git", "key", "add", "key.pub")
 
         # No scheduled backup may come between a manual one and its restore.
         month = (datetime.now(UTC).month + 5) % 12 + 1
@@ -243,7 +243,7 @@ class Driver:
         forge = ["--forge=gitea", "--allow-http", "--poll=1s", "--token-stdin"]
         with self.commit_status(name) as repository:
             arguments = [repository.url, "-a", name, *forge, *grant, *options]
-            self.nodectl("repo", "connect", *arguments, stdin=self.step.value("token"))
+            self.nodectl("git", "repo", "add", *arguments, stdin=self.step.value("token"))
 
     replace_token = repo_connect
 
@@ -258,7 +258,7 @@ class Driver:
             repository.push(self.source(name), f"refs/heads/{BRANCH}")
 
     def disconnect(self, name: str) -> None:
-        self.nodectl("repo", "disconnect", "-a", name)
+        self.nodectl("git", "repo", "rm", "-a", name)
 
     def pull_request(self, name: str) -> None:
         self.node.commands.append("git push FORGE feature, as pull request 1")
@@ -274,7 +274,7 @@ class Driver:
     def preview(self, name: str, grant: str) -> None:
         source = self.source(name, of=f"{name}-try")
         options = GRANT if grant == "grant" else []
-        self.nodectl("preview", "create", "try", source, *options)
+        self.nodectl("preview", "add", "try", source, *options)
 
     def preview_rm(self, name: str) -> None:
         self.nodectl("preview", "rm", f"{name}-try")

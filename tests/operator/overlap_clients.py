@@ -38,7 +38,7 @@ class Change:
 class Cluster:
     def __init__(self) -> None:
         first = Node()
-        token = first.query("token", "create")["token"]
+        token = first.query("user", "token", "add")["token"]
         self.nodes = [first, Node(2, token), Node(3, token)]
         self.transcript: list[str] = []
         # The newest manual backup.
@@ -177,7 +177,7 @@ class Client:
         self.nodectl("config", "set", f"TITLE={self.value}", "-a", app, sets=title)
 
     def stop(self, app: str) -> None:
-        self.nodectl("stop", app)
+        self.nodectl("app", "stop", app)
 
     def restart(self, app: str) -> None:
         self.nodectl("restart", app)
@@ -210,7 +210,7 @@ class Client:
             self.nodectl("operation", "cancel", operation["id"])
 
     def kill_leader(self, _app: str) -> None:
-        leader = self.cluster.query("cluster", "status")["leader"]
+        leader = self.cluster.query("cluster", "show")["leader"]
         self.kill(next(node for node in self.cluster.nodes if node.name == leader))
 
     def kill_node(self, app: str) -> None:

@@ -159,7 +159,7 @@ def reopen(cluster: Cluster, current: Round) -> None:
     if "quota" in verbs:
         cluster.require("tenant", "quota", "default", "--instances=none")
     if "stop" in verbs:
-        cluster.require("start", current.target)
+        cluster.require("app", "start", current.target)
     settle(cluster, list(APPS))
 
 

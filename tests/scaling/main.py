@@ -121,7 +121,7 @@ def deploy_apps():
     (source / "www/cgi-bin/page").chmod(0o755)
     shutil.copy("/bin/busybox", source)
     (source / "Dockerfile").write_text("FROM scratch\nCOPY busybox /\nCOPY www /www\n")
-    nodectl("build", "app", "-t", "app:1")
+    nodectl("image", "build", "app", "-t", "app:1")
 
     for app, count in APPS.items():
         (HOME / f"{app}.toml").write_text(

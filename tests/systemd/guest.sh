@@ -56,7 +56,7 @@ expect_record() {
 
 build_step() {
     printf 'FROM base:1\nRUN %s\n' "$1" >step/Dockerfile
-    nodectl build step -t step:1 "${@:2}"
+    nodectl image build step -t step:1 "${@:2}"
 }
 
 recorder_pids() { pgrep -f '^sh /recorder'; }
@@ -74,7 +74,7 @@ while :; do sleep 1000 & wait $!; done
 SCRIPT
     printf '%s\n' 'FROM scratch' 'COPY busybox /bin/' 'COPY recorder /' \
         'RUN ["/bin/busybox", "sh", "-c", "/bin/busybox --install -s /bin; mkdir -p /tmp"]' >base/Dockerfile
-    nodectl build base -t base:1 >/dev/null
+    nodectl image build base -t base:1 >/dev/null
     deploy_recorder quick 3 false
 }
 
@@ -177,10 +177,10 @@ expect_clean_host() {
 uninstall_keeps_only_the_data() {
     # Without the node process, so that the command cannot rely on it.
     systemctl stop nodectl
-    nodectl service uninstall
+    nodectl node service uninstall
     expect_clean_host
 
-    nodectl service install --data-dir "$data"
+    nodectl node service install --data-dir "$data"
     systemctl enable --now nodectl
     expect_record quick 'INT done'
 }
@@ -192,7 +192,7 @@ purge_keeps_only_the_data() {
     expect_clean_host
     test -e "$data/node.toml"
 
-    ./copy service uninstall --delete-data --data-dir "$data"
+    ./copy node service uninstall --delete-data --data-dir "$data"
     test ! -e "$data"
 }
 
@@ -214,7 +214,7 @@ node_add_installs_a_service_for_a_sudo_user() {
     expect 'usermod -aG nodectl' as_op nodectl node ls --context local
     usermod -aG nodectl op
     expect '^guest ' as_op nodectl node ls --context local
-    nodectl service uninstall --delete-data
+    nodectl node service uninstall --delete-data
     expect_clean_host
 }
 
@@ -238,7 +238,7 @@ poweroff_of_a_worker_fails_no_request() {
 
     nodectl user token add --kind worker >worker-token
     grep -om1 'nodectl1-[^ ]*' worker-token | nodectl join 10.9.0.2 --token - --disposable --service
-    nodectl build base -t base:1 >/dev/null
+    nodectl image build base -t base:1 >/dev/null
     cat >shop.toml <<'TOML'
 app = "shop"
 image = "base:1"
@@ -301,7 +301,7 @@ boot_2() {
     expect_record quick 'INT done'
     expect_record slow 'INT done'
     nodectl exec slow -- touch /tmp/hurry
-    nodectl stop slow
+    nodectl app stop slow
 
     systemctl stop nodectl
     systemctl reboot

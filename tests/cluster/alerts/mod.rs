@@ -254,7 +254,7 @@ fn real_failures_raise_their_alerts() {
             crash["commonAnnotations"]["description"].as_str().unwrap().ends_with("last words"),
             "{crash}"
         );
-        run("stop crash");
+        run("app stop crash");
         hook.wait_for("resolved crash-loop crash/worker", 200);
     });
 }
@@ -296,10 +296,10 @@ fn failed_requests_uptests_and_jobs_raise_their_alerts() {
         assert_eq!([&status["apps"][0]["state"], &status["apps"][0]["health"]], ["running", "critical"]);
         assert!(run("status shop").starts_with("shop  failing"), "{status}");
 
-        assert!(!node.run(&["uptest", "shop"]).status.success());
+        assert!(!node.run(&["app", "uptest", "shop"]).status.success());
         hook.wait_for("firing uptest-failed shop/web", 200);
         node.ok(&["exec", "shop/web.1", "--", "busybox", "rm", "/tmp/broken"]);
-        run("uptest shop");
+        run("app uptest shop");
         assert!(!node.run(&words("job run shop/report")).status.success());
         for alert in [
             "firing job-late shop/report",

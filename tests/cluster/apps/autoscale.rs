@@ -64,7 +64,7 @@ fn app_autoscales_to_zero_and_wakes_on_http_and_tcp() {
         assert_eq!(page, "hello from busybox\n");
         wait_for("three instances", SOON, || {
             (0..5).for_each(|_| assert_eq!(get("shop.localhost", "/").unwrap().status, 200));
-            let top = node.json(&["top", "shop"]);
+            let top = node.json(&["app", "top", "shop"]);
             let (app, usage) = (&top["apps"][0], &top["apps"][0]["usage"]);
             let is_measured = |name| usage[name].as_f64().is_some_and(|value| value > 0.0);
             let is_done = app["processes"][0]["ready"] == 3
@@ -123,7 +123,7 @@ fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
 
         wait_until_asleep(|| json("status"));
         burst();
-        wait_for("a follower to know the worker's requests", SOON, || match json("top") {
+        wait_for("a follower to know the worker's requests", SOON, || match json("app top") {
             top if top["apps"][0]["usage"]["requests_per_second"].as_f64() > Some(0.0) => Ok(()),
             top => Err(top.to_string()),
         });

@@ -58,11 +58,11 @@ fn files_ports_and_stopped_volumes_are_reached_from_another_node() {
         let (sent, received) = (dir.path().join("sent"), dir.path().join("received"));
         std::fs::create_dir(&sent).expect("created");
         std::fs::write(sent.join("large"), &content).expect("written");
-        ok(&["cp", utf8(&sent), "db:/data"]);
-        ok(&["cp", "db:/data/sent", utf8(&received)]);
+        ok(&["app", "cp", utf8(&sent), "db:/data"]);
+        ok(&["app", "cp", "db:/data/sent", utf8(&received)]);
         assert!(std::fs::read(received.join("large")).expect("copied") == content);
 
-        let mut tunnel = Client::start(stage, &["port-forward", "db", ":5432", "-o", "json"]);
+        let mut tunnel = Client::start(stage, &["app", "port-forward", "db", ":5432", "-o", "json"]);
         let listening: serde_json::Value = serde_json::from_str(&tunnel.first_line()).expect("JSON");
         let response = get_at(listening["local"].as_str().expect("an address"), "db", "/sent/large");
         assert!(response.expect("a response").body == content);
@@ -70,12 +70,12 @@ fn files_ports_and_stopped_volumes_are_reached_from_another_node() {
         let refused = stage.at("node-1", &["run", "--volumes", "-a", "db", "--", "ls"]);
         assert!(text(&refused.stderr).contains("second writer"), "{refused:?}");
 
-        ok(&["stop", "db"]);
+        ok(&["app", "stop", "db"]);
         let script = "echo open; read line; echo repaired >>/data/log";
         let mut shell =
             Client::start(stage, &["run", "--volumes", "-i", "-a", "db", "--", "sh", "-c", script]);
         assert_eq!(shell.first_line(), "open\n");
-        ok(&["start", "db"]);
+        ok(&["app", "start", "db"]);
         wait_for("the instance to wait for its volume", SOON, || {
             let status = ok(&["status", "db"]);
             status.contains("run --volumes").then_some(()).ok_or(status)

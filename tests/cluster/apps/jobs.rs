@@ -96,7 +96,7 @@ fn a_repaired_run_cleans_up_again_and_starts_the_job_that_waited_for_it() {
 
         shop.ok("job pause report --reason holiday");
         assert!(shop.ok("why shop").contains(": holiday (since "));
-        let metrics = shop.ok("metrics");
+        let metrics = shop.ok("cluster metrics");
         for line in [
             r#"nodectl_job_paused{app="shop",job_name="report"} 1"#,
             r#"nodectl_job_runs_total{app="shop",job_name="etl",outcome="failed"} 2"#,
@@ -149,7 +149,7 @@ fn an_app_of_jobs_runs_actions_backfills_stops_and_reports_a_lost_run() {
         node.kill();
         node.start_again(&[]);
         shop.wait_for_states("slow", &["cancelled", "lost"]);
-        assert_eq!(node.json(&["task", "ls"])["tasks"], serde_json::json!([]));
+        assert_eq!(node.json(&["job", "task", "ls"])["tasks"], serde_json::json!([]));
         assert!(node.interrupt().success());
         assert_eq!(node.traces(), Vec::<String>::new());
     });
@@ -175,8 +175,8 @@ fn jobs_run_on_workers_and_keep_their_schedule_when_the_leader_dies() {
 
         let run = shop.command("run -a shop --process slow sh -c").arg("echo $B; exit 7").output().unwrap();
         assert_eq!((run.status.code(), &*text(&run.stdout)), (Some(7), "hidden\n"), "{run:?}");
-        assert!(shop.ok("task ls").contains(&worker));
-        assert_eq!(shop.ok("task logs"), "hidden\n");
+        assert!(shop.ok("job task ls").contains(&worker));
+        assert_eq!(shop.ok("job task logs"), "hidden\n");
 
         shop.ok("job run -d slow");
         shop.wait_for_log("slow", "hidden\n");

@@ -190,7 +190,7 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
             &["releases", "shop", "-o", "json"],
             &["logs", "shop", "-p"],
             &["why", "shop"],
-            &["metrics"],
+            &["cluster", "metrics"],
         ] {
             let output = stage.at("node-1", words);
             assert!(output.status.success(), "{words:?}: {}", text(&output.stderr));
@@ -201,7 +201,7 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
         // A backup has the same contents as a snapshot.
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("all.nodectl-backup");
-        stage.ok_at("node-1", &["backup", file.to_str().expect("UTF-8")]);
+        stage.ok_at("node-1", &["backups", "export", file.to_str().expect("UTF-8")]);
         let key = std::fs::read_to_string(stage.data.join("recovery-key")).expect("the stage keeps it");
         let key: RecoveryKey = key.trim().parse().expect("a key");
         let sealed = Sealed::read(std::fs::File::open(&file).expect("a backup")).expect("a backup");
@@ -391,7 +391,7 @@ fn worker_receives_only_the_secrets_of_its_instances() {
         told(stage, "node-1", "shop", PLANTED, 2);
         nowhere_below(&stage.data, PLANTED);
         // The worker no longer receives the secrets of a stopped app.
-        stage.ok_at("node-1", &["stop", "shop"]);
+        stage.ok_at("node-1", &["app", "stop", "shop"]);
         wait_for("the box to be empty", SOON, || match asks(stage) {
             given if given.is_empty() => Ok(()),
             given => Err(format!("{} secrets", given.len())),

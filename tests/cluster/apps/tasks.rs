@@ -68,10 +68,12 @@ fn a_command_gets_the_release_and_passes_its_streams_and_status_through() {
         assert!(echoed.unwrap().stdout == fs::read(&binary).unwrap());
 
         node.ok(&["run", "-d", "-a", "shop", "sh", "-c", "echo up; sleep 1000"]);
-        wait_for("output", 30, || (node.ok(&["task", "logs"]) == "up\n").then_some(()).ok_or(String::new()));
+        wait_for("output", 30, || {
+            (node.ok(&["job", "task", "logs"]) == "up\n").then_some(()).ok_or(String::new())
+        });
         node.kill();
         node.start_again(&[]);
-        wait_for_state("lost", || node.json(&["task", "ls"])["tasks"][0].clone());
+        wait_for_state("lost", || node.json(&["job", "task", "ls"])["tasks"][0].clone());
         node.ok(&["run", "-d", "-a", "shop", "sleep", "1000"]);
         assert!(node.interrupt().success());
         assert_eq!(node.traces(), Vec::<String>::new());
@@ -86,26 +88,29 @@ fn tasks_are_forwarded_and_outlive_the_leader() {
         let (leader, followers) = (stage.leader(), stage.followers());
         let nodectl = |args: &[&str]| stage.ok_at(&followers[0], args);
         let newest = || {
-            let output = stage.at(&followers[0], &["task", "ls", "-o", "json"]);
+            let output = stage.at(&followers[0], &["job", "task", "ls", "-o", "json"]);
             serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()["tasks"][0].clone()
         };
         deploy(directory.path(), &stage.socket(&followers[0]));
         nodectl(&["node", "cordon", &leader]);
         nodectl(&["node", "cordon", &followers[0]]);
         fs::write(directory.path().join("Dockerfile"), "FROM shop:1\nCOPY input /\nRUN cat /input").unwrap();
-        nodectl(&["build", directory.path().to_str().unwrap(), "-t", "built"]);
+        nodectl(&["image", "build", directory.path().to_str().unwrap(), "-t", "built"]);
         assert_eq!(newest()["node"], followers[1]);
-        assert!(nodectl(&["build", "logs"]).contains("app = 'shop'"));
+        assert!(nodectl(&["image", "build", "logs"]).contains("app = 'shop'"));
 
         let script = "trap 'echo stopping; exit' TERM; echo $B; sleep 1000 & wait";
         let id = nodectl(&["run", "-d", "-a", "shop", "sh", "-c", script]);
         wait_for("output", 30, || {
-            (nodectl(&["task", "logs"]) == "hidden\n").then_some(()).ok_or(String::new())
+            (nodectl(&["job", "task", "logs"]) == "hidden\n").then_some(()).ok_or(String::new())
         });
         stage.chaos(&format!("kill {leader}"));
         wait_for_state("running", newest);
-        nodectl(&["task", "cancel", id.trim()]);
-        assert_eq!(nodectl(&["task", "logs", "-f", id.trim()]), "hidden\nstopping\nerror: cancelled\n");
+        nodectl(&["job", "task", "cancel", id.trim()]);
+        assert_eq!(
+            nodectl(&["job", "task", "logs", "-f", id.trim()]),
+            "hidden\nstopping\nerror: cancelled\n"
+        );
         wait_for_state("cancelled", newest);
     });
 }

@@ -61,7 +61,7 @@ fn uptests_gate_a_deploy_and_later_failures_leave_the_app_serving() {
             );
         }
 
-        let report = node.json(&["uptest", "shop"]);
+        let report = node.json(&["app", "uptest", "shop"]);
         assert_eq!(report["passed"], true);
         assert_eq!(report["runs"][0]["results"][0]["output"], "hello from busybox\nup");
         assert_eq!(report["runs"][0]["results"][1]["output"], "fetching as [secret key]\nshop-web-1");
@@ -71,7 +71,7 @@ fn uptests_gate_a_deploy_and_later_failures_leave_the_app_serving() {
             let events = node.ok(&["events", "shop"]);
             if events.contains("uptest 2-page exited with status 1") { Ok(()) } else { Err(events) }
         });
-        for command in [&["uptest", "shop", "--last"][..], &["uptest", "shop"]] {
+        for command in [&["app", "uptest", "shop", "--last"][..], &["app", "uptest", "shop"]] {
             let shown = failed(&node.run(command));
             assert!(shown.contains("404 Not Found") && shown.contains("1 passed, 1 failed"), "{shown}");
         }
@@ -92,7 +92,7 @@ fn uptests_run_on_servers_and_workers() {
         // The nodes join concurrently, so any but the first may be the worker.
         let server = stage.servers().into_iter().find(|name| name != "node-1").unwrap();
         let report: Value =
-            serde_json::from_str(&stage.ok_at(&server, &["uptest", "shop", "-o", "json"])).unwrap();
+            serde_json::from_str(&stage.ok_at(&server, &["app", "uptest", "shop", "-o", "json"])).unwrap();
         let runs = report["runs"].as_array().unwrap();
         assert_eq!(runs.len(), 6);
 

@@ -67,7 +67,7 @@ fn start_script_with_a_missing_program_is_refused_before_a_release() {
         assert!(project.expect("deploy --stack stack", 1).contains("runs deno, which is not in the image"));
 
         project.write("node_modules/.bin/deno", "");
-        project.ok("build --stack stack");
+        project.ok("image build --stack stack");
 
         for (line, problem) in
             [("gunicorn app", "runs gunicorn, which"), ("node dist/main", "starts dist/main, which")]
@@ -120,7 +120,7 @@ fn builds_see_the_apps_secrets_and_store_none() {
             "FROM base\nRUN --mount=type=secret,id=key test $(wc -c </run/secrets/key) = 12",
         );
         project.write("nodectl.toml", "app = 'shop'\nbuild.secrets.key = 'SECRET_KEY'");
-        project.ok("build");
+        project.ok("image build");
     });
 }
 

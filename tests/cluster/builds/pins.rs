@@ -54,7 +54,7 @@ fn an_app_keeps_its_buildpack_until_it_asks_for_a_newer_one_or_needs_it() {
         let builds = project.builds();
         assert_eq!(builds[0]["image"], builds[2]["image"]);
 
-        project.ok("build prune");
+        project.ok("image build prune");
         let output = project.ok(deploy);
         assert!(output.contains(&first) && output.contains("compiled"), "{output}");
         wait_for_page("/built-by", "1");

@@ -26,8 +26,8 @@ fn apply_keeps_the_running_image_of_unchanged_source() {
 
         // Another build takes the image's name, and then the cache is lost.
         project.write("../other", "FROM base\nRUN touch /other");
-        project.ok("build --dockerfile ../other");
-        project.ok("build prune");
+        project.ok("image build --dockerfile ../other");
+        project.ok("image build prune");
         let builds = project.builds();
         assert!(project.ok("apply").contains("no changes, v2 is current"));
         assert_eq!(project.builds(), builds);

@@ -8,7 +8,7 @@ const SCRIPT: &str = "\u{feff}mkdir -p /www\r\ncat /proc/sys/kernel/random/uuid 
 
 impl Project {
     fn states(&self) -> String {
-        let apps = self.node.json(&["stack", "apps"])["apps"].as_array().unwrap().clone();
+        let apps = self.node.json(&["image", "stack", "apps"])["apps"].as_array().unwrap().clone();
         let word = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
         Vec::from_iter(apps.iter().map(|it| format!("{}={}", word(&it["app"]), word(&it["state"])))).join(" ")
     }
@@ -25,13 +25,13 @@ fn apps_on_an_outdated_stack_are_rebuilt_and_nothing_else_changes() {
     on_own_network(|| {
         let project = Project::new();
         project.write("../provision.sh", SCRIPT);
-        project.ok("stack create tools --base base --script ../provision.sh");
+        project.ok("image stack add tools --base base --script ../provision.sh");
 
         project.write_app("first", "RUN test ! -e /breaks");
         project.ok("deploy --name broken");
         project.write_app("first", "");
         project.ok("deploy --name idle");
-        project.ok("stop idle");
+        project.ok("app stop idle");
         project.ok("deploy --name private --secret id=token,env=TOKEN");
         project.ok("deploy --name shop");
         project.write_app("second", "");
@@ -42,16 +42,18 @@ fn apps_on_an_outdated_stack_are_rebuilt_and_nothing_else_changes() {
         let first_build = project.in_app("cat /www/build");
 
         project.write("../provision.sh", "echo out of luck\nfalse\ntrue");
-        assert!(project.expect("stack build tools --script ../provision.sh", 1).contains("stays at v1"));
-        assert!(project.ok("stack logs tools").contains("out of luck"));
+        assert!(
+            project.expect("image stack build tools --script ../provision.sh", 1).contains("stays at v1")
+        );
+        assert!(project.ok("image stack logs tools").contains("out of luck"));
         assert_eq!(project.states(), "broken=current idle=current private=current shop=current");
 
         project.write("../provision.sh", format!("{SCRIPT}touch /breaks"));
-        project.ok("stack build tools --script ../provision.sh");
+        project.ok("image stack build tools --script ../provision.sh");
         assert!(project.ok("why shop").contains("built on stack tools v1, which v2 replaces"));
         project.ok("image gc");
 
-        let output = project.expect("stack rebuild", 1);
+        let output = project.expect("image stack rebuild", 1);
         for expected in ["its build failed", "build secret token", "idle stays stopped", "2 of 4 apps"] {
             assert!(output.contains(expected), "{expected}: {output}");
         }
@@ -65,9 +67,9 @@ fn apps_on_an_outdated_stack_are_rebuilt_and_nothing_else_changes() {
         let release = project.node.json(&["releases", "shop"])["releases"][0].clone();
         assert_eq!(release["stacks"], "tools v2");
         assert_eq!(release["changes"], serde_json::json!(["image"]));
-        assert!(project.expect("stack rm tools", 1).contains("used by app broken, app idle"));
-        project.ok("stack rm tools --force");
-        assert!(project.expect("stack rebuild -a shop", 1).contains("was removed"));
+        assert!(project.expect("image stack rm tools", 1).contains("used by app broken, app idle"));
+        project.ok("image stack rm tools --force");
+        assert!(project.expect("image stack rebuild -a shop", 1).contains("was removed"));
     });
 }
 
@@ -77,8 +79,8 @@ fn a_buildpack_app_is_rebuilt_after_the_same_script_has_run_again() {
         let project = Project::new();
         build_stack(&project);
         project.write("../provision.sh", SCRIPT);
-        assert!(project.expect("stack create stack --base base", 1).contains("already means the image"));
-        project.ok("stack create packs --cluster --base stack --script ../provision.sh");
+        assert!(project.expect("image stack add stack --base base", 1).contains("already means the image"));
+        project.ok("image stack add packs --cluster --base stack --script ../provision.sh");
 
         project.write("page", "packed");
         project.write("nodectl.toml", "app = 'shop'\n[build]\nstack = 'packs'");
@@ -87,10 +89,10 @@ fn a_buildpack_app_is_rebuilt_after_the_same_script_has_run_again() {
         assert_ne!(project.in_app("id -u"), "0", "the stack keeps the user of its base");
 
         project.write("page", "never deployed");
-        project.ok("stack build packs");
-        project.ok("stack rebuild packs");
+        project.ok("image stack build packs");
+        project.ok("image stack rebuild packs");
         wait_for_page("/page", "packed");
         assert_ne!(project.in_app("cat /www/build"), first_build);
-        assert!(project.ok("stack rebuild").contains("no app runs on an outdated stack"));
+        assert!(project.ok("image stack rebuild").contains("no app runs on an outdated stack"));
     });
 }

@@ -118,7 +118,7 @@ impl Day<'_> {
         std::fs::create_dir(store).unwrap();
         self.open("backups");
         self.act("backup-store", &[("url", store.to_str().unwrap())], "Backups are on");
-        assert!(self.cli(&["backups", "status"]).contains(store.to_str().unwrap()));
+        assert!(self.cli(&["backups", "show"]).contains(store.to_str().unwrap()));
     }
 
     /// The build waits until the file `gate` exists.

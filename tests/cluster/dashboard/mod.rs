@@ -141,7 +141,7 @@ fn the_dashboard_deploys_guards_its_sessions_and_opens_without_a_quorum() {
 
         let mut stream = anonymous.header(&log_in(&anonymous, &local.code().1)).follow("/ui?live=stream");
         stream.find("event: parts");
-        stage.ok_at("node-1", &["token", "revoke", &local.token_id]);
+        stage.ok_at("node-1", &["user", "token", "rm", &local.token_id]);
         stream.find("event: logout");
         servers_share_a_session_until_it_is_revoked(stage);
         opens_without_a_quorum(stage);
@@ -295,7 +295,7 @@ fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
     });
     let mut stream = elsewhere.follow("/ui/apps/shop?tab=logs&live=stream");
     stream.find(HTML);
-    stage.ok_at("node-1", &["token", "revoke", &id]);
+    stage.ok_at("node-1", &["user", "token", "rm", &id]);
     stream.find("event: logout");
     stream.ends();
     session.get("/ui").expect(401, "Log in");

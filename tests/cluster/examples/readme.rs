@@ -28,14 +28,7 @@ fn every_manifest_in_the_readme_deploys() {
             load(&node, image, stand_in(image, &manifest.spec));
             create_config_and_secrets(&node, &manifest.spec);
             for used in &manifest.spec.network.databases {
-                node.ok(&[
-                    "db",
-                    "create",
-                    "postgres",
-                    used.database.as_str(),
-                    "--image",
-                    postgres_image::TAG,
-                ]);
+                node.ok(&["db", "add", "postgres", used.database.as_str(), "--image", postgres_image::TAG]);
             }
             let output = deploy(&node, block).unwrap();
             assert!(!output.contains("stores data in"), "{block}{output}");

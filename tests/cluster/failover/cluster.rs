@@ -25,7 +25,7 @@ impl<'a> Cluster<'a> {
         let members = members.to_string();
         run(&[
             "db",
-            "create",
+            "add",
             "postgres",
             "main",
             "--members",
@@ -66,7 +66,7 @@ impl<'a> Cluster<'a> {
     pub fn wait_for_status(&self, description: &str, is_reached: impl Fn(&Value) -> bool) -> Value {
         wait_for(description, RECOVERED, || {
             let status: Value =
-                serde_json::from_str(&self.try_run(&["db", "status", "main", "-o", "json"])?).unwrap();
+                serde_json::from_str(&self.try_run(&["db", "show", "main", "-o", "json"])?).unwrap();
             if is_reached(&status) {
                 return Ok(status);
             }

@@ -96,7 +96,7 @@ fn names_lead_to_the_roles_after_a_switchover(cluster: &Cluster<'_>) {
 
     let why = cluster.run(&["why", "main"]);
     assert!(why.contains(&format!("on {standby}, on timeline")), "{why}");
-    let simulated = cluster.run(&["simulate", "--lose", &standby]);
+    let simulated = cluster.run(&["cluster", "simulate", "--lose", &standby]);
     assert!(simulated.contains("database main would fail over"), "{simulated}");
     let refusal = cluster.try_run(&["db", "failover", "main", "--accept-data-loss"]).unwrap_err();
     assert!(refusal.contains("nodectl db switchover main"), "{refusal}");

@@ -22,7 +22,7 @@ cd ~/shop; git rm -q Dockerfile nodectl.toml; echo home > index.html; link theme
 git checkout -qb topic; link payroll ../payroll.git; commit topic; git push -q origin topic
 git checkout -q main; rm -rf payroll
 cd ~/theme; publish theme newer
-nodectl repo connect http://$GITEA/ada/shop -a shop --branch main --allow-http --token-file ~/gitea/ada.token \
+nodectl git repo add http://$GITEA/ada/shop -a shop --branch main --allow-http --token-file ~/gitea/ada.token \
     --webhook-origin https://dash.corp.localhost
 "#;
 
@@ -63,7 +63,7 @@ fn a_connected_repository_has_its_submodules_and_lfs_files() {
             forge.sh(&format!("{edit}; commit {page}; git push -q origin main")).unwrap();
         };
         change("url ../absent.git", "broken");
-        forge.wait_for_output("nodectl repo ls -a shop -o json", "update = none");
+        forge.wait_for_output("nodectl git repo ls -a shop -o json", "update = none");
         assert_eq!(get("shop", "/theme/page").body_text(), "pinned\n");
         change("update none", "plain");
         forge.wait_for_page("shop.localhost", "plain");

@@ -134,7 +134,7 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
 
         // With an hour between polls, every deploy below follows from a webhook.
         // Gitea reaches the node itself, and not the forwarded port that the cluster announces.
-        let connect = "nodectl repo connect http://$GITEA/ada/shop --branch main --poll 1h \
+        let connect = "nodectl git repo add http://$GITEA/ada/shop --branch main --poll 1h \
             --token-file ~/gitea/ada.token --webhook-origin https://dash.corp.localhost";
         assert!(forge.sh(connect).unwrap_err().contains("--allow-http"));
         let connected = forge.sh(&format!("{connect} --allow-http")).unwrap();
@@ -148,7 +148,7 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
         a_new_leader_finishes_an_accepted_delivery(stage, &forge);
         a_renamed_repository_is_followed(&forge);
 
-        forge.sh("nodectl repo disconnect").unwrap();
+        forge.sh("nodectl git repo rm").unwrap();
         forge.wait_for_output("nodectl preview ls", "no previews");
         a_compose_file_becomes_a_project_without_previews(&forge, connect);
         assert_eq!(forge.sh("api ada GET /repos/ada/shop/hooks").unwrap().trim(), "[]");
@@ -187,11 +187,11 @@ fn a_preview_follows_the_grants_of_its_connection(forge: &Forge) {
         })
     };
 
-    forge.sh("nodectl repo set --preview-secret live-key").unwrap();
+    forge.sh("nodectl git repo set --preview-secret live-key").unwrap();
     wait_for_key("[hunter2]");
     forge.wait_for_output("nodectl preview ls", "running");
 
-    forge.sh("nodectl repo set --unset preview-secret").unwrap();
+    forge.sh("nodectl git repo set --unset preview-secret").unwrap();
     wait_for_key("[]");
     assert!(forge.sh("nodectl rollback shop-pr-1 v2").unwrap_err().contains("the secret live-key"));
     forge.wait_for_page("shop-pr-1.localhost", "topic");
@@ -239,7 +239,7 @@ fn a_renamed_repository_is_followed(forge: &Forge) {
     forge
         .sh(&format!(r#"api ada PATCH /repos/ada/shop '{{"name": "store"}}'; commit renamed; {push}"#))
         .unwrap();
-    forge.wait_for_output("nodectl repo ls", "ada/store");
+    forge.wait_for_output("nodectl git repo ls", "ada/store");
 
     // That ends the redirect.
     forge.sh(r#"api ada POST /user/repos '{"name": "shop", "private": true}'"#).unwrap();
@@ -260,17 +260,17 @@ fn a_new_leader_finishes_an_accepted_delivery(stage: &Stage, forge: &Forge) {
             || if stage.leader() == leader { Err(leader.clone()) } else { Ok(()) },
         );
         stage.chaos(&format!("resume {leader}"));
-        forge.wait_for_output("nodectl repo ls", "ada/shop");
+        forge.wait_for_output("nodectl git repo ls", "ada/shop");
     }
 
     let slow_build = "git checkout -q main; echo 'RUN [\"busybox\", \"sleep\", \"5\"]' >> Dockerfile";
     forge.sh(&format!("{slow_build}; commit two; git push -q origin main")).unwrap();
-    forge.wait_for_output("nodectl repo ls", "deploying");
+    forge.wait_for_output("nodectl git repo ls", "deploying");
     stage.chaos("kill leader");
 
     wait_for("the new leader's deploy", 2 * SOON, || {
         forge
-            .sh("nodectl repo ls")
+            .sh("nodectl git repo ls")
             .and_then(|list| if list.contains("deployed") { Ok(()) } else { Err(list) })
     });
     forge.wait_for_page("shop.example.com", "two");
@@ -290,7 +290,7 @@ fn a_failed_build_and_a_renamed_branch_are_reported() {
     with_nodes(1, |stage| {
         stage.inside().enter();
         let forge = Forge::start(stage, "node-1");
-        let connect = "nodectl repo connect http://$GITEA/ada/shop --branch main --poll 1s \
+        let connect = "nodectl git repo add http://$GITEA/ada/shop --branch main --poll 1s \
             --token-file ~/gitea/ada.token --allow-http --no-webhook";
 
         forge.sh("echo NONSENSE >> Dockerfile; commit broken; git push -q origin main").unwrap();
@@ -302,12 +302,12 @@ fn a_failed_build_and_a_renamed_branch_are_reported() {
             .sh(r#"api ada PATCH /repos/ada/shop '{"default_branch": "trunk"}'; git push -q origin :main"#)
             .unwrap();
         forge.wait_for_output(
-            "nodectl cluster status",
+            "nodectl cluster show",
             "shop cannot be read: the repository has no branch main",
         );
 
-        forge.sh("nodectl repo disconnect").unwrap();
-        assert!(!forge.sh("nodectl cluster status").unwrap().contains("shop"));
+        forge.sh("nodectl git repo rm").unwrap();
+        assert!(!forge.sh("nodectl cluster show").unwrap().contains("shop"));
     });
 }
 

@@ -14,7 +14,7 @@ fn write_lines(node: &Node, prefix: &str) {
 
 fn wait_for_sink(node: &Node, description: &str, check: impl Fn(&Value) -> bool) {
     wait_for(description, SOON, || {
-        let sinks = node.json(&["log-sink", "ls"])["sinks"].clone();
+        let sinks = node.json(&["cluster", "log-sink", "ls"])["sinks"].clone();
         if sinks.as_array().unwrap().iter().all(&check) { Ok(()) } else { Err(sinks.to_string()) }
     });
 }
@@ -29,7 +29,7 @@ fn rsyslog_gets_every_line_although_it_and_the_node_are_killed() {
         deploy(dir.path(), "", "", |words| node.ok(words));
         let rsyslog = Rsyslog::start(dir.path());
 
-        let add = ["log-sink", "add", "main", "--syslog", "localhost"];
+        let add = ["cluster", "log-sink", "add", "main", "--syslog", "localhost"];
         node.ok(&add);
         wait_for_sink(&node, "a refusal", |sink| {
             sink["error"].as_str().is_some_and(|it| it.contains("--ca"))
@@ -69,7 +69,16 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         let add = |token: &str| {
             for kind in ["otlp", "loki"] {
                 let header = format!("Authorization: Bearer {token}");
-                node.ok(&["log-sink", "add", kind, &format!("--{kind}"), &receiver.url, "--header", &header]);
+                node.ok(&[
+                    "cluster",
+                    "log-sink",
+                    "add",
+                    kind,
+                    &format!("--{kind}"),
+                    &receiver.url,
+                    "--header",
+                    &header,
+                ]);
             }
         };
 
@@ -78,7 +87,7 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         get("shop.localhost", "/").unwrap();
         let refusal = "the server answered 401 Unauthorized: unknown credential Bearer [redacted]";
         wait_for_sink(&node, "the receiver's error", |sink| sink["error"] == refusal);
-        let status = wait_for("the conditions", SOON, || match node.json(&["cluster", "status"]) {
+        let status = wait_for("the conditions", SOON, || match node.json(&["cluster", "show"]) {
             status if status["services"][1]["status"] == "failing" => Ok(status),
             status => Err(status.to_string()),
         });
@@ -86,7 +95,7 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         assert!(status["conditions"].to_string().contains(&format!("log sink otlp are failing: {refusal}")));
 
         add(TOKEN);
-        assert!(!node.ok(&["cluster", "status"]).contains("log-sink-failing"));
+        assert!(!node.ok(&["cluster", "show"]).contains("log-sink-failing"));
         wait_for("every line", SOON, || {
             let prefixes =
                 ["otlp shop stdout line", "loki shop stdout line", "otlp shop access", "loki shop access"];
@@ -95,7 +104,8 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         });
         wait_for_sink(&node, "the counts", |sink| sink["state"] == "ok" && sink["sent"] == 501);
 
-        let narrower = node.run(&["log-sink", "add", "loki", "--loki", &receiver.url, "-a", "shop"]);
+        let narrower =
+            node.run(&["cluster", "log-sink", "add", "loki", "--loki", &receiver.url, "-a", "shop"]);
         assert!(text(&narrower.stderr).contains("ships other apps"), "{narrower:?}");
 
         let mut grep = std::process::Command::new("grep");

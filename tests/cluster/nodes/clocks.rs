@@ -249,7 +249,7 @@ fn cluster_recovers_after_clocks_that_ran_ahead_are_corrected() {
             let output = stage.person(home.path()).args(words).output().expect("it runs");
             if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
         };
-        let created = stage.ok_at("node-1", &["token", "create", "--kind", "operator"]);
+        let created = stage.ok_at("node-1", &["user", "token", "add", "--kind", "operator"]);
         let token = created.split_whitespace().find(|word| word.starts_with("nodectl1-")).expect("a token");
         let address = format!("{}:7400", stage.addresses()["node-1"]);
         as_operator(&["login", &address, "--token", token]).expect("logs in");
@@ -275,7 +275,7 @@ fn cluster_recovers_after_clocks_that_ran_ahead_are_corrected() {
         set_clocks(0);
         wait_for_offset(0);
         wait_for("the API and the conditions to recover", SOON * 2, || {
-            let status = as_operator(&["cluster", "status"])?;
+            let status = as_operator(&["cluster", "show"])?;
             if status.contains("clock") || status.contains("reachable") { Err(status) } else { Ok(()) }
         });
         stage.wait_for_voters(3);

@@ -27,7 +27,7 @@ fn two_of_three_servers_can_leave_concurrently() {
         std::thread::scope(|scope| {
             for name in &others {
                 let stage = &*stage;
-                scope.spawn(move || stage.ok_at(name, &["leave"]));
+                scope.spawn(move || stage.ok_at(name, &["node", "leave"]));
             }
         });
         goes_on(stage, &leader, 1);
@@ -40,7 +40,7 @@ fn leader_can_leave_a_two_server_cluster() {
         stage.wait_for_voters(2);
         let leader = stage.leader();
         let stays = stage.names().into_iter().find(|name| *name != leader).expect("there are two");
-        stage.ok_at(&leader, &["leave"]);
+        stage.ok_at(&leader, &["node", "leave"]);
         goes_on(stage, &stays, 1);
     });
 }

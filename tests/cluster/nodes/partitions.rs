@@ -138,7 +138,7 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
                 "nobody confirms it"
             );
 
-            let status = stage.ok_at(&last, &["cluster", "status"]);
+            let status = stage.ok_at(&last, &["cluster", "show"]);
             assert!(status.contains("last state known") && !status.contains("survives"), "{status}");
             assert_eq!(runtime.block_on(load::get(&stage.socket(&last), "node-1", true)).ok(), Some(number));
 
@@ -205,7 +205,7 @@ fn membership_changes_lose_no_concurrent_writes() {
         let stays = followers[1].clone();
 
         for leaving in [&leader, &followers[0]] {
-            stage.ok_at(leaving, &["leave"]);
+            stage.ok_at(leaving, &["node", "leave"]);
             writers.wait_for_more(10);
         }
 
@@ -309,7 +309,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
 fn concurrent_joins_with_a_single_use_token_admit_one_node() {
     with_nodes(3, |stage| {
         let made =
-            stage.ok_at("node-2", &["token", "create", "--kind", "worker", "--uses", "1", "-o", "json"]);
+            stage.ok_at("node-2", &["user", "token", "add", "--kind", "worker", "--uses", "1", "-o", "json"]);
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let token: Token = made["token"].as_str().expect("a token").parse().expect("a token");
         let token = std::sync::Arc::new(token);

@@ -61,7 +61,7 @@ fn serves(stage: &Stage, node: &str, app: &str) -> Result<(), String> {
 /// Waits until the message of a condition, as `at` knows them, contains `expected`.
 fn wait_for_condition(stage: &Stage, at: &str, expected: &str) {
     wait_for(expected, SOON, || {
-        let status = text(&stage.at(at, &["cluster", "status"]).stdout);
+        let status = text(&stage.at(at, &["cluster", "show"]).stdout);
         if status.contains(expected) { Ok(()) } else { Err(status) }
     });
 }
@@ -110,7 +110,7 @@ fn one_way_fault_of_each_port_is_reported_and_the_others_keep_serving() {
 
             unblock(stage, &faulty);
             wait_for("the condition to end", SOON, || {
-                let status = stage.ok_at(&healthy, &["cluster", "status"]);
+                let status = stage.ok_at(&healthy, &["cluster", "show"]);
                 if status.contains("cannot be reached") || status.contains("is down") {
                     Err(status)
                 } else {

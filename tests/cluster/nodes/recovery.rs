@@ -53,7 +53,7 @@ fn cluster_recovers_from_one_surviving_server() {
         });
         let node_1 = stage.data.join("nodes/node-1");
         let dir = node_1.to_str().expect("UTF-8").to_owned();
-        let running = nodectl(&["recover", "--yes", "--data-dir", &dir]);
+        let running = nodectl(&["cluster", "recover", "--yes", "--data-dir", &dir]);
         assert!(!running.status.success() && text(&running.stderr).contains("another node is running"));
 
         stage.chaos("kill node-2 node-3");
@@ -63,14 +63,15 @@ fn cluster_recovers_from_one_surviving_server() {
         stage.stop();
 
         let report: serde_json::Value =
-            serde_json::from_str(&ok(&["recover", "--data-dir", &dir, "-o", "json"])).expect("JSON");
+            serde_json::from_str(&ok(&["cluster", "recover", "--data-dir", &dir, "-o", "json"]))
+                .expect("JSON");
         assert_eq!(
             (&report["recovered"], &report["apps"], &report["instances"]),
             (&false.into(), &1.into(), &3.into())
         );
         assert_eq!(report["voters"].as_array().map(Vec::len), Some(3), "{report}");
         assert!(!node_1.join("raft.new").exists(), "looking writes nothing");
-        let output = ok(&["recover", "--data-dir", &dir, "--yes"]);
+        let output = ok(&["cluster", "recover", "--data-dir", &dir, "--yes"]);
         assert!(output.contains("lost: any writes that the other servers acknowledged"), "{output}");
 
         // The others' machines are gone; two new ones come.
@@ -85,7 +86,7 @@ fn cluster_recovers_from_one_surviving_server() {
             6 => Ok(()),
             ready => Err(ready.to_string()),
         });
-        let again = nodectl(&["recover", "--data-dir", &dir]);
+        let again = nodectl(&["cluster", "recover", "--data-dir", &dir]);
         assert!(!again.status.success(), "it runs");
     });
 }
@@ -99,8 +100,8 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("all.nodectl-backup");
         let file = file.to_str().expect("UTF-8");
-        stage.ok_at("node-2", &["backup", file]);
-        let there = stage.at("node-2", &["backup", file]);
+        stage.ok_at("node-2", &["backups", "export", file]);
+        let there = stage.at("node-2", &["backups", "export", file]);
         assert!(!there.status.success() && text(&there.stderr).contains("--force"));
         let key = std::fs::read_to_string(stage.data.join("recovery-key")).expect("the stage keeps it");
         let key = key.trim();
@@ -122,7 +123,8 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
             ("/etc/hostname", key, "not a nodectl backup"),
         ] {
             std::fs::write(&key_file, key).expect("written");
-            let refused = nodectl(&["restore", file, "--recovery-key-file", key_path, "--data-dir", empty]);
+            let refused =
+                nodectl(&["cluster", "restore", file, "--recovery-key-file", key_path, "--data-dir", empty]);
             assert!(
                 !refused.status.success() && text(&refused.stderr).contains(reason),
                 "{reason}: {refused:?}"
@@ -133,9 +135,10 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         let place = ["--listen", "127.0.0.1:7400", "--hop", "127.0.0.1:7401", "--http", HTTP];
         std::fs::write(&key_file, key).expect("written");
         let restore =
-            [&["restore", file, "--recovery-key-file", key_path, "--zone", "x"][..], &place].concat();
+            [&["cluster", "restore", file, "--recovery-key-file", key_path, "--zone", "x"][..], &place]
+                .concat();
         let mut node = Node::start_as(&restore);
-        let status = node.json(&["cluster", "status"]);
+        let status = node.json(&["cluster", "show"]);
         assert_eq!(status["nodes"].as_array().map(Vec::len), Some(1), "{status}");
         assert_eq!(status["nodes"][0]["zone"], "x");
         // Its images are elsewhere: they are brought again, and the app runs as it was.
@@ -166,7 +169,7 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         });
         assert!(!matches!(response, Ok(Ok(_))), "it was let in: {response:?}");
         // The restored cluster makes backups as any does, and starts again as any.
-        node.ok(&["backup", file, "--force"]);
+        node.ok(&["backups", "export", file, "--force"]);
         assert!(node.interrupt().success());
         node.start_by(&["node", "run"]);
         serves("restarted");

@@ -60,7 +60,7 @@ fn reign(stage: &Stage) -> (String, u64) {
 /// development cluster gives a node three seconds to answer, and the answer needs a round trip to a quorum.
 fn reign_at(stage: &Stage, node: &str, deadline: u64) -> (String, u64) {
     wait_for("the term", deadline, || {
-        let output = stage.at(node, &["cluster", "status", "-o", "json"]);
+        let output = stage.at(node, &["cluster", "show", "-o", "json"]);
         let status: serde_json::Value =
             serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
         let term = status["term"].as_u64().ok_or_else(|| status.to_string())?;

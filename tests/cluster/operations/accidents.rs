@@ -123,10 +123,10 @@ fn servers_left_out_of_a_recovery_stop_although_they_form_a_majority() {
         let mut survivor = lab.init("");
         let mut others = [lab.join(2, &survivor, ""), lab.join(3, &survivor, "")];
         survivor.deploy("shop", "count = 3");
-        survivor.wait_for("metrics", "nodectl_raft_voters 3");
+        survivor.wait_for("cluster metrics", "nodectl_raft_voters 3");
         survivor.stop();
         others[0].wait_for("node ls", "m1 down");
-        survivor.ok("recover --yes --data-dir d1");
+        survivor.ok("cluster recover --yes --data-dir d1");
         survivor.start("node run");
 
         for ousted in &mut others {
@@ -141,11 +141,11 @@ fn nodes_stop_when_a_restored_cluster_answers_at_a_known_address() {
     with_lab(|lab| {
         let mut first = lab.init("");
         let worker = lab.join(2, &first, "--worker");
-        first.ok("backup all.backup");
+        first.ok("backups export all.backup");
         let later_server = lab.join(3, &first, "");
         first.stop();
         first.shell("mv d1 lost");
-        first.start("restore all.backup --recovery-key-file key");
+        first.start("cluster restore all.backup --recovery-key-file key");
         for mut ousted in [worker, later_server] {
             assert_contains(&ousted.wait_for_exit(), "recovered or restored without it");
         }

@@ -130,8 +130,7 @@ fn a_conflict_at_a_join_is_reported_and_another_pool_ends_it() {
         let mut worker = lab.boot(2);
         worker.shell("ip route add 10.209.129.0/24 via 10.77.0.254");
         worker.join(&server, "--worker");
-        server
-            .wait_for("cluster status || true", "10.209.129.0/24 hides the container subnet 10.209.128.0/22");
+        server.wait_for("cluster show || true", "10.209.129.0/24 hides the container subnet 10.209.128.0/22");
 
         assert_contains(&server.fails("cluster subnet set 100.80.0.0/16"), "--renumber");
         server.ok("cluster subnet set 100.80.0.0/16 --renumber");

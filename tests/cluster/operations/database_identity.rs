@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const ROWS: &str = "select array_agg(n order by n) from rows";
-const REBUILD: &str = "restore --from store --recovery-key-file key";
+const REBUILD: &str = "cluster restore --from store --recovery-key-file key";
 
 fn query(host: &Host, database: &str, sql: &str) -> String {
     host.ok(&format!("db connect {database} -Atc '{sql}'")).trim().to_owned()
@@ -112,7 +112,7 @@ fn soak_rebuild_agrees_on_the_password_even_if_its_state_is_older_than_the_data(
         host.ok("backups run");
         host.shell("cp -a store/cluster earlier");
         let old_url = host.ok("db url main");
-        let states = || host.json("backups status")["cluster"]["count"].as_u64();
+        let states = || host.json("backups show")["cluster"]["count"].as_u64();
         let known = states();
 
         host.ok("app stop shop");

@@ -243,7 +243,7 @@ fn operations_of_revoked_callers_are_undone() {
             first.shell(&format!("rm -f out; \"$NODECTL\" --context default {command} >out 2>&1 &"));
             wait_for_text(progress, || read(lab, "out"));
 
-            first.ok(&format!("token revoke {}", token.split('-').nth(2).unwrap()));
+            first.ok(&format!("user token rm {}", token.split('-').nth(2).unwrap()));
             let id = first.json("operation ls")["operations"][0]["id"].clone();
             assert_contains(&first.wait_for(&format!("operation show {id}"), "is undone"), "was revoked");
             assert!(!first.ok("node ls").contains("draining"));

@@ -6,7 +6,7 @@ use super::lab::{assert_contains, wait_for_text, with_lab};
 fn join_keeps_its_token_on_a_full_disk_waits_for_its_server_and_names_ignored_options() {
     with_lab(|lab| {
         let mut first = lab.init("");
-        let token = first.json("token create --kind worker --uses 1");
+        let token = first.json("user token add --kind worker --uses 1");
         let join = format!("join 10.77.0.1 --no-run --token {}", token["token"].as_str().expect("a token"));
 
         let mut second = lab.boot(2);

@@ -31,7 +31,7 @@ fn wrapped_disks_reveal_no_secret_and_nodes_wait_for_the_key_service() {
         let join = format!("join 10.77.0.1 --token {}", server.token("server"));
         assert_contains(&worker.try_start(&join), "join with --wrap-command");
         worker.start(&format!("{join} --worker"));
-        server.wait_for("cluster status", "node m2 does not wrap its keys");
+        server.wait_for("cluster show", "node m2 does not wrap its keys");
         server.deploy("shop", "count = 2\nenv = { PASSWORD = { secret = 'password' } }");
 
         assert_contains(&worker.fails(&format!("node keys wrap {flags} --data-dir d2")), "stop the node");
@@ -47,7 +47,7 @@ fn wrapped_disks_reveal_no_secret_and_nodes_wait_for_the_key_service() {
         fs::remove_file(lab.path("service")).expect("removed");
         server.spawn("node run");
         wait_for_text("cannot start without its key service", || server.log());
-        assert_contains(&server.fails("doctor --data-dir d1"), "FAIL  keys");
+        assert_contains(&server.fails("node doctor --data-dir d1"), "FAIL  keys");
 
         key_service(lab);
         wait_for_text("ready: ", || server.log());
@@ -83,10 +83,10 @@ fn upgrade_leaves_no_copy_of_the_binary_in_memory() {
         wait_for_text("ready: ", || host.log());
 
         fs::remove_file(lab.path("service")).expect("removed");
-        assert_contains(&host.fails("upgrade new"), "the node could not restart now");
+        assert_contains(&host.fails("cluster upgrade new"), "the node could not restart now");
 
         key_service(lab);
-        host.ok("upgrade new");
+        host.ok("cluster upgrade new");
         let programs = host.shell("readlink /proc/[0-9]*/exe || true");
         assert!(programs.contains("/ (deleted)") && !programs.contains("memfd"), "{programs}");
     });

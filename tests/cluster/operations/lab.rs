@@ -238,7 +238,7 @@ impl Host<'_> {
     }
 
     pub fn token(&self, kind: &str) -> String {
-        self.json(&format!("token create --kind {kind}"))["token"].as_str().expect("a token").to_owned()
+        self.json(&format!("user token add --kind {kind}"))["token"].as_str().expect("a token").to_owned()
     }
 
     pub fn join(&mut self, server: &Host, flags: &str) -> String {

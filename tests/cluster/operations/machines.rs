@@ -177,7 +177,7 @@ impl<'a> Laptop<'a> {
 
     fn join(&self, lab: &'a Lab, number: u8, server: u8) -> Host<'a> {
         let created: serde_json::Value =
-            serde_json::from_str(&self.ok("token create --kind server -o json")).unwrap();
+            serde_json::from_str(&self.ok("user token add --kind server -o json")).unwrap();
         let mut host = lab.boot(number);
         host.start(&format!("join 10.77.0.{server} --token {}", created["token"]));
         host

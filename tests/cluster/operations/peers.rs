@@ -120,10 +120,7 @@ fn containers_reach_only_public_ports_at_every_address_of_a_node() {
         worker.shell("echo 0 > /proc/sys/net/ipv4/ip_forward");
         wait_for_text("1", || worker.shell("cat /proc/sys/net/ipv4/ip_forward"));
         worker.shell("echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding");
-        assert_contains(
-            &server.wait_for("cluster status", "container-network"),
-            "forwarding is off for eth0",
-        );
+        assert_contains(&server.wait_for("cluster show", "container-network"), "forwarding is off for eth0");
     });
 }
 

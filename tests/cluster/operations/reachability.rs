@@ -19,7 +19,7 @@ fn client_names_a_closed_port_another_server_and_a_cdn() {
 
         server.start("init");
         server.ok("image load image.tar");
-        server.ok("cert add --cert cert.pem --key key.pem");
+        server.ok("ingress cert add --cert cert.pem --key key.pem");
         server.ok("ingress set --domain example.test --acme-directory https://127.0.0.1:14000/dir");
         let run = |arguments: &str| {
             laptop.shell(&format!("unset NODECTL_ADDR; SSL_CERT_FILE=cert.pem \"$NODECTL\" {arguments} 2>&1"))

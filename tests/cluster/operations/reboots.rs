@@ -109,7 +109,7 @@ fn upgrade_waits_for_a_running_job() {
         host.ok("job run shop/report --detach");
         host.wait_for("job history shop/report", "running");
 
-        let output = host.fails("upgrade new --job-timeout 1s");
+        let output = host.fails("cluster upgrade new --job-timeout 1s");
         assert_contains(&output, "halted before m1, which still runs job shop/report");
         assert!(!output.contains("restarting") && !host.ok("node ls").contains("cordoned"), "{output}");
     });
@@ -132,18 +132,14 @@ fn machines_reboot_in_turn_after_switchovers_until_one_does_not_return() {
         let remote = |command: &str| laptop.shell(&format!("unset NODECTL_ADDR; \"$NODECTL\" {command}"));
         remote(&format!("login 10.77.0.1 --token {}", first.token("operator")));
         remote(&format!("image load {}", image.display()));
-        remote(&format!(
-            "db create postgres main --image {} --memory 200MB --members 3",
-            postgres_image::TAG
-        ));
+        remote(&format!("db add postgres main --image {} --memory 200MB --members 3", postgres_image::TAG));
         remote("node cordon m2");
         remote("node reboot --all >out 2>&1 &");
 
         for done in 1..=3 {
             let number = await_request(lab);
             assert_eq!(read(lab, "order").lines().count(), done);
-            let database: serde_json::Value =
-                serde_json::from_str(&remote("db status main -o json")).unwrap();
+            let database: serde_json::Value = serde_json::from_str(&remote("db show main -o json")).unwrap();
             let primary = database["members"].as_array().unwrap().iter().find(|it| it["role"] == "primary");
             assert_ne!(primary.unwrap()["node"].as_str().unwrap(), format!("m{number}"));
 
@@ -153,7 +149,7 @@ fn machines_reboot_in_turn_after_switchovers_until_one_does_not_return() {
         wait_for_text("3 rebooted", || read(lab, "out"));
         assert_eq!(remote("node ls | grep cordoned | cut -c -2"), "m2\n");
 
-        remote("stop main");
+        remote("app stop main");
         remote("node reboot --all --timeout 5s >out 2>&1 &");
         let number = await_request(lab);
         hosts[usize::from(number) - 1] = None;

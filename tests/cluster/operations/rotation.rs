@@ -94,7 +94,7 @@ fn wait_until_only_blocked_by(server: &Host, name: &str, phase: &str) {
 
 /// Kills the leader's node process, and starts it again once another leads.
 fn kill_leader(servers: &mut [Host]) {
-    let leader_at = |server: &Host| server.json("cluster status")["leader"].as_str().map(str::to_owned);
+    let leader_at = |server: &Host| server.json("cluster show")["leader"].as_str().map(str::to_owned);
     let name = wait_for("a leader", SOON, || leader_at(&servers[0]).ok_or_else(String::new));
     let index = name[1..].parse::<usize>().expect("a number") - 1;
 
@@ -156,7 +156,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
         removed.stop();
         admin.wait_for("node ls | grep m5", "down");
         assert_contains(&admin.ok("node rm m5 2>&1"), "/d1/api.sock cluster rotate-keys`");
-        admin.ok("backup before");
+        admin.ok("backups export before");
         for host in servers.iter().chain([&worker]) {
             host.page("shop", "/");
         }
@@ -177,7 +177,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
             {
                 let name = format!("m{}", blocked + 1);
                 wait_until_only_blocked_by(&servers[0], &name, phase);
-                servers[0].ok(&format!("backup during-{phase}"));
+                servers[0].ok(&format!("backups export during-{phase}"));
                 if phase == "reissue" {
                     for identity in [worker_id, server_id, Identity { role: Role::Worker, ..server_id }] {
                         let refusal = renew(1, &signed_by_disk(lab, 5, identity)).unwrap_err();
@@ -221,7 +221,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
         assert_contains(&lab.boot(6).try_start(&format!("join 10.77.0.1 --token {join_token}")), "revoked");
 
         // It opens nothing, and neither the log nor the keyrings hold a key that they should not.
-        admin.ok("backup after");
+        admin.ok("backups export after");
         let after = state_in(lab, "after");
         assert_eq!(readable_by_disk(lab, 5, &after), [""; 0]);
         assert_eq!(readable_by_disk(lab, 1, &after), [SECRET]);
@@ -243,7 +243,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
             [(7, "before", "never been replaced"), (8, "during-reissue", "were replaced")]
         {
             let mut host = lab.boot(number);
-            host.start(&format!("restore {backup} --recovery-key-file key"));
+            host.start(&format!("cluster restore {backup} --recovery-key-file key"));
             host.wait_for("cluster rotate-keys --status", rotation);
             let same = host.shell(&format!("printf {SECRET} | \"$NODECTL\" secret set password -o json"));
             assert_contains(&same, "\"changed\":false");
@@ -271,7 +271,7 @@ fn rotation_names_an_absent_node_and_keeps_wrapped_keys_wrapped() {
         worker.stop();
         assert_contains(&server.fails("cluster rotate-keys --timeout 1s"), "the rotation goes on");
         server.wait_for("cluster rotate-keys --status", "waiting for m2: it is down");
-        server.wait_for("cluster status", "their rotation waits for m2");
+        server.wait_for("cluster show", "their rotation waits for m2");
         worker.start("node run");
         server.wait_for("cluster rotate-keys --status", "no node accepts the old ones");
 
@@ -322,13 +322,13 @@ fn new_store_key_and_recovery_key_leave_earlier_backups_restorable() {
 
         server.ok("backups run");
         let at = server.shell("sleep 1; date -u +%FT%TZ; sleep 1");
-        server.ok("backup --new-key >new-key");
+        server.ok("backups export --new-key >new-key");
         write("third");
         server.ok("backups run");
         drop(server);
 
         let mut host = lab.boot(2);
-        let restore = format!("restore --from new --recovery-key-file new-key --at {}", at.trim());
+        let restore = format!("cluster restore --from new --recovery-key-file new-key --at {}", at.trim());
         assert_contains(&host.try_start(&restore), "--previous-key-file");
         host.start(&format!("{restore} --previous-key-file key"));
         wait_for_text("second", || host.page("db", "/rows"));

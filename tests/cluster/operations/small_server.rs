@@ -108,7 +108,7 @@ fn closed_ports_and_missing_capabilities_are_named() {
         assert_contains(&report, "firewall closes port 443 to clients");
         assert_contains(&report, "firewall keeps other nodes from port 7400 and port 7401");
 
-        for command in ["dev --leave-running", "node init", "node doctor"] {
+        for command in ["dev --leave-running", "init", "node doctor"] {
             let script =
                 format!("! setpriv --bounding-set -net_admin \"$NODECTL\" {command} --data-dir d1 2>&1");
             assert_contains(&host.shell(&script), "(CAP_NET_ADMIN)");

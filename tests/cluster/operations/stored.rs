@@ -142,9 +142,9 @@ fn password_change_waits_for_a_job_and_a_revocation_skips_the_canary() {
         assert!(job.wait().unwrap().success());
         assert!(change.wait().unwrap().success());
 
-        node.ok(&["stop", "shop"]);
+        node.ok(&["app", "stop", "shop"]);
         node.ok(&["app", "set", "deploy.strategy=canary", "-a", "shop"]);
-        node.ok(&["start", "shop"]);
+        node.ok(&["app", "start", "shop"]);
         let mut change = start_until(&node, &["db", "password", "main", "--now"], "deploying shop");
         wait_for_output(&node, &["operation", "show", &latest_id(&node)], "is done");
         assert!(change.wait().unwrap().success());

@@ -15,7 +15,7 @@ fn failed_move_or_import_leaves_the_volumes_and_the_destination_as_they_were() {
         let server = lab.init("");
         server.deploy("db", "volumes = ['data:/data', 'media:/media']");
         let worker = small_worker(lab, &server);
-        server.ok("stop db");
+        server.ok("app stop db");
         let media = "d1/volumes/default/db/media.1/data";
 
         server.shell(&format!("head -c 58M /dev/zero >{media}/film; tar -C {media} -cf film.tar ."));
@@ -61,17 +61,17 @@ fn disk_pressure_names_the_volume_that_takes_the_space_or_the_inodes() {
         let server = lab.init("");
         server.deploy("db", "volumes = ['data:/data', 'media:/media']");
         let worker = small_worker(lab, &server);
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("volume move db/data.1 m2");
         wait_for_text("media.1/data", || worker.shell("ls -d d2/volumes/default/db/*/data || true"));
 
         worker.shell("cd d2/volumes/default/db/data.1/data; touch $(seq 1950)");
-        server.wait_for("cluster status", "too many files; its largest volumes: db/data.1");
+        server.wait_for("cluster show", "too many files; its largest volumes: db/data.1");
         worker.shell("rm d2/volumes/default/db/data.1/data/*");
         server.wait_for("events", "disk-pressure is resolved on node m2");
 
         worker.shell("fallocate -l 55M d2/volumes/default/db/media.1/data/film");
-        server.wait_for("cluster status", "free; its largest volumes: db/media.1");
+        server.wait_for("cluster show", "free; its largest volumes: db/media.1");
     });
 }
 
@@ -98,9 +98,9 @@ fn synced_mount_keeps_written_and_imported_files_and_shares_its_subdirectory() {
 
         let volume = server.ok("volume ls | grep -o 'shop-web/files-[^ ]*'");
         server.shell("echo bob >users.json; tar -cf users.tar users.json");
-        server.ok("stop shop-web");
+        server.ok("app stop shop-web");
         server.ok(&format!("volume import {} users.tar --force", volume.trim()));
-        server.ok("start shop-web");
+        server.ok("app start shop-web");
         server.wait_for(files, "two\nbob\n");
     });
 }
@@ -138,7 +138,7 @@ fn every_copy_of_a_volume_keeps_links_holes_and_metadata() {
         check(&server);
 
         let worker = lab.join(2, &server, "--worker");
-        server.ok("stop shop-db");
+        server.ok("app stop shop-db");
         server.ok("volume move shop-db/dir-data.1 m2");
         check(&worker);
 
@@ -193,7 +193,7 @@ fn volume_rm_waits_for_a_stop_but_not_for_a_restart() {
         assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 0));
 
         server.deploy("db", &with_volume);
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("volume rm db/data.1");
         assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 1));
     });

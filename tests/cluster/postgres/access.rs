@@ -93,12 +93,12 @@ fn status_counts_connections_and_an_alert_comes_before_their_limit() {
         node.ok(&["db", "set", "main", "max_connections=14"]);
 
         hold_sessions(&node, &new_url(&node, &["db", "url", "main"]), 8);
-        wait_for_output(&node, &["db", "status", "main"], "8 of 14 connections");
-        wait_for_output(&node, &["db", "status", "main"], "member 1 is running out of connections");
+        wait_for_output(&node, &["db", "show", "main"], "8 of 14 connections");
+        wait_for_output(&node, &["db", "show", "main"], "member 1 is running out of connections");
         wait_for_output(&node, &["alert", "ls"], "database-connections");
         assert_eq!(from_shop(&node, "$DATABASE_URL", "SELECT 1").as_deref(), Ok("1"));
 
-        let status: Value = serde_json::from_str(&node.ok(&["db", "status", "main", "-o", "json"])).unwrap();
+        let status: Value = serde_json::from_str(&node.ok(&["db", "show", "main", "-o", "json"])).unwrap();
         let figure = |name: &str| status["usage"][name].as_u64().unwrap();
         let size: u64 = superuser(&node, "main", &["SELECT sum(pg_database_size(oid)) FROM pg_database"])
             .parse()
@@ -110,7 +110,7 @@ fn status_counts_connections_and_an_alert_comes_before_their_limit() {
         let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
         superuser(&node, "main", &[end]);
         wait_for("the warning to end", 60, || {
-            let status = node.ok(&["db", "status", "main"]);
+            let status = node.ok(&["db", "show", "main"]);
             if status.contains("running out of connections") { Err(status) } else { Ok(()) }
         });
     });

@@ -49,7 +49,7 @@ fn attached_app_migrates_and_dumps_import_completely_or_not_at_all() {
         let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         let write = |name: &str, content: &str| std::fs::write(path(name), content).unwrap();
         node.ok(&["image", "load", image.to_str().unwrap()]);
-        node.ok(&["db", "create", "postgres", "main", "--image", postgres_image::TAG]);
+        node.ok(&["db", "add", "postgres", "main", "--image", postgres_image::TAG]);
 
         write("shop.toml", SHOP);
         node.ok(&["deploy", "-f", &path("shop.toml")]);

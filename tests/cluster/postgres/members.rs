@@ -28,7 +28,7 @@ fn member_keeps_its_settings_and_data_and_never_replaces_lost_data() {
         let Some(image) = postgres_image::archive() else { return };
         let node = Node::start();
         node.ok(&["image", "load", image.to_str().unwrap()]);
-        node.ok(&["db", "create", "postgres", "main", "--image", postgres_image::TAG]);
+        node.ok(&["db", "add", "postgres", "main", "--image", postgres_image::TAG]);
         query(&node, "CREATE TABLE kept AS SELECT 42 AS value").unwrap();
 
         // The supervisor is the node's own binary.
@@ -52,7 +52,7 @@ fn member_keeps_its_settings_and_data_and_never_replaces_lost_data() {
 
         assert!(shell(&node, "mv $PGDATA $PGDATA.moved"));
         wait_for("the report of the loss", 60, || {
-            let status = node.ok(&["db", "status", "main"]);
+            let status = node.ok(&["db", "show", "main"]);
             if status.contains("has lost its data") { Ok(()) } else { Err(status) }
         });
         assert!(shell(&node, "test ! -e $PGDATA -a ! -e $PGDATA.new"));

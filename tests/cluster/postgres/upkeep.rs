@@ -10,7 +10,7 @@ const SHOP: &str = "app = 'shop'\nimage = 'postgres:test'\n[process.idle]\ncomma
 
 pub fn create(node: &Node, image: &Path) {
     node.ok(&["image", "load", image.to_str().unwrap()]);
-    node.ok(&["db", "create", "postgres", "main", "--image", TAG, "--memory", "200MB"]);
+    node.ok(&["db", "add", "postgres", "main", "--image", TAG, "--memory", "200MB"]);
 }
 
 pub fn deploy_shop(node: &Node) {
@@ -56,7 +56,7 @@ fn restart(node: &Node) {
     node.ok(&["restart", "main"]);
     let is_new = format!("SELECT 'restarted' WHERE pg_postmaster_start_time() > '{started}'");
     wait_for_output(node, &["db", "connect", "main", "--superuser", "-Atc", &is_new], "restarted\n");
-    wait_for_output(node, &["db", "status", "main"], "  ready");
+    wait_for_output(node, &["db", "show", "main"], "  ready");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn settings_are_checked_reloaded_or_restarted_for_and_reverted() {
         let altered =
             ["ALTER SYSTEM SET max_connections = 60", "ALTER SYSTEM SET shared_preload_libraries = 'typo'"];
         superuser(&node, "main", &altered);
-        wait_for_output(&node, &["db", "status", "main"], "some wait for `nodectl restart main`");
+        wait_for_output(&node, &["db", "show", "main"], "some wait for `nodectl restart main`");
         wait_for_output(&node, &["logs", "main"], "ALTER SYSTEM of shared_preload_libraries was undone");
         restart(&node);
         assert_eq!(superuser(&node, "main", &["SHOW max_connections"]), "60");
@@ -145,9 +145,9 @@ fn full_disk_is_reported_and_leaves_room_to_drop_a_table() {
         from_shop(&node, "$DATABASE_URL", "CREATE TABLE big AS SELECT generate_series(1, 1000)").unwrap();
 
         let ballast = disk.fill();
-        wait_for_output(&node, &["db", "status", "main"], "degraded");
+        wait_for_output(&node, &["db", "show", "main"], "degraded");
         wait_for_output(&node, &["why", "main"], "database main is out of disk space");
-        wait_for_output(&node, &["db", "status", "main"], "member 1 is running out of disk space");
+        wait_for_output(&node, &["db", "show", "main"], "member 1 is running out of disk space");
         wait_for("read-only sessions", 60, || {
             let shown = from_shop(&node, "$DATABASE_URL", "SHOW transaction_read_only")?;
             if shown == "on" { Ok(()) } else { Err(shown) }
@@ -157,7 +157,7 @@ fn full_disk_is_reported_and_leaves_room_to_drop_a_table() {
         node.ok(&["db", "connect", "main", "-c", "CREATE TABLE kept AS TABLE big; DROP TABLE big"]);
 
         std::fs::remove_file(ballast).unwrap();
-        wait_for_output(&node, &["db", "status", "main"], "  ready");
+        wait_for_output(&node, &["db", "show", "main"], "  ready");
         wait_for("a write", 60, || from_shop(&node, "$DATABASE_URL", "DELETE FROM kept"));
     });
 }
@@ -201,7 +201,7 @@ fn upgrade_into_a_new_database_takes_the_whole_server_or_changes_nothing() {
         );
         assert!(refusal(&node, &upgrade).contains("relation \"users\" does not exist"));
         assert_eq!(from_shop(&node, "$DATABASE_URL", "SELECT count(*) FROM users").as_deref(), Ok("50000"));
-        wait_for_error(&node, &["db", "status", "next"], "there is no database next");
+        wait_for_error(&node, &["db", "show", "next"], "there is no database next");
         superuser(&node, "main", &["DROP MATERIALIZED VIEW sized"]);
 
         let old_url = node.ok(&["db", "url", "main"]);

@@ -61,7 +61,16 @@ impl Original {
 
     /// Runs `restore --no-run`, and returns whether it succeeded and all that it printed.
     fn restore(&self, store: &str, key_file: &str, into: &Path) -> (bool, String) {
-        let restore = ["restore", "--from", store, "--recovery-key-file", key_file, "--no-run", "--data-dir"];
+        let restore = [
+            "cluster",
+            "restore",
+            "--from",
+            store,
+            "--recovery-key-file",
+            key_file,
+            "--no-run",
+            "--data-dir",
+        ];
         let output = self.node.run(&[&restore[..], &[into.to_str().unwrap()], &ADDRESSES].concat());
         (output.status.success(), text(&output.stdout) + &text(&output.stderr))
     }
@@ -98,7 +107,7 @@ fn drill_runs_offline_on_a_copy_and_alerts_until_the_backup_has_the_data() {
             if node.data.join("volumes/.scratch").exists() { Err("they exist".into()) } else { Ok(()) }
         });
 
-        let losses = node.json(&["simulate", "--lose", "old"])["volumes"].clone();
+        let losses = node.json(&["cluster", "simulate", "--lose", "old"])["volumes"].clone();
         assert_eq!(
             (&losses[0]["volume"], &losses[0]["backup_age_ms"]),
             (&"cache/data.1".into(), &Value::Null)

@@ -150,6 +150,6 @@ fn cloned_data_directory_refuses_to_start() {
         let started = started.expect("it runs");
         let stderr = text(&started.stderr);
         assert!(!started.status.success() && stderr.contains("is a copy of its data directory"), "{stderr}");
-        stage.ok_at(name, &["cluster", "status"]);
+        stage.ok_at(name, &["cluster", "show"]);
     });
 }

@@ -42,7 +42,7 @@ fn volumes_follow_a_rename_and_move_only_together_to_a_usable_node() {
         let reason = ok(&["why", "db"]);
         assert!(reason.contains("stays there") && reason.contains("volume move"), "{reason}");
 
-        ok(&["stop", "db"]);
+        ok(&["app", "stop", "db"]);
         ok(&["node", "uncordon", "node-1"]);
         let refused = stage.at("node-1", &["volume", "move", "db/data.1", "node-2"]);
         assert!(
@@ -54,7 +54,7 @@ fn volumes_follow_a_rename_and_move_only_together_to_a_usable_node() {
         ok(&["volume", "move", "db/data.1", "node-2"]);
         let listed = ok(&["volume", "ls"]);
         assert_eq!(listed.matches("node-2").count(), 2, "{listed}");
-        ok(&["start", "db"]);
+        ok(&["app", "start", "db"]);
         assert_eq!(files().trim(), "lock");
     });
 }

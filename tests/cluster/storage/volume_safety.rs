@@ -94,9 +94,9 @@ fn deleted_volume_is_undeleted_until_it_is_purged() {
         assert_eq!(files(&node), "*");
 
         assert!(stderr_of_failure(node.run(&["volume", "undelete", "db/data.1"])).contains("--replace"));
-        node.ok(&["stop", "db"]);
+        node.ok(&["app", "stop", "db"]);
         node.ok(&["volume", "undelete", "db/data.1", "--replace"]);
-        node.ok(&["start", "db"]);
+        node.ok(&["app", "start", "db"]);
         assert_eq!((files(&node).as_str(), deleted(&node)), ("rows", Some(1)));
 
         node.ok(&["app", "rm", "db", "--volumes", "--purge"]);
@@ -147,11 +147,11 @@ fn leave_strands_a_volume_only_with_force() {
             stage.ok_at(&other, &["node", "cordon", &name]);
         }
 
-        let refusal = stderr_of_failure(stage.at(&other, &["leave", "--node", home, "--yes"]));
+        let refusal = stderr_of_failure(stage.at(&other, &["node", "leave", "--node", home, "--yes"]));
         assert!(refusal.contains("only copy of volume db/data.1"), "{refusal}");
         assert!(!text(&stage.at(&other, &["node", "ls"]).stdout).contains("drain"));
 
-        let warning = stderr_of_success(stage.at(&other, &["leave", "--node", home, "--force"]));
+        let warning = stderr_of_success(stage.at(&other, &["node", "leave", "--node", home, "--force"]));
         assert!(warning.contains("volume db/data.1 is stranded"), "{warning}");
     });
 }

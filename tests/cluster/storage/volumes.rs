@@ -63,7 +63,7 @@ fn volume_data_survives_restarts_deploys_and_app_removal() {
         node.ok(&["restart", "shop"]);
         wait_for_start("the restart after that", 4, || log(&node));
 
-        let inspected = node.json(&["volume", "inspect", "shop/data.1"]);
+        let inspected = node.json(&["volume", "show", "shop/data.1"]);
         let volume = &inspected["volumes"][0];
         assert_eq!((&volume["path"], &volume["reserved_bytes"]), (&"/data".into(), &10_000_000.into()));
         assert!(volume["used_bytes"].as_u64().is_some_and(|bytes| bytes > 0), "{inspected}");
@@ -121,7 +121,7 @@ fn an_instance_waits_for_the_node_that_has_its_data() {
         let listed = text(&stage.at(&other, &["volume", "ls"]).stdout);
         assert!(listed.contains(&format!("{home} (down)")), "{listed}");
 
-        let inspected = text(&stage.at(&other, &["volume", "inspect", "shop/data.1"]).stdout);
+        let inspected = text(&stage.at(&other, &["volume", "show", "shop/data.1"]).stdout);
         assert!(inspected.contains("unknown: node"), "{inspected}");
         stage.chaos(&format!("restart {home}"));
         stage.wait_for_voters(3);

@@ -65,7 +65,7 @@ impl Caller {
             other => panic!("unexpected status {other}"),
         };
         let surfaces = [
-            (cli("status shop"), cli("start shop")),
+            (cli("status shop"), cli("app start shop")),
             (
                 passes(json.get("/api/v1/Apps/Status?target=shop").status),
                 passes(json.post("/api/v1/Apps/Start", r#"{"app": "shop"}"#).status),
@@ -93,8 +93,8 @@ fn each_role_has_the_same_access_on_every_surface() {
         stage.inside().enter();
         let (node, homes) = (Curl::of_node(stage, "node-1"), tempfile::tempdir().unwrap());
         let caller = |name: &str, options: &str| Caller::new(stage, homes.path().join(name), options);
-        stage.ok_at("node-1", &["tenant", "create", "billing"]);
-        stage.ok_at("node-1", &["tenant", "create", "search"]);
+        stage.ok_at("node-1", &["tenant", "add", "billing"]);
+        stage.ok_at("node-1", &["tenant", "add", "search"]);
         let ci = caller("ci", "--tenant billing --role deployer --app shop");
         deploys_and_rolls_back(stage, &ci);
 
@@ -134,7 +134,7 @@ fn deploys_and_rolls_back(stage: &Stage, ci: &Caller) {
     ci.run(stage, "deploy shop").unwrap();
     ci.run(stage, "rollback -a shop").unwrap();
     assert!(ci.run(stage, "logs shop").unwrap().contains("serving"));
-    assert!(ci.run(stage, "cluster status").unwrap_err().contains("only for cluster administrators"));
+    assert!(ci.run(stage, "cluster show").unwrap_err().contains("only for cluster administrators"));
 
     let refusal = ci.run(stage, "deploy --image shop:1 --name blog").unwrap_err();
     assert!(refusal.contains("app billing/blog"), "{refusal}");
@@ -146,7 +146,7 @@ fn revocation_ends_streams(stage: &Stage, node: &Curl, ci: &Caller) {
     let mut page = ci.dashboard(node).follow("/ui/apps?live=stream");
     events.find("deployed");
     page.find("event: parts");
-    stage.ok_at("node-1", &["token", "revoke", &ci.token_id]);
+    stage.ok_at("node-1", &["user", "token", "rm", &ci.token_id]);
 
     let revoked_at = Instant::now();
     events.find("revoked");

@@ -55,10 +55,10 @@ fn owners_and_administrators_see_changes_and_refusals_but_no_values() {
         load_image(stage);
         administer(stage, "deploy --image shop:1 --port 8080");
         administer(stage, &format!("exec shop -- echo {SECRET}"));
-        administer(stage, "tenant create billing");
+        administer(stage, "tenant add billing");
         let (owner, viewer) = (Member::of_billing(stage, "owner"), Member::of_billing(stage, "viewer"));
         owner.ok(&format!("config set KEY={SECRET} --set shared"));
-        for refused in ["stop shop", "audit", "--tenant default stop shop"] {
+        for refused in ["app stop shop", "audit", "--tenant default app stop shop"] {
             assert!(!viewer.run(refused).status.success(), "{refused}");
         }
 
@@ -91,7 +91,7 @@ fn owners_and_administrators_see_changes_and_refusals_but_no_values() {
         assert!(!shortened.status.success() && text(&shortened.stdout).contains("missing from the export"));
 
         administer(stage, "tenant rm billing");
-        administer(stage, "tenant create billing");
+        administer(stage, "tenant add billing");
         let successor = Member::of_billing(stage, "owner").ok(EXPORT);
         assert!(entries(&successor, "Config/Change").is_empty(), "{successor}");
         assert_eq!(entries(&successor, "Access/Login").len(), 1, "{successor}");

@@ -52,10 +52,13 @@ fn apply_deploys_in_dependency_order_and_then_changes_nothing() {
         write("a-web/Dockerfile", "FROM base:1\nCOPY Dockerfile /\n");
         fs::create_dir(root.join("a-web/.git")).unwrap();
         write("a-web/.git/index", "fetched");
-        node.ok(&["build", "prune"]);
+        node.ok(&["image", "build", "prune"]);
         write("a-web/nodectl.toml", WEB);
         let history = || {
-            (node.json(&["build", "ls"]).to_string(), node.ok(&["events"]).matches("being deployed").count())
+            (
+                node.json(&["image", "build", "ls"]).to_string(),
+                node.ok(&["events"]).matches("being deployed").count(),
+            )
         };
         let before = history();
         assert_eq!(apply(&node, &[dir]), "api=unchanged web=unchanged");

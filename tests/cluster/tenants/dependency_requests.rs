@@ -29,19 +29,19 @@ fn an_approval_connects_two_tenants_and_rolls_out_its_values_until_it_is_revoked
         };
 
         load(&node, "base:1", json!({}));
-        ok("tenant create billing");
+        ok("tenant add billing");
         let archive = image::busybox(dir.path(), "base:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         ok(&format!("--tenant billing image load {}", archive.display()));
         ok(&format!("--tenant billing deploy -f {}", file("api.toml", API)));
 
         let shop = file("shop.toml", SHOP);
         let deploy = ["deploy", "-f", &shop, "--environment", "production"];
-        ok("dependency request billing/api -a shop --environment production");
+        ok("network dependency request billing/api -a shop --environment production");
         assert!(text(&node.run(&deploy).stderr).contains("is pending"));
 
         let answer = |verb: &str, values: &str| {
             ok(&format!(
-                "--tenant billing dependency {verb} default/shop -a api --from-file {}",
+                "--tenant billing network dependency {verb} default/shop -a api --from-file {}",
                 file("env", values)
             ))
         };
@@ -52,7 +52,7 @@ fn an_approval_connects_two_tenants_and_rolls_out_its_values_until_it_is_revoked
         answer("set", "TOKEN=second-token");
         wait_for_call(["token=second-token", "hello"]);
         wait_for("the end of the rollout", SOON, || {
-            let list = ok("--tenant billing dependency ls");
+            let list = ok("--tenant billing network dependency ls");
             if list.contains("current") { Ok(()) } else { Err(list) }
         });
 
@@ -62,7 +62,7 @@ fn an_approval_connects_two_tenants_and_rolls_out_its_values_until_it_is_revoked
         assert_eq!(node.json(&["releases", "shop"])["releases"].as_array().unwrap().len(), 2);
         assert!(!(ok("config show -a shop") + &ok("events") + &ok("audit")).contains("-token"));
 
-        ok("--tenant billing dependency revoke default/shop -a api");
+        ok("--tenant billing network dependency revoke default/shop -a api");
         wait_for_call(["token=second-token", "403"]);
     });
 }

@@ -36,7 +36,7 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
             let printed = text(&output.stdout) + &text(&output.stderr);
             if output.status.success() { Ok(printed) } else { Err(printed) }
         };
-        node.ok(&["tenant", "create", "red"]);
+        node.ok(&["tenant", "add", "red"]);
         for tenant in ["default", "red"] {
             ok(tenant, &["image", "load", archive.to_str().expect("UTF-8")]);
         }
@@ -51,9 +51,9 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
         wait_for_page("shop.localhost", "default\n");
         wait_for_page("unclaimed.test", "default\n");
         assert_eq!(get("red.test", "/owner").expect("a response").status, 404);
-        assert!(!ok("default", &["route", "ls"]).contains("red"));
+        assert!(!ok("default", &["ingress", "route", "ls"]).contains("red"));
 
-        let metrics = node.ok(&["metrics"]);
+        let metrics = node.ok(&["cluster", "metrics"]);
         for labels in [r#"{app="shop",process="web""#, r#"{tenant="red",app="shop",process="web""#] {
             for name in ["nodectl_instance_memory_bytes", "nodectl_proxy_requests_total"] {
                 assert!(metrics.contains(&format!("{name}{labels}")), "{name}{labels}:\n{metrics}");
@@ -76,7 +76,7 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
             let output = node.run(&["tenant", "rm", "red"]);
             if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
         });
-        node.ok(&["tenant", "create", "red"]);
+        node.ok(&["tenant", "add", "red"]);
         assert!(!old_log().contains("started in"), "a new tenant must not read the old one's logs");
     });
 }

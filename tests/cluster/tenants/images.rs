@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 /// `ann` owns tenant `a`, `ci` is limited to its app `shop`, and `bob` deploys in tenant `b`.
 const SETUP: &str = r#"
-admin tenant create a; admin tenant create b
+admin tenant add a; admin tenant add b
 login() { user=$1; shift; as $user login 127.0.0.1 --name $user --token $(token operator "$@"); }
 login ann --tenant a --role owner
 login ci --tenant a --role deployer --app shop
@@ -27,7 +27,7 @@ echo one > page
 const FUNCTIONS: &str = r#"
 admin() { NODECTL_ADDR=unix://$DATA/api.sock nodectl "$@"; }
 as() { home=~/$1; shift; mkdir -p $home; HOME=$home nodectl "$@"; }
-token() { admin token create -o json --kind "$@" | sed -n 's/.*"token": *"\([^"]*\)".*/\1/p'; }
+token() { admin user token add -o json --kind "$@" | sed -n 's/.*"token": *"\([^"]*\)".*/\1/p'; }
 oci() {
     secret=$(cat ~/$1); method=$2; path=$3; shift 3
     curl -sSi --http1.1 --noproxy '*' --cacert $DATA/keys/authority.pem -u ci:$secret -X $method "$@" \
@@ -99,31 +99,31 @@ impl Workstation {
 }
 
 fn check_builds(at: &Workstation) {
-    let digest = at.word_after("as ann build -t blog:1 -o json", "\"image\"");
-    at.prints("as bob build -t blog:2", "found-/c/*");
-    at.ok("as bob build prune");
-    at.omits("as bob build -t blog:2; as bob image rm blog:2", "cached");
-    at.prints("as ann build -t blog:1", "cached");
+    let digest = at.word_after("as ann image build -t blog:1 -o json", "\"image\"");
+    at.prints("as bob image build -t blog:2", "found-/c/*");
+    at.ok("as bob image build prune");
+    at.omits("as bob image build -t blog:2; as bob image rm blog:2", "cached");
+    at.prints("as ann image build -t blog:1", "cached");
 
-    for command in ["image inspect", "image save", "deploy --name blog --image"] {
+    for command in ["image show", "image save", "deploy --name blog --image"] {
         at.fails(&format!("as bob {command} {digest}"), "there is no image");
     }
-    at.fails(&format!("echo FROM {digest} | as bob build -f -"), "there is no image");
+    at.fails(&format!("echo FROM {digest} | as bob image build -f -"), "there is no image");
 
-    let task = at.word_after("as ann task ls -o json", "\"id\"");
+    let task = at.word_after("as ann job task ls -o json", "\"id\"");
     for user in ["bob", "ci"] {
-        at.omits(&format!("as {user} task ls"), &task);
-        at.fails(&format!("as {user} task logs {task}"), "not found");
+        at.omits(&format!("as {user} job task ls"), &task);
+        at.fails(&format!("as {user} job task logs {task}"), "not found");
     }
 }
 
 fn check_app_token(at: &Workstation) {
     at.ok("as ann deploy --image blog:1 --port 8080 --detach; as ci deploy");
     at.omits("as ci image ls", "blog");
-    at.fails("as ci build -t blog:1", "limited to app shop");
+    at.fails("as ci image build -t blog:1", "limited to app shop");
     at.fails("as ci image load ~/image.tar", "limited to app shop");
     at.fails("as ci deploy --name shop --image blog:1", "limited to app shop");
-    at.fails("echo FROM blog:1 | as ci build -f -", "limited to app shop");
+    at.fails("echo FROM blog:1 | as ci image build -f -", "limited to app shop");
     at.fails("as ci run -a blog true", "role deployer");
 }
 
@@ -183,7 +183,7 @@ fn the_image_quota_covers_builds_loads_and_pushed_content_that_is_no_image() {
 
         at.ok("head -c 60000 /dev/urandom > blob");
         at.prints(PUSH_CHART, refusal);
-        at.fails("as bob build -t blog:1", refusal);
+        at.fails("as bob image build -t blog:1", refusal);
 
         at.ok("as bob image rm base:1");
         at.fails("as bob image load ~/image.tar", refusal);
@@ -203,8 +203,8 @@ git config --global core.sshCommand "ssh -F none -i $HOME/key -o IdentitiesOnly=
     -o UserKnownHostsFile=$HOME/known -o StrictHostKeyChecking=accept-new"
 git config --global http.sslCAInfo $DATA/keys/authority.pem
 git init -q -b main; git add .; git commit -qm one
-as bob key add ~/key.pub
-as ann key add ~/key.pub --app other --name spare
+as bob git key add ~/key.pub
+as ann git key add ~/key.pub --app other --name spare
 "#;
 
 #[test]
@@ -217,11 +217,11 @@ fn a_push_has_the_pushers_rights_and_ends_when_the_pusher_is_removed() {
         let at = Workstation::new();
         at.ok(GIT_SETUP);
         at.prints("as bob git remote", ":7422/b/shop.git");
-        at.omits("as ann key ls", "laptop");
+        at.omits("as ann git key ls", "laptop");
         wait_for("the SSH port", SOON, || at.run("git ls-remote nodectl 2>&1 | grep 'key is accepted'"));
         at.ok("git push nodectl main; as bob status shop");
         at.fails("git push ssh://git@127.0.0.1:7422/a/shop.git main", "needs the role deployer");
-        at.ok("as ann key rm spare; ssh-keygen -q -t ed25519 -N '' -f ~/unused; as ann key add ~/unused.pub");
+        at.ok("as ann git key rm spare; ssh-keygen -q -t ed25519 -N '' -f ~/unused; as ann git key add ~/unused.pub");
         at.fails("git push ssh://git@127.0.0.1:7422/shop.git main", "/TENANT/shop.git");
         at.prints("admin --tenant b audit -o json | grep Git/Push", "key SHA256:");
 
@@ -236,15 +236,15 @@ fn a_push_has_the_pushers_rights_and_ends_when_the_pusher_is_removed() {
             "git reset --hard HEAD~; echo 'RUN /bin/busybox sleep 600' >> Dockerfile; git commit -qam slow",
         );
         let mut push = at.command("git push nodectl main 2>/dev/null").spawn().unwrap();
-        let running = "admin --tenant b task ls | grep running";
+        let running = "admin --tenant b job task ls | grep running";
         wait_for("the build", SOON, || at.run(running));
         at.ok("admin --tenant b user rm bob");
         wait_for("the push to end", SOON, || push.try_wait().unwrap().ok_or_else(|| "it runs".to_owned()));
         assert!(!push.wait().unwrap().success());
         wait_for("the build to end", SOON, || at.run(&format!("! {running}")));
         at.fails("git push nodectl main", "Permission denied");
-        at.prints("admin --tenant b key ls", "inactive");
-        at.ok("admin --tenant b key rm laptop");
+        at.prints("admin --tenant b git key ls", "inactive");
+        at.ok("admin --tenant b git key rm laptop");
     });
 }
 
@@ -254,16 +254,16 @@ fn forwarded_call_keeps_its_tenant_and_app_scope() {
     on_own_network(|| {
         let at = Workstation::new();
         let _second = node(2, &["join", "127.0.0.1", "--token", at.word_after("token server", "").as_str()]);
-        at.ok("export NODECTL_ADDR=https://127.0.0.1; as ci build; as ann build -t blog:1");
+        at.ok("export NODECTL_ADDR=https://127.0.0.1; as ci image build; as ann image build -t blog:1");
         at.ok("as ann deploy --image blog:1 --port 8080 --detach");
         // A build runs where the previous one did.
         let second = "export NODECTL_ADDR=https://127.0.0.2;";
-        at.prints(&format!("{second} as ci build"), "on node-1");
-        at.prints(&format!("{second} as ci task logs"), "cached");
-        at.fails(&format!("{second} echo FROM blog:1 | as ci build -f -"), "limited to app shop");
-        at.ok(&format!("{second} as ci build prune"));
-        at.omits("as ci build", "cached");
-        at.prints("as ann build -t blog:1", "cached");
+        at.prints(&format!("{second} as ci image build"), "on node-1");
+        at.prints(&format!("{second} as ci job task logs"), "cached");
+        at.fails(&format!("{second} echo FROM blog:1 | as ci image build -f -"), "limited to app shop");
+        at.ok(&format!("{second} as ci image build prune"));
+        at.omits("as ci image build", "cached");
+        at.prints("as ann image build -t blog:1", "cached");
 
         at.ok("token push --tenant b > ~/other");
         let upload = at.word_after("oci other POST x/blobs/uploads/", "location: /v2/");
@@ -278,7 +278,7 @@ fn forwarded_call_keeps_its_tenant_and_app_scope() {
 const LISTING_STACK: &str = r#"
 as ann deploy
 printf '#!/bin/sh\ncd /tmp/platform/env; echo variables: * .; exit 1\n' > bash
-printf 'FROM base:1\nCOPY --chmod=755 bash /bin/\n' | as ann build -f - -t stack:1
+printf 'FROM base:1\nCOPY --chmod=755 bash /bin/\n' | as ann image build -f - -t stack:1
 rm Dockerfile
 echo own-value | as ann secret set OWN -a shop --no-deploy
 echo other-value | as ann secret set other
@@ -290,9 +290,9 @@ fn buildpacks_get_only_the_secrets_that_the_caller_could_deploy() {
     on_own_network(|| {
         let at = Workstation::new();
         at.ok(LISTING_STACK);
-        at.fails("as ann build", "variables: OTHER OWN PLAIN .");
-        at.fails("as ci build", "variables: OWN PLAIN .");
-        at.fails("as ann preview create one", "variables: PLAIN .");
-        at.fails("as ann preview create two --preview-secret other", "variables: OTHER PLAIN .");
+        at.fails("as ann image build", "variables: OTHER OWN PLAIN .");
+        at.fails("as ci image build", "variables: OWN PLAIN .");
+        at.fails("as ann preview add one", "variables: PLAIN .");
+        at.fails("as ann preview add two --preview-secret other", "variables: OTHER PLAIN .");
     });
 }

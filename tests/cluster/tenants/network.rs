@@ -36,7 +36,7 @@ impl Cli<'_> {
     /// Deploys `api` in the tenant `billing`, and `shop` in the default tenant.
     fn set_up(&self) {
         let archive = image::busybox(self.dir, "base:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
-        self.ok("tenant create billing");
+        self.ok("tenant add billing");
         for (tenant, manifest) in [("billing", API), ("default", SHOP)] {
             self.ok(&format!("--tenant {tenant} image load {}", archive.display()));
             self.deploy(tenant, manifest);
@@ -125,7 +125,7 @@ fn connections_require_an_allow_rule_or_declared_dependency() {
         std::fs::create_dir(&context).unwrap();
         std::fs::write(context.join("Dockerfile"), "FROM base:1\nRUN wget -qO- http://api.internal/\n")
             .unwrap();
-        cli.ok(&format!("--tenant billing build {} -t built:1", context.display()));
+        cli.ok(&format!("--tenant billing image build {} -t built:1", context.display()));
         cli.ok("--tenant billing network set --callers declared");
         let job = "app = 'job'\nimage = 'base:1'\n";
         let rest = "[process.web]\nport = 8080\nmemory = '32MB'\n[deploy]\nrelease_command = ";

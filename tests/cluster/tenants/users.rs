@@ -43,10 +43,10 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
     with_lab(|lab| {
         let admin = lab.init("");
         crate::harness::wait_for("feature level 2", crate::stage::SOON, || {
-            let output = admin.shell("\"$NODECTL\" tenant create billing --instances 1 2>&1 || true");
+            let output = admin.shell("\"$NODECTL\" tenant add billing --instances 1 2>&1 || true");
             if output.contains("needs feature level") { Err(output) } else { Ok(()) }
         });
-        admin.ok("tenant create search");
+        admin.ok("tenant add search");
         let ann = User::accept(&admin, "ann", &admin.ok("tenant invite billing --role owner"));
         let bob = User::accept(&admin, "bob", &ann.ok("tenant invite billing --role viewer"));
         assert_eq!(ann.json("user whoami")["tenant"], "billing");
@@ -58,18 +58,18 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
         bob.ok(&format!("tenant join {}", text(&admin.json("tenant invite search --role viewer"), "token")));
         assert_contains(&admin.ok("user ls"), "viewer of billing, viewer of search");
         assert!(!ann.ok("user ls -o json").contains("search"));
-        assert_contains(&ann.ok("user set-role bob deployer"), "is now deployer of billing");
+        assert_contains(&ann.ok("user set bob deployer"), "is now deployer of billing");
 
         // Tokens stay within the tenant.
         let grant = json!({"tenant": "billing", "role": "deployer", "app": null});
-        assert_eq!(ann.json("token create --kind operator")["grant"], grant);
-        assert_eq!(admin.json("--tenant billing token create --kind push")["grant"], grant);
-        assert_contains(&ann.fails("token create --kind worker"), "only an administrator");
-        let ci = ann.json("token create --kind push --app shop");
-        assert_eq!(ann.json(&format!("token rotate {}", text(&ci, "id")))["grant"]["app"], "shop");
-        let worker = admin.json("token create --kind worker");
-        assert!(!ann.ok("token ls").contains(text(&worker, "id")));
-        assert_contains(&ann.fails(&format!("token revoke {}", text(&worker, "id"))), "there is no token");
+        assert_eq!(ann.json("user token add --kind operator")["grant"], grant);
+        assert_eq!(admin.json("--tenant billing user token add --kind push")["grant"], grant);
+        assert_contains(&ann.fails("user token add --kind worker"), "only an administrator");
+        let ci = ann.json("user token add --kind push --app shop");
+        assert_eq!(ann.json(&format!("user token rotate {}", text(&ci, "id")))["grant"]["app"], "shop");
+        let worker = admin.json("user token add --kind worker");
+        assert!(!ann.ok("user token ls").contains(text(&worker, "id")));
+        assert_contains(&ann.fails(&format!("user token rm {}", text(&worker, "id"))), "there is no token");
 
         bob.ok("image load image.tar");
         let manifest =
@@ -87,9 +87,9 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
         bob.ok("--tenant search app ls");
 
         admin.ok("tenant rm billing");
-        admin.ok("tenant create billing");
+        admin.ok("tenant add billing");
         assert!(!admin.ok("--tenant billing image ls").contains("shop"));
-        assert_eq!(admin.json("--tenant billing token ls")["tokens"], json!([]));
+        assert_eq!(admin.json("--tenant billing user token ls")["tokens"], json!([]));
         assert!(!admin.ok("user ls").contains("ann"));
         assert_contains(&ann.fails("app ls"), "your login was removed");
     });
@@ -99,9 +99,9 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
 fn two_tenants(lab: &Lab) -> Host<'_> {
     let admin = lab.init("");
     wait_for_text("billing", || {
-        admin.shell("\"$NODECTL\" tenant create billing >&2 || true; \"$NODECTL\" tenant ls")
+        admin.shell("\"$NODECTL\" tenant add billing >&2 || true; \"$NODECTL\" tenant ls")
     });
-    admin.ok("tenant create search");
+    admin.ok("tenant add search");
     admin
 }
 
@@ -163,7 +163,7 @@ fn a_login_for_one_app_builds_with_its_secrets_but_removes_no_project() {
         assert_contains(&ci.fails("project rm site --yes"), "nothing was removed");
         ann.ok("exec shop -- echo");
 
-        ann.ok("backups status");
+        ann.ok("backups show");
         ann.ok("secret rm other");
         assert!(!ann.ok("audit --refused").contains("Backups/"));
     });

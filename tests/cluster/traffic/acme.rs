@@ -143,7 +143,7 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
         }
         assert_eq!(pebble.log().matches("Added order").count(), 1);
 
-        stage.ok_at(follower, &["cert", "renew", HOST]);
+        stage.ok_at(follower, &["ingress", "cert", "renew", HOST]);
         wait_for("the renewal", SOON, || {
             let served = pebble.served(address, HOST).expect("every handshake succeeds during a renewal");
             if served == first { Err("the first certificate".into()) } else { Ok(()) }
@@ -169,7 +169,7 @@ fn the_first_visitor_ends_the_wait_after_failed_validations() {
 
         point_at(pebble.address);
         stage.ok_at("node-1", &["ingress", "set", "--domain", "apps.test"]);
-        wait_for_text(" min, or run", || Ok(stage.ok_at("node-1", &["cert", "ls"])));
+        wait_for_text(" min, or run", || Ok(stage.ok_at("node-1", &["ingress", "cert", "ls"])));
         point_at(address);
         wait_for("the certificate", SOON, || pebble.served(address, HOST));
     });

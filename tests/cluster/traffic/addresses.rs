@@ -22,7 +22,7 @@ fn prepare(stage: &Stage) -> Ipv4Addr {
 
     let [a, b, c, _] = stage.addresses()["node-1"].octets();
     let address = Ipv4Addr::new(a, b, c, 200);
-    stage.ok_at("node-1", &["address", "add", &format!("{address}/24")]);
+    stage.ok_at("node-1", &["ingress", "address", "add", &format!("{address}/24")]);
     stage.inside().enter();
     address
 }
@@ -75,9 +75,10 @@ fn floating_address_moves_off_a_drained_node_without_a_failed_request() {
         let address = prepare(stage);
         let first = served_by_other_than(stage, address, "");
 
-        let taken = stage.at("node-1", &["address", "add", &stage.addresses()["node-2"].to_string()]);
+        let taken =
+            stage.at("node-1", &["ingress", "address", "add", &stage.addresses()["node-2"].to_string()]);
         assert!(text(&taken.stderr).contains("is in use by"), "{taken:?}");
-        let foreign = stage.at("node-1", &["address", "add", "192.0.2.10/24"]);
+        let foreign = stage.at("node-1", &["ingress", "address", "add", "192.0.2.10/24"]);
         assert!(text(&foreign.stderr).contains("node-1 has no interface on that network"), "{foreign:?}");
 
         let (served, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
@@ -103,8 +104,8 @@ fn floating_address_moves_off_a_drained_node_without_a_failed_request() {
         stop.store(true, Relaxed);
         client.join().unwrap().unwrap();
 
-        assert!(stage.ok_at("node-1", &["address", "ls"]).contains(&second));
-        stage.ok_at("node-1", &["address", "rm", &address.to_string()]);
+        assert!(stage.ok_at("node-1", &["ingress", "address", "ls"]).contains(&second));
+        stage.ok_at("node-1", &["ingress", "address", "rm", &address.to_string()]);
         wait_for("the removal", SOON, || {
             holders(stage, address).is_empty().then_some(()).ok_or_else(String::new)
         });
@@ -134,7 +135,7 @@ fn floating_address_survives_a_hung_node_a_partition_and_a_lost_quorum() {
         let last = served_by_other_than(stage, address, "");
         stage.chaos(&format!("pause {}", others(&last).join(" ")));
         wait_for("the loss of the quorum", SOON, || {
-            let status = stage.at(&last, &["cluster", "status"]);
+            let status = stage.at(&last, &["cluster", "show"]);
             let printed = text(&status.stdout) + &text(&status.stderr);
             if printed.contains("quorum") { Ok(()) } else { Err(printed) }
         });

@@ -61,7 +61,8 @@ impl Knot {
         stage.ok_at("node-1", &["ingress", "set", "--domain=apps.example.test", "--domain-tls=off"]);
         let server = format!("--server={}", self.address);
         let key = format!("--secret-file={}", self.dir.path().join("knot.conf").display());
-        let words = [&["dns", "set", "rfc2136", &server, &key, "--zone=example.test"][..], options];
+        let words =
+            [&["ingress", "dns", "set", "rfc2136", &server, &key, "--zone=example.test"][..], options];
         stage.ok_at("node-1", &words.concat())
     }
 
@@ -129,17 +130,17 @@ fn a_new_leader_finishes_the_wildcard_order_and_takes_the_dead_node_out_of_dns()
         for node in nodes.values() {
             wait_for("the certificate", SOON, || pebble.served(*node, HOST));
         }
-        wait_for_text("*.apps.example.test", || Ok(stage.ok_at(follower, &["cert", "ls"])));
+        wait_for_text("*.apps.example.test", || Ok(stage.ok_at(follower, &["ingress", "cert", "ls"])));
         assert_eq!(pebble.log().matches("Added order").count(), 1);
         knot.wait_for(CHALLENGE, [""; 0]);
         knot.wait_for(&format!("{HOST} A"), nodes.values());
 
         assert_eq!(knot.dig("www.example.test A").unwrap(), ["192.0.2.9".to_owned()].into());
-        assert!(stage.ok_at(follower, &["dns", "status"]).contains("it has A 192.0.2.9"));
+        assert!(stage.ok_at(follower, &["ingress", "dns", "show"]).contains("it has A 192.0.2.9"));
 
         stage.ok_at(follower, &["node", "drain", follower]);
         assert!(!knot.dig(&format!("{HOST} A")).unwrap().contains(&address.to_string()));
-        stage.ok_at(follower, &["dns", "unset"]);
+        stage.ok_at(follower, &["ingress", "dns", "rm"]);
     });
 }
 
@@ -160,7 +161,7 @@ fn hosts_that_other_records_hide_get_addresses_and_challenges_follow_a_cname() {
         stage.ok_at("node-1", &["node", "label", "node-1", "public-address=203.0.113.7"]);
         knot.connect(stage, &["--ttl=1", "--propagation-delay=1s"]);
         workers::everywhere(stage, "node-1", "shop", &routes);
-        let status = || Ok(stage.ok_at("node-1", &["dns", "status"]));
+        let status = || Ok(stage.ok_at("node-1", &["ingress", "dns", "show"]));
         knot.wait_for("blog.apps.example.test A", ["203.0.113.7"]);
         wait_for("the record of own", SOON, || match knot.ttl("own.apps.example.test A")?.as_str() {
             "1" => Ok(()),
@@ -178,9 +179,9 @@ fn hosts_that_other_records_hide_get_addresses_and_challenges_follow_a_cname() {
         wait_for("the certificate", SOON, || pebble.served(address, "other.apps.example.test"));
         knot.wait_for("proof.example.test TXT", [""; 0]);
         wait_for_text("is a CNAME to proof.elsewhere.test", || {
-            Ok(stage.ok_at("node-1", &["cert", "ls", "-o", "json"]))
+            Ok(stage.ok_at("node-1", &["ingress", "cert", "ls", "-o", "json"]))
         });
-        stage.ok_at("node-1", &["dns", "unset"]);
+        stage.ok_at("node-1", &["ingress", "dns", "rm"]);
     });
 }
 
@@ -203,14 +204,14 @@ fn an_outage_of_the_provider_is_a_condition_and_a_new_leader_finishes_the_update
         fs::write(&wrong, "nodectl:d3Jvbmc=").unwrap();
         let (server, key) =
             (format!("--server={}", knot.address), format!("--secret-file={}", wrong.display()));
-        let refused = stage.at("node-1", &["dns", "set", "rfc2136", &server, &key]);
+        let refused = stage.at("node-1", &["ingress", "dns", "set", "rfc2136", &server, &key]);
         assert!(text(&refused.stderr).contains("NOTAUTH (BADSIG)"), "{refused:?}");
 
         nodes.remove(&leader);
         let [(relabelled, _), (other, address)] = [nodes.pop_first().unwrap(), nodes.pop_first().unwrap()];
         knot.signal(libc::SIGSTOP);
         stage.ok_at(&other, &["node", "label", &relabelled, "public-address=10.9.9.9,fd00::9"]);
-        let conditions = || Ok::<_, String>(text(&stage.at(&other, &["cluster", "status"]).stdout));
+        let conditions = || Ok::<_, String>(text(&stage.at(&other, &["cluster", "show"]).stdout));
         wait_for_text("did not respond over TCP", conditions);
         stage.chaos(&format!("kill {leader}"));
         knot.signal(libc::SIGCONT);
@@ -221,7 +222,7 @@ fn an_outage_of_the_provider_is_a_condition_and_a_new_leader_finishes_the_update
             status if status.contains("dns-failing") => Err(status),
             _ => Ok(()),
         });
-        stage.ok_at(&other, &["dns", "unset"]);
+        stage.ok_at(&other, &["ingress", "dns", "rm"]);
     });
 }
 
@@ -275,7 +276,7 @@ fn a_planned_stop_keeps_serving_until_the_webhook_has_heard_of_it() {
         let (url, server) =
             (format!("http://{}/hook", listener.local_addr().unwrap()), Arc::clone(&balancer));
         std::thread::spawn(move || server.serve(&listener));
-        assert!(stage.ok_at("node-1", &["dns", "notify", "set", &url]).contains("whsec_"));
+        assert!(stage.ok_at("node-1", &["ingress", "dns", "notify", "set", &url]).contains("whsec_"));
         balancer.wait_for(3);
 
         let (leader, stopping) = (stage.leader(), stage.followers().remove(0));
@@ -283,12 +284,12 @@ fn a_planned_stop_keeps_serving_until_the_webhook_has_heard_of_it() {
         let health = || curl(&std::env::temp_dir(), &format!("http://{address}{HEALTH}"));
         balancer.is_failing.store(true, Relaxed);
         signal(stage.process_of(&stopping), libc::SIGINT);
-        wait_for_text("pool is busy", || Ok(stage.ok_at(&leader, &["dns", "status"])));
+        wait_for_text("pool is busy", || Ok(stage.ok_at(&leader, &["ingress", "dns", "show"])));
         wait_for_text("draining", health);
 
         balancer.is_failing.store(false, Relaxed);
         assert!(!balancer.wait_for(2).contains(&stopping));
         wait_for("the proxy to stop", SOON, || health().err().ok_or("it serves".to_owned()));
-        stage.ok_at(&leader, &["dns", "notify", "unset"]);
+        stage.ok_at(&leader, &["ingress", "dns", "notify", "rm"]);
     });
 }

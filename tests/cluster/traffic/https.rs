@@ -148,13 +148,17 @@ fn uploaded_certificates_are_served_for_the_cluster_domain_and_stored_encrypted(
         site.tool("openssl ecparam -genkey -name secp384r1 -out ec.key");
         for kind in ["rsa", "ec"] {
             site.tool(&format!("openssl req -x509 -key {kind}.key -out {kind}.pem -subj /CN={kind} -addext subjectAltName=DNS:*.apps.test"));
-            site.nodectl(&format!("cert add --cert {kind}.pem --key {kind}.key")).unwrap();
+            site.nodectl(&format!("ingress cert add --cert {kind}.pem --key {kind}.key")).unwrap();
             wait_for_text("host: shop.apps.test", || {
                 site.curl(&format!("--cacert {kind}.pem https://shop.apps.test:8443/"))
             });
         }
-        assert!(site.nodectl("cert add --cert rsa.pem --key ec.key").unwrap_err().contains("does not match"));
-        assert_eq!(site.node.json(&["cert", "ls"])["certificates"].as_array().unwrap().len(), 1);
+        assert!(
+            site.nodectl("ingress cert add --cert rsa.pem --key ec.key")
+                .unwrap_err()
+                .contains("does not match")
+        );
+        assert_eq!(site.node.json(&["ingress", "cert", "ls"])["certificates"].as_array().unwrap().len(), 1);
         assert!(!site.nodectl("secret ls").unwrap().contains("apps.test"));
         let stored = |label: &str| tool(&site.node.data, &format!("grep -rl BEGIN.{label} raft")).is_ok();
         assert!(stored("CERTIFICATE") && !stored("*PRIVATE"));
@@ -163,7 +167,7 @@ fn uploaded_certificates_are_served_for_the_cluster_domain_and_stored_encrypted(
         site.node.interrupt();
         site.node.start_again(&[]);
         wait_for_text("host: shop.apps.test", || site.curl("--cacert ec.pem https://shop.apps.test:8443/"));
-        site.nodectl("cert rm *.apps.test").unwrap();
+        site.nodectl("ingress cert rm *.apps.test").unwrap();
         wait_for_text("host: shop.apps.test", || site.curl("--cacert ca.pem https://shop.apps.test:8443/"));
     });
 }

@@ -351,7 +351,7 @@ fn connections_wait_while_a_service_is_recreated() {
         assert_eq!(clients.stop(), Vec::<String>::new());
 
         // A stopped app is not waited for.
-        node.ok(&["stop", "db"]);
+        node.ok(&["app", "stop", "db"]);
         let began = std::time::Instant::now();
         let stopped = wait_for("the stop", 20, || match converses(&inside, db) {
             Err(error) => Ok(error.kind()),
@@ -360,7 +360,7 @@ fn connections_wait_while_a_service_is_recreated() {
         assert!(matches!(stopped, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{stopped}");
 
         eprintln!("refused {:?} after the stop", began.elapsed());
-        node.ok(&["start", "db"]);
+        node.ok(&["app", "start", "db"]);
         converses(&inside, db).expect("it waits for what is started");
     });
 }

@@ -45,7 +45,7 @@ fn only_approved_names_within_the_rate_get_a_certificate_and_reach_the_app() {
         get("https://shop.three.test/page").unwrap_err();
 
         assert_eq!(pebble.log().matches("Added order").count(), 2);
-        let listed = stage.ok_at("node-1", &["cert", "ls"]);
+        let listed = stage.ok_at("node-1", &["ingress", "cert", "ls"]);
         assert!(listed.contains("shop.two.test") && !listed.contains("unknown"), "{listed}");
     });
 }

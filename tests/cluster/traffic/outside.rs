@@ -162,7 +162,9 @@ fn name_that_moves_to_a_node_container_or_metadata_address_gets_no_request() {
 
         for (ip, reason) in [(NODE, "of a node"), (container, "containers"), (METADATA, "metadata")] {
             point_at(ip);
-            let refusal = text(&node.run(&["outside", "add", "second", "--address", "old.test:8000"]).stderr);
+            let refusal = text(
+                &node.run(&["ingress", "outside", "add", "second", "--address", "old.test:8000"]).stderr,
+            );
             assert!(refusal.contains(reason), "{refusal}");
             wait_for(reason, SOON, || {
                 let shown = outside(&node, "show old");

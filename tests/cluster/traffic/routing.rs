@@ -34,7 +34,7 @@ fn route_options_reach_every_node_and_its_requests_reach_the_access_log() {
             let is_redirect = |line: &str| line.contains(node.as_str()) && line.contains("\"status\":308");
             assert!(log.lines().any(is_redirect), "{log}");
         }
-        assert!(stage.ok_at("node-1", &["route", "ls"]).contains("strip_prefix"));
+        assert!(stage.ok_at("node-1", &["ingress", "route", "ls"]).contains("strip_prefix"));
 
         for (url, expected) in [
             ("a.test/%761/x", "forward to shop/web as /x"),
@@ -42,7 +42,7 @@ fn route_options_reach_every_node_and_its_requests_reach_the_access_log() {
             ("http://a.test/v1", "redirect (308) to HTTPS"),
             ("a.test/v2", "the path is not under /v1"),
         ] {
-            let explained = stage.ok_at("node-1", &["route", "explain", url]);
+            let explained = stage.ok_at("node-1", &["ingress", "route", "explain", url]);
             assert!(explained.contains(expected), "{url}: {explained}");
         }
     });

@@ -11,14 +11,14 @@ fn dashboard_queries_name_real_series_and_labels() {
     with_lab(|lab| {
         let host = lab.init("");
         host.ok("backups set --store store");
-        host.ok("tenant create a");
+        host.ok("tenant add a");
         host.ok("--tenant a image load image.tar");
         let manifest = "app = 'shop'\nimage = 'shop:1'\njob = [{ name = 'mail', command = 'true' }]\n\
             process.web = { port = 8080, memory = '32MB', volumes = ['data:/data'] }";
         fs::write(lab.path("app.toml"), manifest).unwrap();
         host.ok("--tenant a deploy -f app.toml");
-        host.wait_for("metrics", "nodectl_proxy_requests_total");
-        let page = host.ok("metrics");
+        host.wait_for("cluster metrics", "nodectl_proxy_requests_total");
+        let page = host.ok("cluster metrics");
 
         let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
         let targets =
@@ -94,7 +94,7 @@ fn bundle_has_no_secrets_and_is_written_while_the_node_is_down() {
         host.shell("mkdir bin; printf '#!/bin/sh\\ncat journal' >bin/journalctl; chmod +x bin/journalctl");
         let unpack = |file: &str| {
             format!(
-                "PATH=$PWD/bin:$PATH \"$NODECTL\" doctor --data-dir d1 --bundle {file} >&2; tar -xzOf {file}"
+                "PATH=$PWD/bin:$PATH \"$NODECTL\" node doctor --data-dir d1 --bundle {file} >&2; tar -xzOf {file}"
             )
         };
 
@@ -102,7 +102,7 @@ fn bundle_has_no_secrets_and_is_written_while_the_node_is_down() {
         for wanted in ["\"leader\": \"m1\"", "nodectl_machine_disk_bytes", "\"app\": \"crash\""] {
             assert_contains(&running, wanted);
         }
-        assert_contains(&host.fails("doctor --data-dir d1 --bundle up.tar.gz"), "exists already");
+        assert_contains(&host.fails("node doctor --data-dir d1 --bundle up.tar.gz"), "exists already");
 
         host.stop();
         let stopped = host.shell(&unpack("down.tar.gz"));

@@ -24,11 +24,11 @@ fn blocked_ports_and_a_lost_quorum_are_reported() {
         let unreachable = "node m2 cannot be reached by other nodes at 10.77.0.2:7401";
         assert_contains(&second.join(&first, ""), unreachable);
         let third = lab.join(3, &first, "");
-        for command in ["cluster status", "why m2", "events"] {
+        for command in ["cluster show", "why m2", "events"] {
             assert_contains(&first.wait_for(command, unreachable), "fix: allow that TCP port");
         }
         third.wait_for(
-            "metrics",
+            "cluster metrics",
             "nodectl_condition{kind=\"node-unreachable\",severity=\"critical\",subject=\"m2\"} 1",
         );
         first.wait_for("node ls", "m2 up, unreachable");
@@ -38,9 +38,8 @@ fn blocked_ports_and_a_lost_quorum_are_reported() {
         second.shell(OPEN_FIREWALL);
         first.shell(&firewall("ip saddr 10.77.0.3 tcp dport 7401"));
         first.wait_for("events", "node-unreachable is resolved on node m2");
-        first.wait_for("cluster status", "node m1 cannot be reached from m3 at 10.77.0.1:7401");
-        first
-            .wait_for("cluster status", "any 1 zone: shop/web goes down without z1 and recovers after about");
+        first.wait_for("cluster show", "node m1 cannot be reached from m3 at 10.77.0.1:7401");
+        first.wait_for("cluster show", "any 1 zone: shop/web goes down without z1 and recovers after about");
         assert_contains(&first.log(), "the leader is m");
         assert_contains(&first.log(), "instance shop/web.1");
 
@@ -50,10 +49,10 @@ fn blocked_ports_and_a_lost_quorum_are_reported() {
             scope.spawn(|| {
                 assert_contains(&third.wait_for_error("scale web=1 -a shop", lost), "nodectl cluster recover")
             });
-            scope.spawn(|| third.wait_for("metrics", "kind=\"quorum-lost\""));
+            scope.spawn(|| third.wait_for("cluster metrics", "kind=\"quorum-lost\""));
             scope.spawn(|| wait_for_text(lost, || third.log()));
             scope.spawn(|| third.wait_for("node ls --stale", "m2 down"));
-            assert_contains(&third.wait_for("cluster status", lost), "m1 down");
+            assert_contains(&third.wait_for("cluster show", lost), "m1 down");
         });
     });
 }
@@ -66,8 +65,11 @@ fn simulate_counts_lost_images_and_constraints() {
         server.deploy("pinned", "where = { zone = 'z1' }");
         // Workers hold only the images that they run.
         let _worker = lab.join(2, &server, "--worker");
-        server.wait_for("simulate --lose m1", "shop/web.1: its image shop:1 would be on no remaining node");
-        let simulation = server.json("simulate --lose m1");
+        server.wait_for(
+            "cluster simulate --lose m1",
+            "shop/web.1: its image shop:1 would be on no remaining node",
+        );
+        let simulation = server.json("cluster simulate --lose m1");
         assert_eq!(simulation["moves"], serde_json::json!([]));
         assert_eq!(simulation["short"]["memory_bytes"], 0, "{simulation}");
     });
@@ -80,17 +82,20 @@ fn a_node_without_user_namespaces_gets_no_instance_that_needs_them() {
         let mut worker = lab.boot(2);
         // No kernel can idmap a ramfs.
         worker.shell("mkdir d2; mount -n -t ramfs none d2");
-        assert_contains(&worker.fails("doctor --data-dir d2"), "FAIL  userns");
+        assert_contains(&worker.fails("node doctor --data-dir d2"), "FAIL  userns");
         worker.join(&server, "--worker");
-        server.wait_for("cluster status", "node m2 cannot give containers a user namespace");
+        server.wait_for("cluster show", "node m2 cannot give containers a user namespace");
         server.deploy("shop", "count = 2");
         assert!(!worker.runs_containers());
         worker.stop();
 
-        assert_contains(&worker.ok("doctor 10.77.0.1 --data-dir new"), "10.77.0.1:7400 is reachable");
-        assert_contains(&worker.fails("doctor 10.77.0.1:9 --data-dir new"), "10.77.0.1:9 is unreachable");
-        assert_eq!(server.json("doctor --data-dir d1")["ok"], true);
-        assert_contains(&server.fails("doctor --data-dir new"), "cannot listen on 0.0.0.0:7400");
+        assert_contains(&worker.ok("node doctor 10.77.0.1 --data-dir new"), "10.77.0.1:7400 is reachable");
+        assert_contains(
+            &worker.fails("node doctor 10.77.0.1:9 --data-dir new"),
+            "10.77.0.1:9 is unreachable",
+        );
+        assert_eq!(server.json("node doctor --data-dir d1")["ok"], true);
+        assert_contains(&server.fails("node doctor --data-dir new"), "cannot listen on 0.0.0.0:7400");
     });
 }
 
@@ -107,7 +112,7 @@ fn disk_pressure_is_reported_and_frees_unneeded_images() {
         host.stop();
         host.shell("fallocate -l $(($(stat -f -c '%a * %S' d1) - 8000000)) d1/ballast");
         host.start("node run");
-        host.wait_for("cluster status", "node m1 is low on disk space");
+        host.wait_for("cluster show", "node m1 is low on disk space");
         wait_for_text("of unneeded images", || host.log());
         assert_eq!(host.shell("ls d1/images/manifests"), "");
 
@@ -133,7 +138,7 @@ fn large_listings_work_and_metric_series_stay_distinct_during_a_rollout() {
         // Nothing listens on the new port, so both containers keep running.
         host.shell("sed -i s/8080/8081/ app.toml");
         host.ok("deploy --detach -f app.toml");
-        let metrics = host.wait_for("metrics", "nodectl_containers_running 2");
+        let metrics = host.wait_for("cluster metrics", "nodectl_containers_running 2");
         let series = metrics
             .lines()
             .filter_map(|line| line.strip_prefix("nodectl_instance_memory_bytes")?.split(' ').next());
@@ -154,8 +159,8 @@ fn the_dev_cluster_socket_survives_the_loss_of_any_node() {
                 .unwrap();
             text(&output.stdout) + &text(&output.stderr)
         };
-        assert_contains(&run("chaos kill node-1"), "node-1 is dead");
-        wait_for_text("node node-1 is down", || run("cluster status"));
+        assert_contains(&run("cluster chaos kill node-1"), "node-1 is dead");
+        wait_for_text("node node-1 is down", || run("cluster show"));
     });
 }
 
@@ -176,11 +181,11 @@ fn with_wan_timing_a_dead_server_halts_an_upgrade_and_a_lost_quorum_is_named() {
         assert_contains(&third.join(&first, ""), "voter 3 of 3");
 
         drop(third);
-        let output = first.fails("upgrade new --node m2");
+        let output = first.fails("cluster upgrade new --node m2");
         assert_contains(&output, "m3 is down");
         assert!(!output.contains("m2: restarting"), "{output}");
 
         drop(first);
-        assert_contains(&second.ok("cluster status"), "quorum is lost");
+        assert_contains(&second.ok("cluster show"), "quorum is lost");
     });
 }

@@ -16,18 +16,18 @@ fn query(host: &Host, database: &str, sql: &str) -> String {
 fn create(host: &Host, image: &Path) {
     host.ok(&format!("image load {}", image.display()));
     host.ok("backups set --store store");
-    host.wait_for("backups status", "cluster ok");
-    host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
+    host.wait_for("backups show", "cluster ok");
+    host.ok(&format!("db add postgres main --image {TAG} --memory 200MB"));
     query(host, "main", "create table rows as select 1 as n");
     wait_for("the first base backup", 300, || {
-        let status = host.ok("db status main");
+        let status = host.ok("db show main");
         std::thread::sleep(std::time::Duration::from_millis(250));
         if status.contains("restorable from") { Ok(()) } else { Err(status) }
     });
 
     // It includes the image of Postgres.
     wait_for("the second backup of the cluster", 300, || {
-        let status = host.json("backups status");
+        let status = host.json("backups show");
         if status["cluster"]["count"].as_u64() > Some(1) { Ok(()) } else { Err(status.to_string()) }
     });
 }
@@ -90,8 +90,8 @@ fn hole_in_the_archive_is_reported_and_never_restored_past_unasked() {
             query(&host, "main", "select pg_walfile_name(pg_current_wal_lsn())")
         });
         host.ok("db backups main");
-        host.ok("stop main");
-        host.wait_for("db status main", "not running");
+        host.ok("app stop main");
+        host.wait_for("db show main", "not running");
         host.shell(&format!(
             "rm store/databases/default/main/*/wal/00000001-00000000{}*",
             &segment_of_3[22..]
@@ -106,7 +106,7 @@ fn hole_in_the_archive_is_reported_and_never_restored_past_unasked() {
 
         let mut copy = lab.boot(2);
         host.ok("backups run --cluster");
-        let rebuild = "restore --from store --recovery-key-file key --read-only";
+        let rebuild = "cluster restore --from store --recovery-key-file key --read-only";
         assert_contains(&copy.try_start(rebuild), "add --accept-data-loss");
     });
 }
@@ -117,7 +117,7 @@ fn temporary_fork_has_no_way_to_production_and_none_of_its_passwords() {
     with_lab(move |lab| {
         let host = lab.init("");
         host.ok(&format!("image load {}", image.display()));
-        host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
+        host.ok(&format!("db add postgres main --image {TAG} --memory 200MB"));
         let links = "create table rows as select 1 as n; create role reader login password 'real';
             create extension postgres_fdw;
             create server real foreign data wrapper postgres_fdw options (host 'main.internal', dbname 'app');
@@ -131,7 +131,7 @@ fn temporary_fork_has_no_way_to_production_and_none_of_its_passwords() {
 
         host.deploy("shop", "");
         host.ok("db attach main -a shop");
-        host.ok("preview create try -a shop --image shop:1 --preview-database main");
+        host.ok("preview add try -a shop --image shop:1 --preview-database main");
         let kept = "select umoptions, rolpassword, (select count(*) from pg_subscription) \
                     from pg_user_mapping, pg_authid where rolname = 'reader'";
         assert_eq!(host.ok(&superuser("shop-try-db", kept)), "{user=reader}||0\n");
@@ -151,7 +151,7 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         let first = lab.init("");
         let (second, third) = (lab.join(2, &first, ""), lab.join(3, &first, ""));
         let mut hosts = vec![first, second, third];
-        hosts[0].wait_for("metrics", "nodectl_raft_voters 3");
+        hosts[0].wait_for("cluster metrics", "nodectl_raft_voters 3");
         create(&hosts[0], &image);
 
         // Only the next primary can upload row 2.
@@ -159,7 +159,7 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         query(&hosts[0], "main", "insert into rows values (2)");
         let between = query(&hosts[0], "main", "select now()");
         hosts[0].wait_for("alert ls", "backups of database main are failing");
-        let status = hosts[0].json("db status main");
+        let status = hosts[0].json("db show main");
         let primary = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "primary");
         let number: usize = primary.unwrap()["node"].as_str().unwrap()[1..].parse().unwrap();
         drop(hosts.remove(number - 1));
@@ -172,8 +172,8 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         drop(hosts);
 
         let mut host = lab.boot(4);
-        host.start("restore --from store --recovery-key-file key --zone z1");
-        host.wait_for("db status main", " ready");
+        host.start("cluster restore --from store --recovery-key-file key --zone z1");
+        host.wait_for("db show main", " ready");
         query(&host, "main", "insert into rows values (4)");
         assert_eq!(query(&host, "main", ROWS), "1 2 3 4");
 

@@ -18,12 +18,12 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
         let server = lab.init("");
         server.deploy("db", VOLUME);
         write_page(&server, "first");
-        assert_contains(&server.ok("cluster status"), "no backup of db/data.1");
+        assert_contains(&server.ok("cluster show"), "no backup of db/data.1");
         assert_contains(&server.fails("backups set --store key/store"), "the store was not set");
 
         server.ok("backups set --store store");
-        server.wait_for("backups status", "db/data.1 ok");
-        server.wait_for("backups status", "cluster ok");
+        server.wait_for("backups show", "db/data.1 ok");
+        server.wait_for("backups show", "cluster ok");
         let first = server.json("backups ls db")["backups"][0]["at"].clone();
         write_page(&server, "second");
         server.ok("backups run db/data");
@@ -32,9 +32,9 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
 
         server.ok(&format!("backups restore db/data --at {first}"));
         wait_for_page(&server, "first");
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("volume undelete db/data --replace");
-        server.ok("start db");
+        server.ok("app start db");
         wait_for_page(&server, "unsaved");
 
         // Replaced data is backed up by itself. This waits for that job, which must not meet the empty directory.
@@ -57,13 +57,13 @@ fn backup_after_a_stop_has_the_last_write() {
         server.deploy("db", &format!("{VOLUME}\ncommand = \"{script}\""));
         write_page(&server, "first");
         server.ok("backups set --store store");
-        server.wait_for("backups status", "db/data.1 ok");
+        server.wait_for("backups show", "db/data.1 ok");
 
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("backups run db");
         let at = server.json("backups ls db")["backups"][1]["at"].clone();
         server.ok(&format!("backups restore db/data --at {at}"));
-        server.ok("start db");
+        server.ok("app start db");
 
         wait_for_page(&server, "last");
     });
@@ -96,9 +96,9 @@ fn lost_volume_is_restored_elsewhere_and_its_node_returns_without_it() {
 
         assert_eq!(server.json("volume ls --deleted")["volumes"][0]["protected"], true);
         assert_eq!(worker.shell("cat d2/volumes/.trash/*-protected/data/rows"), "unsaved\n");
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("volume undelete db/data --replace");
-        server.ok("start db");
+        server.ok("app start db");
         wait_for_page(&server, "unsaved");
     });
 }
@@ -114,13 +114,13 @@ fn app_is_listed_and_restored_with_its_shared_volume_and_a_shrinking_one_raises_
         write_page(&server, "good");
         server.ok("exec db/web.1 -- busybox dd if=/dev/urandom of=/www/large bs=1000 count=500");
         server.ok("backups set --store store");
-        server.wait_for("backups status db", "owner/uploads.1 ok");
+        server.wait_for("backups show db", "owner/uploads.1 ok");
 
         write_page(&server, "bad");
         server.ok("backups restore db");
         wait_for_page(&server, "good");
 
-        server.wait_for("backups status db", "owner/uploads.1 ok");
+        server.wait_for("backups show db", "owner/uploads.1 ok");
         server.ok("exec db/web.1 -- busybox rm /www/large");
         server.ok("backups run db");
         server.wait_for("alert ls", "volume-shrunk");

@@ -26,16 +26,16 @@ fn holes_attributes_links_and_owners_survive_every_kind_of_copy() {
 
         assert_contains(&server.ok("volume export db/data live.tar 2>&1"), "not a snapshot");
         server.shell(&format!("mkdir out; tar -C out -xf live.tar; cmp out/disk {}", disk.display()));
-        server.ok("stop db");
+        server.ok("app stop db");
         server.ok("volume import db/data live.tar --force");
         let worker = lab.join(2, &server, "--worker");
         server.ok("volume move db/data m2");
-        let backup = server.json("backup all --with-volumes");
+        let backup = server.json("backups export all --with-volumes");
         assert_eq!((&backup["warnings"], &backup["volumes"][0]["consistent"]), (&json!([]), &json!(true)));
         drop((server, worker));
 
         let mut restored = lab.boot(3);
-        restored.start("restore all --recovery-key-file key");
+        restored.start("cluster restore all --recovery-key-file key");
         let disk = restored.data().join("volumes/default/db/data.1/data/disk");
         wait_for_text("true", || disk.exists().to_string());
         restored.shell(&format!("cmp out/disk {}", disk.display()));
@@ -54,20 +54,23 @@ fn backup_names_missing_and_live_volumes_and_restore_does_not_empty_them() {
         let server = lab.init("");
         server.deploy("live", VOLUME);
         server.deploy("lost", VOLUME);
-        server.ok("stop lost");
+        server.ok("app stop lost");
         server.shell("rm -r d1/volumes/default/lost");
 
-        let backup = server.json("backup all --with-volumes");
+        let backup = server.json("backups export all --with-volumes");
         assert_eq!(backup["missing"], json!(["lost/data.1"]));
-        let warnings = server.ok("backup - --with-volumes 2>&1 >/dev/null");
+        let warnings = server.ok("backups export - --with-volumes 2>&1 >/dev/null");
         assert_contains(&warnings, "lacks volume lost/data.1");
         assert_contains(&warnings, "live/data.1 was in use");
         drop(server);
 
         let mut restored = lab.boot(2);
-        assert_contains(&restored.start("restore all --recovery-key-file key"), "lacks volume lost/data.1");
-        restored.wait_for("cluster status", "volume-stranded");
-        assert_eq!(restored.json("backup again --with-volumes")["missing"], json!(["lost/data.1"]));
+        assert_contains(
+            &restored.start("cluster restore all --recovery-key-file key"),
+            "lacks volume lost/data.1",
+        );
+        restored.wait_for("cluster show", "volume-stranded");
+        assert_eq!(restored.json("backups export again --with-volumes")["missing"], json!(["lost/data.1"]));
     });
 }
 
@@ -76,8 +79,8 @@ fn adopt_takes_only_the_selected_tenants_volume() {
     with_lab(|lab| {
         let server = lab.init("");
         server.deploy("db", VOLUME);
-        server.ok("tenant create team");
-        for command in ["image load image.tar", "deploy -f app.toml", "stop db"] {
+        server.ok("tenant add team");
+        for command in ["image load image.tar", "deploy -f app.toml", "app stop db"] {
             server.ok(&format!("--tenant team {command}"));
         }
         server.shell("mkdir old; cp -a d1/volumes old; touch old/volumes/team/db/data.1/data/own");
@@ -98,7 +101,7 @@ fn rejected_and_interrupted_copies_are_deleted() {
     with_lab(|lab| {
         let server = lab.init("");
         server.deploy("db", VOLUME);
-        server.ok("stop db");
+        server.ok("app stop db");
         server.shell("head -c 1M /dev/urandom >private; tar -cf in.tar private");
         let import_until = |file: &str| {
             server.shell(&format!(
@@ -110,11 +113,11 @@ fn rejected_and_interrupted_copies_are_deleted() {
         };
 
         import_until("started");
-        server.ok("start db; touch started");
+        server.ok("app start db; touch started");
         wait_for_text("error", || server.shell("cat import.log"));
         assert_eq!(server.shell("find d1/volumes -name private"), "");
 
-        server.ok("stop db");
+        server.ok("app stop db");
         import_until("never");
         drop(server);
         let mut server = lab.boot(1);

@@ -117,7 +117,7 @@ fn advice_for_a_lost_quorum_keeps_the_writes_since_the_last_backup() {
         host.ok("backups set --store store");
         host.ok("backups run shop");
         let others = [2, 3].map(|number| lab.join(number, &host, ""));
-        host.wait_for("metrics", "nodectl_raft_voters 3");
+        host.wait_for("cluster metrics", "nodectl_raft_voters 3");
         host.ok("exec shop -- sh -c 'echo newest >/data/orders'");
         fill_disk(&host, 75);
         drop(others);

@@ -2,15 +2,15 @@
 
 use crate::operations::lab::{Host, assert_contains, wait_for_text, with_lab};
 
-const FROM_STORE: &str = "restore --from store --recovery-key-file key";
+const FROM_STORE: &str = "cluster restore --from store --recovery-key-file key";
 
 /// Gives `server` the app `db` with the page `real`, and backs both up.
 fn fill(server: &Host) {
     server.deploy("db", "volumes = ['data:/www']");
     write_page(server, "real");
     server.ok("backups set --store store");
-    server.wait_for("backups status", "db/data.1 ok");
-    server.wait_for("backups status", "cluster ok");
+    server.wait_for("backups show", "db/data.1 ok");
+    server.wait_for("backups show", "cluster ok");
 }
 
 fn write_page(host: &Host, text: &str) {
@@ -21,7 +21,7 @@ fn write_page(host: &Host, text: &str) {
 fn rehearsal_only_reads_the_store_and_holds_no_address_until_it_takes_over() {
     with_lab(|lab| {
         let server = lab.init("");
-        server.ok("address add 10.77.0.100");
+        server.ok("ingress address add 10.77.0.100");
         server.ok("alert receiver add pager --webhook http://127.0.0.1:9/hook");
         fill(&server);
         drop(server);
@@ -38,10 +38,10 @@ fn rehearsal_only_reads_the_store_and_holds_no_address_until_it_takes_over() {
             copy.ok(command);
         }
         assert_eq!(copy.page("db", "/rows"), "real\n");
-        for command in ["backups set", "backups run", "alert test pager", "address add 10.77.0.101"] {
+        for command in ["backups set", "backups run", "alert test pager", "ingress address add 10.77.0.101"] {
             assert_contains(&copy.fails(command), "is a rehearsal");
         }
-        assert_contains(&copy.ok("cluster status"), "is a rehearsal");
+        assert_contains(&copy.ok("cluster show"), "is a rehearsal");
         assert!(!copy.shell("ip addr").contains("10.77.0.100"));
         assert_eq!(files(&copy), before);
 
@@ -85,10 +85,10 @@ fn cluster_from_a_file_takes_the_store_and_its_backups_are_skipped_once_that_is_
     with_lab(|lab| {
         let server = lab.init("");
         fill(&server);
-        server.ok("backup all.backup --with-images --with-volumes");
+        server.ok("backups export all.backup --with-images --with-volumes");
 
         let mut copy = lab.boot(2);
-        copy.start("restore all.backup --recovery-key-file key");
+        copy.start("cluster restore all.backup --recovery-key-file key");
         copy.page("db", "/rows");
         write_page(&copy, "test");
         copy.ok("backups run db");
@@ -111,9 +111,9 @@ fn rebuild_goes_back_before_an_app_was_removed_and_gives_its_successor_none_of_i
         let before = server.shell("date -u +%FT%T.%3NZ");
 
         server.ok("app rm db --volumes --yes");
-        server.wait_for("backups status", "db/data.1 deleted");
+        server.wait_for("backups show", "db/data.1 deleted");
         server.deploy("db", "volumes = ['data:/www']");
-        server.wait_for("backups status", "db/data.1 ok");
+        server.wait_for("backups show", "db/data.1 ok");
         server.ok("backups run --cluster");
         drop(server);
 
