@@ -135,19 +135,6 @@ pub fn from_status(status: Status) -> anyhow::Error {
     Failure { code, kind, ..failure }.into()
 }
 
-/// Whether the node may be too old to have the method. A node denies every call to a service that it does not
-/// know, so use this only where the fallback is also safe for a caller that lacks the permission.
-pub fn may_be_unsupported(status: &Status) -> bool {
-    matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
-}
-
-/// Whether the node does not know the method. Released nodes deny an unknown service, and only their message
-/// tells that from a lack of rights.
-pub fn is_unsupported(status: &Status) -> bool {
-    status.code() == Code::Unimplemented
-        || (status.code() == Code::PermissionDenied && status.message().contains("may not call"))
-}
-
 /// Whether a stream may be retried: the transport failed, or the node is shutting down or has no leader.
 pub fn may_pass(status: &Status) -> bool {
     status.code() == Code::Unavailable || has_transport_source(status)
@@ -181,14 +168,6 @@ mod tests {
         assert!(may_pass(&Status::unavailable("stopping")));
         assert!(!may_pass(&Status::internal("a bug")));
         assert!(!may_pass(&Status::failed_precondition("no")));
-    }
-
-    #[test]
-    fn denial_of_an_unknown_service_counts_as_unsupported() {
-        let denial = Status::permission_denied("root may not call nodectl.v1.VolumeLifecycle/ListOnNode");
-        assert!(may_be_unsupported(&denial));
-        assert!(may_be_unsupported(&Status::unimplemented("this server has no such method")));
-        assert!(!may_be_unsupported(&Status::unavailable("there is no leader")));
     }
 
     #[test]

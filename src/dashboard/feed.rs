@@ -303,10 +303,6 @@ impl Feed {
             let identity = match self.client.read(rpc::tenants::WHO_AM_I, v1::WhoAmIRequest::default()).await
             {
                 Ok(reply) => Identity::from(reply),
-                // Version 0.1 denies a service that it does not know.
-                Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    Identity::without_tenants()
-                }
                 Err(_) => {
                     sleep(RETRY_INTERVAL).await;
                     continue;

@@ -12,11 +12,6 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// A server without tenants has only administrators.
-    pub fn without_tenants() -> Self {
-        Self { is_administrator: true, tenant: "default".to_owned(), ..Self::default() }
-    }
-
     /// Whether the viewer has `role` for at least one app.
     pub fn has(&self, role: TenantRole) -> bool {
         self.is_administrator || self.grant().is_some_and(|grant| grant.role() >= role)

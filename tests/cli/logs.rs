@@ -35,12 +35,26 @@ fn node(instances: u32, entries: Vec<LogEntry>) -> Node {
 
 #[test]
 fn single_instance_logs_have_no_prefix() {
-    let node = node(1, vec![entry(1, 0, "starting"), entry(1, 5_000_000, "listening on 8080")]);
+    let entries = vec![entry(1, 0, "starting"), entry(1, 5_000_000, "listening on 8080")];
+    let node = node(1, entries.clone());
     node.run(&["logs", "shop"]).matches("logs-one", &[]);
+
+    let found = |entry: LogEntry| FoundLogLine {
+        target: entry.target,
+        at_unix_nanos: entry.at_unix_nanos,
+        stream: entry.stream,
+        line: entry.line,
+        instance: entry.instance,
+        attempt: entry.attempt,
+        ..Default::default()
+    };
+    let lines = entries.into_iter().map(found).collect();
+    node.scripts.search.answer(SearchLogsReply { lines, ..Default::default() });
     node.run(&["logs", "shop/web.1", "--timestamps", "--tail", "20", "--previous"])
         .matches("logs-timestamps", &[]);
-    let request = &node.scripts.logs.requests()[1];
-    assert_eq!((request.target.as_str(), request.tail, request.previous), ("shop/web.1", Some(20), true));
+    let request = node.scripts.search.only_request();
+    assert_eq!((request.target.as_str(), request.tail), ("shop/web.1", Some(20)));
+    assert_eq!(request.tail_scope(), LogTailScope::Instance);
 }
 
 #[test]
@@ -80,10 +94,11 @@ fn partial_lines_are_reassembled() {
 #[test]
 fn since_accepts_a_timestamp_or_a_duration() {
     let node = node(1, vec![]);
+    node.scripts.search.answer(SearchLogsReply::default());
     node.run(&["logs", "shop/web.1", "--since", "2001-09-09T01:46:40Z"]);
     let before = now_ms();
     node.run(&["logs", "shop/web.1", "--since", "5m"]);
-    let requests = node.scripts.logs.requests();
+    let requests = node.scripts.search.requests();
     assert_eq!(requests[0].since_ms, Some(FIXED_MS));
     let since = requests[1].since_ms.expect("a time");
     assert!((before - 300_000..=now_ms() - 300_000).contains(&since));

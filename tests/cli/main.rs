@@ -23,6 +23,7 @@ mod reads;
 mod releases;
 mod repositories;
 mod secret;
+mod single_reply;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod terminal;

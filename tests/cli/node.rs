@@ -1,6 +1,7 @@
 //! A node that plays a script: for each method the requests that came, and the replies to give.
 
 use crate::golden::{Run, nodectl};
+use crate::single_reply::{LOGS, OPERATIONS, REGISTRY, SingleReply, VOLUME_LIFECYCLE};
 use nodectl_proto::v1::*;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -131,6 +132,7 @@ pub struct Scripts {
     pub remove: Script<AppRequest, ChangeReply>,
     pub why: Script<WhyRequest, WhyReply>,
     pub logs: Script<LogsRequest, LogEntry>,
+    pub search: Script<SearchLogsRequest, SearchLogsReply>,
     /// The `exec` requests received. Their scripts are in [`crate::exec`].
     pub exec: Mutex<Vec<ExecStart>>,
     pub backup: Script<BackupRequest, BackupPiece>,
@@ -442,6 +444,8 @@ impl Node {
             .build()
             .expect("a runtime");
         let service = Service(self.scripts.clone());
+        let scripts = self.scripts.clone();
+        let search = move |request| scripts.search.unary(request).expect("a scripted reply").into_inner();
 
         let listener = runtime.block_on(async { listen(&self.socket) });
         runtime.spawn(
@@ -455,6 +459,14 @@ impl Node {
                 .add_service(config_server::ConfigServer::new(service.clone()))
                 .add_service(volumes_server::VolumesServer::new(service.clone()))
                 .add_service(upgrades_server::UpgradesServer::new(service.clone()))
+                // The trash is empty, no operation runs, and there is no image to pull.
+                .add_service(SingleReply::<VOLUME_LIFECYCLE>::new(|()| ()))
+                .add_service(SingleReply::<OPERATIONS>::new(|()| ()))
+                .add_service(SingleReply::<REGISTRY>::new(|()| PullProgress {
+                    stage: "done".into(),
+                    ..Default::default()
+                }))
+                .add_service(SingleReply::<LOGS>::new(search))
                 .add_service(events_server::EventsServer::new(service))
                 .serve_with_incoming(UnixListenerStream::new(listener)),
         );

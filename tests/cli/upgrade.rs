@@ -10,7 +10,12 @@ use tonic::Status;
 const SHA256: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 fn cluster() -> Node {
+    cluster_at_level(7)
+}
+
+fn cluster_at_level(feature_level: u32) -> Node {
     let node = Node::start();
+    node.scripts.apps.answer(ListAppsReply { feature_level, ..Default::default() });
     node.write("binary", "abc");
     node.scripts.nodes.answer(ListNodesReply { nodes: vec![node_view()] });
     node.scripts.cluster.answer(ClusterStatusReply::default());
@@ -61,4 +66,15 @@ fn refused_binary_is_sent_once_and_restarts_no_node() {
     assert!(run.stderr.contains("cannot upgrade node-1: not a Linux executable"), "{}", run.stderr);
     assert_eq!(node.scripts.stage.requests().len(), 1);
     assert_eq!(node.scripts.activate.requests(), []);
+}
+
+#[test]
+fn cluster_older_than_the_previous_release_is_refused_with_the_way() {
+    let node = cluster_at_level(6);
+
+    let run = upgrade(&node);
+    assert_eq!(run.code, Some(1));
+    assert!(run.stderr.contains("upgrade to 0.7 first"), "{}", run.stderr);
+    assert!(run.stderr.contains("all nodes"), "{}", run.stderr);
+    assert!(node.scripts.upload_binary.requests().is_empty());
 }

@@ -2,7 +2,6 @@
 //! learns the servers' addresses from the responses.
 
 use super::login::AddressBook;
-use crate::failure::Failure;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request};
 use nodectl_base::clock;
@@ -10,7 +9,7 @@ use nodectl_proto::policy;
 use nodectl_proto::raw::{REQUEST_ID_KEY, RawClient, SERVERS_KEY, TENANT_KEY};
 use std::task::{Context, Poll};
 use tonic::body::Body;
-use tonic::{Code, transport};
+use tonic::transport;
 use tower::Service;
 
 #[derive(Clone, Debug)]
@@ -28,26 +27,6 @@ impl Channel {
         address_book: Option<AddressBook>,
     ) -> Self {
         Self { transport, tenant, address_book }
-    }
-
-    /// Refuses a server of version 0.1, which would ignore the tenant and act in the default one.
-    pub(super) async fn require_tenant_support(&self) -> Result<(), Failure> {
-        if self.tenant.as_ref().is_none_or(|tenant| tenant == "default") {
-            return Ok(());
-        }
-
-        let probe = RawClient::from_channel(self.transport.clone());
-        let probe = probe.call("Tenants/WhoAmI", vec![bytes::Bytes::new()], true);
-        let response = tokio::time::timeout(super::ANSWER_WITHIN, probe).await;
-        match response.map_err(|_| Failure::new("timed out waiting for the node"))? {
-            // Version 0.1 denies the calls that it does not know.
-            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                Err(Failure::new("the node does not support tenants")
-                    .hint("upgrade it, or use --tenant default"))
-            }
-            // Any other problem recurs in the real call, which explains it.
-            _ => Ok(()),
-        }
     }
 
     /// A client for encoded messages on the same connection.

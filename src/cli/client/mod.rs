@@ -222,9 +222,7 @@ impl Client {
             Address::Socket { socket, named } => by_socket(socket, named).await?,
             Address::Mesh { addresses, login } => by_mesh(addresses, &login).await?,
         };
-        let channel = Channel::new(transport, tenant, address_book);
-        channel.require_tenant_support().await?;
-        Ok(channel)
+        Ok(Channel::new(transport, tenant, address_book))
     }
 }
 

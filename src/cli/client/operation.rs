@@ -2,7 +2,7 @@
 
 use super::follow::{Backoff, in_words};
 use super::{Channel, Client, request};
-use crate::failure::{Failure, from_status, is_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, plain, say};
 use nodectl_model::operation::Step;
 use nodectl_proto::v1::operations_client::OperationsClient;
@@ -22,11 +22,11 @@ pub async fn service(client: &Client) -> anyhow::Result<OperationsClient<Channel
     Ok(OperationsClient::new(client.channel().await?))
 }
 
-/// The reply of a call that is new in version 0.5; `None` if the cluster does not support it yet.
-pub fn if_supported<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<Option<T>> {
+/// The reply of a call that starts an operation; `None` if its plan is too large to be stored.
+pub fn unless_too_large<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<Option<T>> {
     match reply {
         Ok(reply) => Ok(Some(reply.into_inner())),
-        Err(status) if is_unsupported(&status) => Ok(None),
+        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
         Err(status) => Err(from_status(status)),
     }
 }
@@ -34,7 +34,7 @@ pub fn if_supported<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<Opt
 /// The operations of one kind in the client's tenant or on nodes, the newest first.
 pub async fn of_kind(client: &Client, kind: &str) -> anyhow::Result<Vec<Operation>> {
     let reply = service(client).await?.list(request(v1::ListOperationsRequest::default())).await;
-    let v1::ListOperationsReply { mut operations, tenant } = if_supported(reply)?.unwrap_or_default();
+    let v1::ListOperationsReply { mut operations, tenant } = reply.map_err(from_status)?.into_inner();
     operations.retain(|it| it.kind == kind && (it.tenant.is_empty() || it.tenant == tenant));
     Ok(operations)
 }

@@ -2,7 +2,7 @@
 
 use crate::client::operation::{Follower, service};
 use crate::client::{Client, request};
-use crate::failure::{Failure, from_status, is_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, units};
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{self, Operation};
@@ -78,12 +78,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<()> {
 }
 
 fn reply<T>(result: Result<Response<T>, Status>) -> anyhow::Result<T> {
-    result.map(Response::into_inner).map_err(|status| match is_unsupported(&status) {
-        true => {
-            Failure::new("operations need nodectl 0.5 on the servers").hint("check `nodectl version`").into()
-        }
-        false => from_status(status),
-    })
+    result.map(Response::into_inner).map_err(from_status)
 }
 
 /// Fails unless the operation ends in the state `wanted`.

@@ -85,11 +85,7 @@ fn is_by_viewer(context: &Context, deployment: &v1::Deployment) -> bool {
 
 /// The cluster would otherwise go on with the project's other services.
 async fn cancel_project_rollout(context: &Context, build: &Build) -> Result<(), Status> {
-    let listed = match context.client.write(rpc::operations::LIST, v1::ListOperationsRequest::default()).await
-    {
-        Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(()),
-        listed => listed?,
-    };
+    let listed = context.client.write(rpc::operations::LIST, v1::ListOperationsRequest::default()).await?;
     for operation in listed.operations {
         let is_own = operation.subject == build.app
             && operation.started_at_ms >= build.started_at_ms

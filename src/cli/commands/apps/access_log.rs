@@ -7,7 +7,7 @@ use super::logs::search::describe;
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};
 use crate::commands::mcp::is_tool_call;
-use crate::failure::{Failure, is_unsupported};
+use crate::failure::Failure;
 use crate::output::{Out, Tone, escapes, plain, say, units};
 use crate::time::At;
 use nodectl_base::query_values;
@@ -35,11 +35,12 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
     let pattern = args.grep.as_ref().map(|text| compile(text, args)).transpose()?;
     let tail = args.tail.map(|count| (count as usize, VecDeque::new()));
     let mut printer = Printer { args, out, pattern, tail };
-    if !args.follow && print_past(client, &target, &BTreeMap::new(), &mut printer).await.map_err(in_words)? {
+    if !args.follow {
+        print_past(client, &target, &BTreeMap::new(), &mut printer).await.map_err(in_words)?;
         return printer.end_tail();
     }
 
-    let mut needs_past = args.follow;
+    let mut needs_past = true;
     let mut message =
         AccessLogRequest { target, since_ms: args.since.map_or(0, At::ms), ..Default::default() };
     let (mut backoff, mut unavailable) = (Backoff::default(), BTreeMap::new());
@@ -47,7 +48,6 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
         let asked_ms = units::now_ms();
         let reply = match fetch(client, message.clone()).await {
             Ok(reply) => reply,
-            Err(error) if !args.follow => return Err(in_words(error)),
             Err(error) => {
                 backoff.wait(error).await?;
                 continue;
@@ -59,13 +59,13 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
             say(Tone::Warn, &format!("requests served by {node} are missing: {error}"));
         }
 
-        let is_printed = std::mem::take(&mut needs_past)
-            && print_past(client, &message.target, &reply.cursors, &mut printer).await.map_err(in_words)?;
-        if !is_printed {
+        if std::mem::take(&mut needs_past) {
+            print_past(client, &message.target, &reply.cursors, &mut printer).await.map_err(in_words)?;
+        } else {
             reply.entries.into_iter().try_for_each(|entry| printer.add(entry))?;
         }
         printer.end_tail()?;
-        if !args.follow || args.until.is_some_and(|until| until.ms() < asked_ms) {
+        if args.until.is_some_and(|until| until.ms() < asked_ms) {
             return Ok(());
         }
 
@@ -75,13 +75,13 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
     }
 }
 
-/// Prints the requests up to each node's cursor. Returns `false` if the server is too old to have them.
+/// Prints the requests up to each node's cursor.
 async fn print_past(
     client: &Client,
     target: &str,
     cursors: &BTreeMap<String, u64>,
     printer: &mut Printer<'_>,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<()> {
     let args = printer.args;
     let is_search = args.since.is_some() || args.has_filters();
     let message = RequestHistoryRequest {
@@ -94,18 +94,7 @@ async fn print_past(
         with_query_values: true,
         ..Default::default()
     };
-    let mut replies = match HistoryClient::new(client.channel().await?).requests(message).await {
-        Err(status) if is_unsupported(&status) => {
-            if is_search {
-                say(
-                    Tone::Warn,
-                    "warning: older requests may be missing: keeping them needs nodectl 0.5 on the servers",
-                );
-            }
-            return Ok(false);
-        }
-        replies => replies?.into_inner(),
-    };
+    let mut replies = HistoryClient::new(client.channel().await?).requests(message).await?.into_inner();
 
     while let Some(reply) = replies.message().await? {
         // Gaps in the archive do not concern the latest requests, but a node that does not answer does.
@@ -120,7 +109,7 @@ async fn print_past(
             }
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 async fn fetch(client: &Client, message: AccessLogRequest) -> anyhow::Result<AccessLogReply> {

@@ -91,12 +91,9 @@ async fn stream(
     position: &mut Position,
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
-    let since_ms = request.since_ms.unwrap_or(0);
     let mut stream = client.events().await?.watch(request).await?.into_inner();
-    while let Some(mut batch) = stream.message().await? {
+    while let Some(batch) = stream.message().await? {
         backoff.succeeded();
-        // A server older than 0.5 ignores the time.
-        batch.events.retain(|event| event.at_ms >= since_ms);
         show(out, &batch)?;
         *position = Position { index: batch.index, sub: batch.sub };
     }

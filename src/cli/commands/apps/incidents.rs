@@ -1,7 +1,7 @@
 //! `nodectl why --since`: the periods in which an app was slow, failing or down.
 
 use crate::client::{Client, request};
-use crate::failure::{Failure, from_status, is_unsupported};
+use crate::failure::from_status;
 use crate::output::{Out, Tone, plain, units};
 use crate::time::At;
 use nodectl_proto::v1::history_client::HistoryClient;
@@ -35,22 +35,8 @@ pub async fn run(
         all_tenants: true,
         ..Default::default()
     };
-    let reply = match HistoryClient::new(client.channel().await?).incidents(request(message)).await {
-        Ok(reply) => reply.into_inner(),
-        Err(status) if is_unsupported(&status) => {
-            let failure = Failure::new("this server keeps no history").kind(tonic::Code::Unimplemented);
-            return Err(failure.hint("--since needs nodectl 0.5 on the servers").into());
-        }
-        Err(status)
-            if app.is_empty()
-                && status.code() == tonic::Code::InvalidArgument
-                && status.message().contains("name") =>
-        {
-            let failure = Failure::usage("this server lists the incidents of only one app at a time");
-            return Err(failure.hint("name an app, or upgrade the servers to nodectl 0.6").into());
-        }
-        Err(status) => return Err(from_status(status)),
-    };
+    let reply = HistoryClient::new(client.channel().await?).incidents(request(message)).await;
+    let reply = reply.map_err(from_status)?.into_inner();
 
     if out.is_json() { out.json(&to_json(app, &reply)) } else { print(out, app, &reply) }
 }

@@ -116,20 +116,16 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     let first = request.clone();
     let mut seen = LogCursor::default();
     let mut backoff = Backoff::default();
-    let mut searches = args.has_filters() || args.since.is_some() || args.previous;
+    let searches = args.has_filters() || args.since.is_some() || args.previous;
     loop {
         let result = match searches {
             true => search::stream(&client, &args, &request, &mut seen, &mut printer, &mut backoff).await,
-            false => stream(&client, &request, &mut seen, &mut printer, &mut backoff).await.map(|()| true),
+            false => stream(&client, &request, &mut seen, &mut printer, &mut backoff).await,
         };
 
         match result {
             // A node that shuts down sends an error, so a clean end of the stream is the end of the log.
-            Ok(true) => return printer.flush(),
-            Ok(false) => {
-                searches = false;
-                continue;
-            }
+            Ok(()) => return printer.flush(),
             Err(error) if !args.follow => {
                 printer.flush()?;
                 return Err(in_words(error));

@@ -264,13 +264,7 @@ async fn import(mut args: ImportArguments, client: Client) -> anyhow::Result<Exi
         roll: Some(args.roll.request()),
         ..Default::default()
     };
-    let reply = client.edits().await?.set_secret(request(message)).await.map_err(|status| {
-        // Version 0.3 sees a request for one variable without a name.
-        match status.message().starts_with("\"\" must have a name") {
-            true => Failure::new("the node is too old for `secret import`").hint("upgrade it").into(),
-            false => from_status(status),
-        }
-    })?;
+    let reply = client.edits().await?.set_secret(request(message)).await.map_err(from_status)?;
 
     let (reply, dry_run) = (reply.into_inner(), args.roll.dry_run);
     if out.is_json() {

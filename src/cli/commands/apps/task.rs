@@ -167,9 +167,6 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
     let session = async {
         let (task, events) =
             start(&client, Work::Run(spec), args.limits, ReceiverStream::new(receiver)).await?;
-        if args.volumes && task.volumes.is_empty() {
-            return Err(Failure::new("the node is too old for --volumes").hint("upgrade it").into());
-        }
         if args.detach {
             exec::write(&mut io::stdout(), format!("{}\n", task.id).as_bytes())?;
             return Ok(0);

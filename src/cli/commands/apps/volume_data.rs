@@ -1,6 +1,6 @@
 //! `nodectl volume export`, `import`, `move` and `adopt`.
 
-use crate::client::operation::{Follower, if_supported};
+use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
@@ -126,7 +126,7 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
         }
         VolumeDataVerb::Move { volume, node, force } => {
             let target = v1::VolumeLocation { volume: volume.qualified(), node, force, ..Default::default() };
-            let location = move_volume(&client, service, target, &Out::new(volume.output)).await?;
+            let location = move_volume(&client, target, &Out::new(volume.output)).await?;
             print_location(volume.output, &location)
         }
     }
@@ -134,14 +134,11 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
 
 async fn move_volume(
     client: &Client,
-    mut service: Service,
     target: v1::VolumeLocation,
     out: &Out,
 ) -> anyhow::Result<v1::VolumeLocation> {
     let mut maintenance = NodeMaintenanceClient::new(client.channel().await?);
-    let Some(reply) = if_supported(maintenance.move_volume(target.clone()).await)? else {
-        return Ok(service.r#move(target).await.map_err(from_status)?.into_inner());
-    };
+    let reply = maintenance.move_volume(target).await.map_err(from_status)?.into_inner();
 
     if let Some(operation) = reply.operation {
         let mut follower = Follower::new(out, client, operation).announced();

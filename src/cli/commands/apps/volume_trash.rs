@@ -58,7 +58,7 @@ pub async fn remove(args: VolumeRmArguments, client: Client) -> anyhow::Result<(
     };
     let reply = reply.map_err(from_status)?.into_inner();
 
-    // A server before 0.3 has no trash and sends no notes.
+    // A move to the trash always has a note.
     let fate = if reply.notes.is_empty() { "; its node deletes the data" } else { "" };
     report(&out, &volume, &reply, &format!("removed volume {volume}{fate}"))?;
     out.next("nodectl volume ls");
@@ -238,17 +238,13 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The names of the volumes in a tenant's trash. Empty on a server that has no trash.
+/// The names of the volumes in a tenant's trash.
 pub async fn deleted_names(tenant: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let message = v1::ListVolumesRequest { tenant: tenant.to_owned(), ..Default::default() };
     match client.volume_lifecycle().await?.list_deleted(request(message)).await {
         Ok(reply) => Ok(reply.get_ref().volumes.iter().map(name_of).collect()),
         // The caller's own request explains a tenant that is unknown or not the caller's.
-        Err(status)
-            if matches!(status.code(), Code::Unimplemented | Code::NotFound | Code::PermissionDenied) =>
-        {
-            Ok(Vec::new())
-        }
+        Err(status) if matches!(status.code(), Code::NotFound | Code::PermissionDenied) => Ok(Vec::new()),
         Err(status) => Err(from_status(status)),
     }
 }

@@ -167,14 +167,6 @@ pub async fn set(args: SetArguments, client: &Client) -> anyhow::Result<()> {
     let store = reply.map_err(from_status)?.into_inner();
 
     confirm::warn(&store.notes);
-    if args.connection.machine_role && !store.uses_machine_role {
-        return Err(
-            Failure::new("the store was set, but with its earlier keys: upgrade every node to 0.7").into()
-        );
-    }
-    if args.new_key && !store.has_new_key {
-        return Err(Failure::new("the store was set, but with the old key: upgrade every node to 0.4").into());
-    }
     let new_key = store.has_new_recovery_key.then(|| key.to_text());
     if out.is_json() {
         return out.json(&json!({ "store": to_json(&store), "recovery_key": new_key }));

@@ -1,12 +1,13 @@
 //! `db backups`, `db restore` and `db fork`.
 
 use super::status::DatabaseView;
-use super::{failure, fetch_one, operation, parse_name, wait};
+use super::{fetch_one, operation, parse_name, wait};
 use crate::client::{Channel, Client, request_within};
 use crate::commands::backups::store::SourceArguments;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
+use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, Table, plain, units};
 use crate::time::{At, Purpose};
 use clap::Args;
@@ -124,7 +125,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
     }
 
     let reply = service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
 
     let headline = format!("restoring {original} as of {} into {new}", units::rfc3339(reply.as_of_ms));
     follow(&copy, client, &new, &headline, reply).await
@@ -144,7 +145,7 @@ async fn replace_data(out: &Out, client: &Client, message: CopyDatabaseRequest) 
 pub async fn fork(args: ForkArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let ForkArguments { name, new, copy } = args;
     let reply = service(client).await?.fork(request_within(copy.request(&name, &new), DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
 
     follow(&copy, client, &new, &format!("forking {name} into {new}"), reply).await
 }
@@ -203,7 +204,7 @@ pub async fn backups(args: BackupsArguments, client: &Client) -> anyhow::Result<
     let source = args.store.open(client).await?;
     let message = ListDatabaseArchivesRequest { tenant: String::new(), name: name.clone(), source };
     let reply = service(client).await?.list(request_within(message, DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
     match (name.is_empty(), out.is_json()) {
         (true, true) => out.json(&json!({ "databases": reply.names })),
         (true, false) if reply.names.is_empty() => out.line("no Postgres database has backups"),
@@ -220,7 +221,7 @@ async fn delete(out: &Out, client: &Client, name: String, is_confirmed: bool) ->
 
     let message = DeleteDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
     let reply = service(client).await?.delete(request_within(message, DEPLOY_WITHIN)).await;
-    let count = reply.map_err(failure)?.into_inner().base_backups;
+    let count = reply.map_err(from_status)?.into_inner().base_backups;
     match out.is_json() {
         true => out.json(&json!({ "name": name, "deleted_base_backups": count })),
         false => out.line(format!("deleted the backups of {name}")),

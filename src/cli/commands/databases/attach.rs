@@ -1,8 +1,9 @@
 //! `db attach` and `db detach`.
 
-use super::{failure, parse_name, service};
+use super::{parse_name, service};
 use crate::client::{Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
+use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, plain};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
@@ -84,7 +85,7 @@ async fn change(
     });
     let mut databases = service(client).await?;
     let reply = if attaches { databases.attach(message).await } else { databases.detach(message).await };
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
 
     if out.is_json() {
         out.json_line(&AttachmentView {

@@ -1,13 +1,13 @@
 //! `db add`, `db resize`, `db upgrade` and `db rm`.
 
 use super::status::DatabaseView;
-use super::{failure, parse_name, service, wait};
+use super::{parse_name, service, wait};
 use crate::client::{Client, request, request_within};
 use crate::commands::apps::app::until_gone;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain, units};
 use clap::{ArgGroup, Args, ValueEnum};
 use indicatif::ProgressBar;
@@ -145,7 +145,7 @@ pub async fn create(args: CreateArguments, client: &Client) -> anyhow::Result<Ex
         reuse_volumes: args.reuse_volumes,
     };
     let reply = service(client).await?.create(request_within(message, DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
 
     let mut status = announce(&out, "creating", &reply)?;
     if !args.follow.detach {
@@ -206,7 +206,7 @@ async fn update(
 ) -> anyhow::Result<ExitCode> {
     let (out, name) = (Out::new(follow.output).surviving_reader(), message.name.clone());
     let reply = service(client).await?.update(request_within(message, DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
 
     let mut status = announce(&out, if reply.changed { "updating" } else { "unchanged:" }, &reply)?;
     if reply.changed && !follow.detach {
@@ -279,12 +279,13 @@ pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<Ex
     let mut databases = service(client).await?;
     if !args.yes && confirm::is_interactive(&out) {
         let preview = RemoveDatabaseRequest { dry_run: true, ..message.clone() };
-        databases.remove(request(preview)).await.map_err(failure)?;
+        databases.remove(request(preview)).await.map_err(from_status)?;
         let fate = if args.purge { "delete its data for good" } else { "move its data to the trash" };
         confirm::require(&format!("remove database {name}, and {fate}?"))?;
     }
 
-    let reply = databases.remove(request_within(message, DEPLOY_WITHIN)).await.map_err(failure)?.into_inner();
+    let reply =
+        databases.remove(request_within(message, DEPLOY_WITHIN)).await.map_err(from_status)?.into_inner();
     confirm::warn(&reply.notes);
     if !args.follow.detach {
         until_gone(name, client, &ProgressBar::hidden()).await?;

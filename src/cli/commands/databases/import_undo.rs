@@ -4,7 +4,7 @@ use super::archive;
 use super::session::{Primary, postgres_command};
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
 use crate::output::{Out, plain, units};
 use nodectl_model::database::admin::IMPORT;
@@ -98,7 +98,7 @@ async fn flush_backups(client: &Client, name: &str) -> anyhow::Result<u64> {
     // A listing first uploads the newest WAL.
     let message = ListDatabaseArchivesRequest { name: name.to_owned(), ..Default::default() };
     let reply = archive::service(client).await?.list(request_within(message, DEPLOY_WITHIN)).await;
-    let reply = reply.map_err(super::failure)?.into_inner();
+    let reply = reply.map_err(from_status)?.into_inner();
     anyhow::ensure!(reply.problem.is_empty(), "{}", plain(&reply.problem));
     reply
         .windows

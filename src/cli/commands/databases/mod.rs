@@ -20,7 +20,7 @@ pub(crate) mod wait;
 
 use crate::client::{Channel, Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments};
-use crate::failure::{Failure, from_status, is_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::output::{Out, ReadArguments};
 use crate::target::parse_app;
 use clap::Subcommand;
@@ -29,7 +29,6 @@ use nodectl_proto::v1::databases_client::DatabasesClient;
 use nodectl_proto::v1::rolled_app::What;
 use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest, RolledApp};
 use std::process::ExitCode;
-use tonic::{Code, Status};
 
 #[derive(Subcommand, Debug)]
 pub enum Verb {
@@ -167,20 +166,10 @@ async fn service(client: &Client) -> anyhow::Result<DatabasesClient<Channel>> {
     Ok(DatabasesClient::new(client.channel().await?))
 }
 
-/// As [`from_status`]. A node of version 0.2 denies the service to everyone.
-fn failure(status: Status) -> anyhow::Error {
-    if status.code() == Code::PermissionDenied && is_unsupported(&status) {
-        return Failure::new(status.message())
-            .hint("databases need nodectl 0.3: check `nodectl version`")
-            .into();
-    }
-    from_status(status)
-}
-
 /// All databases if `name` is empty.
 async fn fetch(client: &Client, name: &str, stale: bool) -> anyhow::Result<Vec<DatabaseStatus>> {
     let message = ListDatabasesRequest { tenant: String::new(), name: name.to_owned(), stale };
-    Ok(service(client).await?.list(request(message)).await.map_err(failure)?.into_inner().databases)
+    Ok(service(client).await?.list(request(message)).await.map_err(from_status)?.into_inner().databases)
 }
 
 async fn fetch_one(client: &Client, name: &str, stale: bool) -> anyhow::Result<DatabaseStatus> {

@@ -1,9 +1,9 @@
 //! Follows an operation on a database, with the rollouts of its apps.
 
 use super::follow_apps;
-use crate::client::operation::{Follower, if_supported};
+use crate::client::operation::Follower;
 use crate::client::{Channel, Client};
-use crate::failure::Failure;
+use crate::failure::from_status;
 use crate::output::Out;
 use nodectl_proto::v1::database_admin_client::DatabaseAdminClient;
 use nodectl_proto::v1::rolled_app::What;
@@ -42,10 +42,7 @@ pub(super) async fn follow_swap(
     reply: Result<Response<Operation>, Status>,
     outcome: &str,
 ) -> anyhow::Result<ExitCode> {
-    let operation = if_supported(reply)?.ok_or_else(|| {
-        Failure::new("this cluster cannot replace a database's data under the same name")
-            .hint("upgrade every node to 0.5 first")
-    })?;
+    let operation = reply.map_err(from_status)?.into_inner();
     let name = operation.subject.clone();
     let previous = operation.destination.clone();
     follow(out, client, operation).await?;

@@ -2,7 +2,7 @@
 
 use super::operation::{admin_service, follow};
 use super::{before_level_5, parse_name, users};
-use crate::client::operation::if_supported;
+use crate::client::operation::unless_too_large;
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::output::{Out, OutputArguments};
@@ -35,7 +35,7 @@ pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<Exi
     }
 
     let message = ChangeDatabasePasswordRequest { tenant: String::new(), name: name.clone(), now: args.now };
-    match if_supported(
+    match unless_too_large(
         admin_service(client).await?.change_password(request_within(message, DEPLOY_WITHIN)).await,
     )? {
         Some(operation) => follow(&out, client, operation).await?,

@@ -1,8 +1,9 @@
 //! `nodectl db switchover` and `nodectl db failover`: change the primary of a Postgres database.
 
-use super::{failure, parse_name};
+use super::parse_name;
 use crate::client::{Client, request_within};
 use crate::confirm;
+use crate::failure::from_status;
 use crate::output::{Out, OutputArguments};
 use nodectl_proto::v1::database_roles_client::DatabaseRolesClient;
 use nodectl_proto::v1::{FailoverRequest, PrimaryChangeReply, SwitchoverRequest};
@@ -39,7 +40,7 @@ pub async fn switchover(args: SwitchoverArguments, client: &Client) -> anyhow::R
     let message =
         SwitchoverRequest { tenant: String::new(), name: args.name.clone(), to: args.to.unwrap_or_default() };
     let mut service = DatabaseRolesClient::new(client.channel().await?);
-    let reply = service.switchover(request_within(message, TIMEOUT)).await.map_err(failure)?;
+    let reply = service.switchover(request_within(message, TIMEOUT)).await.map_err(from_status)?;
     show(&Out::new(args.output), &args.name, reply.get_ref())
 }
 
@@ -50,7 +51,7 @@ pub async fn failover(args: FailoverArguments, client: &Client) -> anyhow::Resul
         accept_data_loss: args.accept_data_loss,
     };
     let mut service = DatabaseRolesClient::new(client.channel().await?);
-    let reply = service.failover(request_within(message, TIMEOUT)).await.map_err(failure)?;
+    let reply = service.failover(request_within(message, TIMEOUT)).await.map_err(from_status)?;
     show(&Out::new(args.output), &args.name, reply.get_ref())
 }
 

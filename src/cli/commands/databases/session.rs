@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
@@ -98,7 +98,6 @@ pub(super) struct Primary {
     /// Such as `main/postgres.2`.
     target: String,
     pub host: String,
-    pub replica_host: String,
     standby_targets: Vec<String>,
     is_disk_full: bool,
 }
@@ -131,27 +130,12 @@ pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<E
 pub async fn url(args: UrlArguments, client: &Client) -> anyhow::Result<()> {
     let primary = Primary::find(client, &args.name).await?;
     let message = GetDatabaseLoginRequest { tenant: String::new(), name: args.name.clone() };
-    let DatabaseLogin { user, password } = match service(client).await?.get_login(request(message)).await {
-        Ok(reply) => reply.into_inner(),
-        Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
-            first_login(client, &primary).await?
-        }
-        Err(status) => return Err(from_status(status)),
-    };
+    let login = service(client).await?.get_login(request(message)).await;
+    let DatabaseLogin { user, password } = login.map_err(from_status)?.into_inner();
 
     let url = plain(&primary.engine.url_of(&user, args.host.as_deref().unwrap_or(&primary.host), &password));
     let out = Out::new(args.output);
     if out.is_json() { out.json(&serde_json::json!({ "url": url })) } else { out.line(url) }
-}
-
-/// The login in the member's container. A node of version 0.3 gives no other, and cannot change it.
-async fn first_login(client: &Client, primary: &Primary) -> anyhow::Result<DatabaseLogin> {
-    let command = vec!["cat".to_owned(), format!("{SECRETS_DIR}/{APP_PASSWORD_FILE}")];
-    let mut password = Vec::new();
-    if primary.run(client, command, drop, &mut password).await? != 0 {
-        return Err(Failure::new(format!("could not read the password in {}", primary.target)).into());
-    }
-    Ok(DatabaseLogin { user: APP_USER.to_owned(), password: String::from_utf8_lossy(&password).into_owned() })
 }
 
 pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
@@ -259,7 +243,6 @@ impl Primary {
                     engine,
                     target: member.name.clone(),
                     host: status.host.clone(),
-                    replica_host: status.replica_host.clone(),
                     standby_targets: standbys.map(|standby| standby.name.clone()).collect(),
                     is_disk_full: member.disk_full,
                 });

@@ -1,9 +1,9 @@
 //! `db set`: lists and changes the settings of a Postgres database.
 
-use super::{failure, fetch_one, parse_name, service, wait};
+use super::{fetch_one, parse_name, service, wait};
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain};
 use clap::Args;
 use nodectl_proto::v1::{ConfigureDatabaseRequest, DatabaseSettings, DatabaseStatus};
@@ -56,7 +56,7 @@ pub(crate) async fn apply(
     message: ConfigureDatabaseRequest,
 ) -> anyhow::Result<Option<DatabaseSettings>> {
     let name = message.name.clone();
-    service(client).await?.configure(request(message)).await.map_err(failure)?;
+    service(client).await?.configure(request(message)).await.map_err(from_status)?;
 
     let is_over =
         |status: &DatabaseStatus| status.settings.as_ref().is_none_or(|settings| !settings.changing);

@@ -2,7 +2,7 @@
 
 use super::operation::{admin_service, follow, follow_swap};
 use super::{before_level_5, fetch_one};
-use crate::client::operation::if_supported;
+use crate::client::operation::unless_too_large;
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::confirm;
@@ -39,7 +39,9 @@ pub(super) async fn run(
         new_name: new.clone(),
         keep_name: false,
     };
-    match if_supported(admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await)? {
+    match unless_too_large(
+        admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await,
+    )? {
         Some(operation) => follow(out, client, operation).await?,
         None => before_level_5::upgrade::run(out, client, &old, &new, image).await?,
     }

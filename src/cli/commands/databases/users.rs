@@ -1,11 +1,10 @@
 //! `db user`: further logins of a Postgres database, each with a URL of its own. `model::database::users` has the rules.
 
 use super::operation::admin_service;
-use super::{before_level_5, parse_name};
-use crate::client::operation::if_supported;
+use super::parse_name;
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, print_warnings};
 use clap::{Args, Subcommand};
 use nodectl_model::database::APP_USER;
@@ -101,10 +100,7 @@ pub(super) async fn change(
         UserChange::ResetPassword => service.reset_user(message).await,
         UserChange::Remove => service.remove_user(message).await,
     };
-    let v1::DatabaseUserReply { url, replica_url, warnings } = match read_reply(reply)? {
-        Some(reply) => reply,
-        None => before_level_5::users::change(out, client, name, user, change).await?,
-    };
+    let v1::DatabaseUserReply { url, replica_url, warnings } = read_reply(reply)?;
 
     print_warnings(&warnings);
     match (change, out.is_json()) {
@@ -129,12 +125,8 @@ async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
     let message = v1::ListDatabaseUsersRequest { tenant: String::new(), name: args.name.clone() };
     let user =
         |it: v1::DatabaseUser| User { name: it.name, read_only: it.read_only, can_log_in: it.can_log_in };
-    let users: Vec<User> = match read_reply(
-        admin_service(client).await?.list_users(request_within(message, DEPLOY_WITHIN)).await,
-    )? {
-        Some(reply) => reply.users.into_iter().map(user).collect(),
-        None => before_level_5::users::list(client, &args.name).await?,
-    };
+    let reply = admin_service(client).await?.list_users(request_within(message, DEPLOY_WITHIN)).await;
+    let users: Vec<User> = read_reply(reply)?.users.into_iter().map(user).collect();
 
     if out.is_json() {
         return out.json(&serde_json::json!({ "users": users }));
@@ -158,10 +150,10 @@ async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As [`if_supported`]. A database without users is a usage error.
-fn read_reply<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<Option<T>> {
+/// A database without users is a usage error.
+fn read_reply<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<T> {
     match reply {
         Err(status) if status.code() == Code::InvalidArgument => Err(Failure::usage(status.message()).into()),
-        reply => if_supported(reply),
+        reply => Ok(reply.map_err(from_status)?.into_inner()),
     }
 }

@@ -201,12 +201,6 @@ async fn deploy_app(
 
     // Planning rejects an invalid request before anything changes.
     let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
-    let has_overrides = !message.env.is_empty() || !message.volumes.is_empty();
-    if has_overrides && !plan.supports_overrides {
-        return Err(Failure::new("the node is too old for --env and --volume")
-            .hint("upgrade it, or use a manifest")
-            .into());
-    }
 
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(out, &plan, &notes)?;

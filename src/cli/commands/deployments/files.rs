@@ -60,13 +60,7 @@ pub(crate) async fn upload(
     let result = sending.drive(call).await;
     bar.clear();
 
-    // An older node takes the archive for a site.
-    let stored = result.map_err(|error| match error.to_string().contains("index.html") {
-        true => {
-            anyhow::Error::from(Failure::new("the node is too old to mount files").hint("upgrade it to 0.3"))
-        }
-        false => error,
-    })?;
+    let stored = result?;
     let image =
         stored.images.into_iter().next().ok_or_else(|| Failure::new("the node did not store the files"))?;
     Ok(image.digest)

@@ -16,7 +16,6 @@ use nodectl_project::procfile;
 use nodectl_proto::v1::ListAppsRequest;
 use std::path::Path;
 use toml::{Table, Value};
-use tonic::Code;
 
 const WEB: &str = "web";
 
@@ -84,10 +83,8 @@ async fn permitted_directory(dir: &Path, client: &Client) -> anyhow::Result<Opti
     if client.is_far()? {
         return Ok(None);
     }
-    let permitted = match client.apps().await?.list(request(ListAppsRequest::default())).await {
-        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-        reply => reply.map_err(from_status)?.into_inner().host_directory,
-    };
+    let reply = client.apps().await?.list(request(ListAppsRequest::default())).await;
+    let permitted = reply.map_err(from_status)?.into_inner().host_directory;
     Ok((dir.canonicalize()? == Path::new(&permitted)).then_some(permitted))
 }
 

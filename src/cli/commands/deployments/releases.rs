@@ -3,7 +3,7 @@
 use super::deploy::follow_started;
 use crate::client::{Client, request};
 use crate::confirm;
-use crate::failure::{Failure, from_status, may_be_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
@@ -239,10 +239,8 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
 
 /// Asks if the rollback would leave a volume behind, and returns the warnings that were shown.
 async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow::Result<Vec<String>> {
-    let warnings = match client.volume_lifecycle().await?.preview_rollback(request(message.clone())).await {
-        Err(status) if may_be_unsupported(&status) => Vec::new(),
-        reply => reply.map_err(from_status)?.into_inner().warnings,
-    };
+    let reply = client.volume_lifecycle().await?.preview_rollback(request(message.clone())).await;
+    let warnings = reply.map_err(from_status)?.into_inner().warnings;
     if !warnings.is_empty() {
         confirm::warn(&warnings);
         confirm::require("roll back anyway?")?;

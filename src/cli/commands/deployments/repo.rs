@@ -1,7 +1,6 @@
 //! `nodectl git repo`: connects apps to repositories on GitHub, GitLab and Gitea.
 
 use crate::client::{Client, request, request_within};
-use crate::commands::projects::manage::list_apps;
 use crate::failure::{Failure, from_status};
 use crate::input::{CREDENTIAL_BYTES_MAX, read_text};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, units};
@@ -9,7 +8,6 @@ use crate::target::{choose_app, parse_app, parse_secret, parse_set};
 use crate::terminal;
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_proto::v1::{self, repositories_client::RepositoriesClient};
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal};
@@ -238,14 +236,6 @@ async fn connect(
     let has_preview_options = args.preview != PreviewArguments::default();
     if args.no_previews && has_preview_options {
         return Err(Failure::usage("--no-previews cannot be combined with the --preview-… options").into());
-    }
-
-    // An older server would ignore the option, and deploy at once.
-    let waits = args.wait_for_ci || !args.wait_for_check.is_empty();
-    if waits && list_apps(client).await?.feature_level < LEVEL_7 {
-        return Err(Failure::new("waiting for CI needs version 0.7 on every node")
-            .hint("upgrade the cluster")
-            .into());
     }
 
     let message = v1::ConnectRepositoryRequest {

@@ -78,7 +78,7 @@ impl Folder {
         let mut scan = Scan { root: &real, choice, git };
         scan.folder(&mut dir, &real, Path::new(""), &mut vec![real.clone()])?;
         if choice != Choice::Everything && staticfile::is_protected(&real) {
-            // The server needs only the name, and an older one would publish the hashes.
+            // The server needs only the name, so the hashes are not sent.
             dir.entries.push(Entry { name: AUTH_FILE.into(), source: PathBuf::new(), kind: Kind::Marker });
         }
         Ok(Self { warning: scan.git.and_then(|git| git.warning), ..dir })

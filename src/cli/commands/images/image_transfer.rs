@@ -62,8 +62,8 @@ pub async fn pull_for_deploy(
     let message =
         v1::PullRequest { tenant: deploy.tenant.clone(), source: Some(source), if_missing: !always };
     let stream = match client.registry().await?.pull(message).await {
-        // A node of version 0.1 cannot pull, and denies calls that it does not know.
-        Err(status) if !always && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+        // A caller who may not pull can still plan with an image that the cluster has.
+        Err(status) if !always && status.code() == Code::PermissionDenied => {
             return Ok(Vec::new());
         }
         result => result.map_err(from_status)?,

@@ -105,7 +105,7 @@ async fn backup(
     let pieces = client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
     if is_stdout {
         let report = receive(pieces, io::stdout(), "could not write the backup").await?;
-        warn_of_gaps(contents, report.as_ref());
+        warn_of_gaps(report.as_ref());
         return Ok(());
     }
 
@@ -116,12 +116,9 @@ async fn backup(
     // Verify that the file is readable, as far as that is possible without the key.
     partial.file.rewind().with_context(context)?;
     let header = Sealed::read(&partial.file)?.header;
-    let has_contents =
-        (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
-    anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
     let size_bytes = partial.persist().with_context(context)?;
 
-    warn_of_gaps(contents, report.as_ref());
+    warn_of_gaps(report.as_ref());
     print_summary(out, file, size_bytes, header, report)
 }
 
@@ -141,13 +138,9 @@ async fn receive(
     Ok(report)
 }
 
-fn warn_of_gaps(contents: v1::BackupRequest, report: Option<&v1::BackupReport>) {
-    match report {
-        Some(report) => print_warnings(&report.warnings),
-        None if contents.with_volumes => print_warnings(&[
-            "the server is too old to report volumes that are missing or were in use: upgrade it".into(),
-        ]),
-        None => {}
+fn warn_of_gaps(report: Option<&v1::BackupReport>) {
+    if let Some(report) = report {
+        print_warnings(&report.warnings);
     }
 }
 

@@ -1,10 +1,9 @@
 //! `nodectl node`: lists, cordons, drains, labels and removes nodes.
 
 use super::addresses::AddressArguments;
-use super::before_level_5;
 use super::enrol::RunArguments;
 use super::stranding::NodeVolumes;
-use crate::client::operation::{Follower, if_supported};
+use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::commands::routing::dns::departure;
@@ -373,7 +372,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     let all_volumes = NodeVolumes::fetch(&node, &client).await?;
     // A forced leave also strands a volume whose move fails.
     let may_keep_data = args.force && !all_volumes.is_empty();
-    let mut volumes = all_volumes.without_movable();
+    let volumes = all_volumes.without_movable();
     let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
     if asks {
         confirm::warn(&volumes.obstacles());
@@ -385,13 +384,9 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     let message = request(LeaveNodeRequest { node: node.clone(), force: may_strand });
-    match if_supported(NodeMaintenanceClient::new(client.channel().await?).leave(message).await)? {
-        Some(operation) => {
-            if !follow_leave(&out, &client, operation).await? {
-                return Ok(ExitCode::from(INTERRUPTED));
-            }
-        }
-        None => volumes = before_level_5::leave::run(&node, may_strand, &client, &out).await?,
+    let reply = NodeMaintenanceClient::new(client.channel().await?).leave(message).await;
+    if !follow_leave(&out, &client, reply.map_err(from_status)?.into_inner()).await? {
+        return Ok(ExitCode::from(INTERRUPTED));
     }
 
     volumes.warn_stranded();

@@ -5,7 +5,7 @@ use super::before_level_5;
 use super::restart::{self, WaitArguments};
 use super::stranding::NodeVolumes;
 use super::upgrade::{members, plan};
-use crate::client::operation::{Follower, if_supported};
+use crate::client::operation::{Follower, unless_too_large};
 use crate::client::{Client, request, request_within};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -15,7 +15,6 @@ use nodectl_proto::v1;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::reboots_client::RebootsClient;
 use std::time::Duration;
-use tonic::Code;
 
 /// A machine that is off refuses nothing, so calls to it only time out.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,7 +75,7 @@ async fn start(args: &RebootArguments, client: &Client, out: &Out) -> anyhow::Re
     }
 
     let message = request(args.wait.request(&nodes, args.timeout));
-    match if_supported(NodeMaintenanceClient::new(client.channel().await?).reboot(message).await)? {
+    match unless_too_large(NodeMaintenanceClient::new(client.channel().await?).reboot(message).await)? {
         Some(operation) => follow(args, client, out, operation, local).await,
         None => before_level_5::reboot::run(args, client, out, &nodes, local).await,
     }
@@ -141,14 +140,7 @@ async fn select(args: &RebootArguments, client: &Client) -> anyhow::Result<(Vec<
 pub(super) async fn status(client: &Client, node: &str) -> anyhow::Result<v1::RebootStatus> {
     let message = v1::RebootRequest { node: node.into(), ..Default::default() };
     let mut service = RebootsClient::new(client.channel().await?);
-    match service.status(request_within(message, STATUS_TIMEOUT)).await {
-        Ok(status) => Ok(status.into_inner()),
-        // Older versions deny the calls that they do not know.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            anyhow::bail!("this needs an administrator, and nodectl 0.4 or later on the nodes")
-        }
-        Err(status) => Err(from_status(status)),
-    }
+    Ok(service.status(request_within(message, STATUS_TIMEOUT)).await.map_err(from_status)?.into_inner())
 }
 
 pub(super) async fn cluster(client: &Client) -> anyhow::Result<v1::ClusterStatusReply> {

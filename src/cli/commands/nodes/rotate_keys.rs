@@ -1,7 +1,7 @@
 //! `nodectl cluster rotate-keys`: starts a rotation and follows it. The leader does the work.
 
 use crate::client::{Client, request};
-use crate::failure::{Failure, from_status, may_be_unsupported, may_pass};
+use crate::failure::{Failure, from_status, may_pass};
 use crate::output::{Out, OutputArguments, units};
 use clap::Args;
 use nodectl_proto::v1::keys_client::KeysClient;
@@ -37,7 +37,7 @@ pub async fn run(args: RotateKeysArguments, client: Client) -> anyhow::Result<()
         client.renew_login().await?;
         keys.rotate(request(v1::RotateKeysRequest {})).await
     };
-    let mut view = reply.map_err(explain)?.into_inner();
+    let mut view = reply.map_err(from_status)?.into_inner();
 
     // The caller's login may be among them, and then never sees the result.
     if !args.status && !view.unrenewable_logins.is_empty() {
@@ -81,14 +81,6 @@ pub(super) fn suggest_after_removal(node: &str, nodes: &[v1::NodeView], out: &Ou
              them with `nodectl cluster rotate-keys`"
         ));
     }
-}
-
-fn explain(status: tonic::Status) -> anyhow::Error {
-    // A server denies every call to a service that it does not know.
-    if may_be_unsupported(&status) && status.message().contains("may not call") {
-        return Failure::new("this server is too old to replace its keys: upgrade every node to 0.4").into();
-    }
-    from_status(status)
 }
 
 /// Prints each change until the rotation is done.

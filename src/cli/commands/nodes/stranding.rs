@@ -1,19 +1,17 @@
 //! Guards the commands that take a node out of the cluster, and with it the only copy of its volumes:
-//! `leave`, `node rm` and `join --replace`.
+//! `node leave`, `node rm` and `join --replace`.
 
 use crate::client::{Client, request};
 use crate::commands::apps::volume_trash::volumes_phrase;
 use crate::confirm;
-use crate::failure::{Failure, from_status, may_be_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::views;
 use nodectl_model::ids::NodeName;
 use nodectl_pki::Token;
 use nodectl_pki::mesh::dial_pinned;
 use nodectl_proto::v1;
 use nodectl_proto::v1::join_preview_client::JoinPreviewClient;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use tonic::Code;
 
 /// The volumes on one node.
 pub struct NodeVolumes {
@@ -23,38 +21,23 @@ pub struct NodeVolumes {
     /// Those of `views` that a leave copies to other nodes.
     movable: Vec<v1::VolumeView>,
     volume_obstacles: Vec<String>,
-    /// `None` from a server before 0.3.
-    unmovable_instances: Option<usize>,
 }
 
 impl NodeVolumes {
     /// `node` is a name or an id.
     pub async fn fetch(node: &str, client: &Client) -> anyhow::Result<Self> {
         let message = v1::NodeVolumesRequest { node: node.to_owned() };
-        let mut volumes = Self {
+        let reply = client.volume_lifecycle().await?.list_on_node(request(message)).await;
+        let reply = reply.map_err(from_status)?.into_inner();
+
+        let movable = reply.movable_volumes.iter().filter_map(|at| reply.volumes.get(*at as usize));
+        Ok(Self {
             node: node.to_owned(),
-            views: Vec::new(),
-            databases: Vec::new(),
-            movable: Vec::new(),
-            volume_obstacles: Vec::new(),
-            unmovable_instances: None,
-        };
-        match client.volume_lifecycle().await?.list_on_node(request(message)).await {
-            Ok(reply) => {
-                let reply = reply.into_inner();
-                volumes.views = reply.volumes;
-                let movable = reply.movable_volumes.iter().filter_map(|at| volumes.views.get(*at as usize));
-                volumes.movable = movable.cloned().collect();
-                volumes.volume_obstacles = reply.obstacles;
-                volumes.databases = reply.databases;
-                volumes.unmovable_instances = Some(reply.unmovable_instances as usize);
-            }
-            Err(status) if may_be_unsupported(&status) => {
-                volumes.views = from_older_server(node, client).await?
-            }
-            Err(status) => return Err(from_status(status)),
-        }
-        Ok(volumes)
+            movable: movable.cloned().collect(),
+            views: reply.volumes,
+            databases: reply.databases,
+            volume_obstacles: reply.obstacles,
+        })
     }
 
     /// Leaves out the volumes and the members of databases that a leave moves to other nodes.
@@ -89,16 +72,6 @@ impl NodeVolumes {
 
     pub fn is_node_up(&self) -> bool {
         self.views.iter().any(|view| view.node_is_up)
-    }
-
-    /// The number of instances that these volumes keep on a draining node. That includes those that run
-    /// everywhere, which wait for all others to leave.
-    pub fn pinned_instances(&self) -> usize {
-        let used = self.views.iter().filter(|view| !view.used_by.is_empty());
-        match used.map(|view| (tenant_of(view), &view.used_by)).collect::<BTreeSet<_>>().len() {
-            0 => 0,
-            users => self.unmovable_instances.unwrap_or(users),
-        }
     }
 
     /// # Errors
@@ -172,30 +145,6 @@ fn tenant_of(view: &v1::VolumeView) -> &str {
     view.record.as_ref().and_then(|record| record.app.as_ref()).map_or("", |app| app.tenant.as_str())
 }
 
-/// A server before 0.3 lists volumes only by tenant, and 0.1 has no tenants.
-async fn from_older_server(node: &str, client: &Client) -> anyhow::Result<Vec<v1::VolumeView>> {
-    let mut service = v1::tenants_client::TenantsClient::new(client.channel().await?);
-    let tenants = match service.list(request(v1::ListTenantsRequest::default())).await {
-        Ok(reply) => reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect(),
-        Err(status) if may_be_unsupported(&status) => vec![String::new()],
-        Err(status) => return Err(from_status(status)),
-    };
-
-    let mut views = Vec::new();
-    for tenant in tenants {
-        let message = v1::ListVolumesRequest { tenant, ..Default::default() };
-        match client.volumes().await?.list(request(message)).await {
-            Ok(reply) => views.extend(reply.into_inner().volumes),
-            Err(status) if status.code() == Code::Unimplemented => {}
-            Err(status) => return Err(from_status(status)),
-        }
-    }
-    views.retain(|view| {
-        view.node == node || view.record.as_ref().is_some_and(|record| record.node_id == node)
-    });
-    Ok(views)
-}
-
 /// Asks before `join --replace` strands volumes. `name` defaults to this machine's.
 ///
 /// # Errors
@@ -212,19 +161,8 @@ pub fn confirm_replace(address: SocketAddr, token: &Token, name: Option<&str>) -
 
     let preview = async {
         let (channel, _) = dial_pinned(&address.to_string(), token.pin).await?;
-        match JoinPreviewClient::new(channel).replace(request(message)).await {
-            Ok(reply) => Ok(reply.into_inner().warnings),
-            // A server before 0.3 refuses every method that it does not know.
-            Err(status)
-                if matches!(
-                    status.code(),
-                    Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated
-                ) =>
-            {
-                Ok(vec![format!("could not check {name} for volumes; any that it has will be stranded")])
-            }
-            Err(status) => Err(from_status(status)),
-        }
+        let reply = JoinPreviewClient::new(channel).replace(request(message)).await;
+        anyhow::Ok(reply.map_err(from_status)?.into_inner().warnings)
     };
     let warnings = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(preview)?;
 

@@ -41,7 +41,7 @@ pub async fn run(verb: SubnetVerb, client: Client) -> anyhow::Result<()> {
         return out.json(&json!({ "pools": reply.pools, "subnets": reply.subnets }));
     }
     if reply.subnets.is_empty() {
-        return out.line("no subnets: they need a cluster that runs containers, at feature level 6");
+        return out.line("no subnets: they need a cluster that runs containers");
     }
 
     let mut table = Table::new(&["NODE", "SUBNET"]);

@@ -133,22 +133,8 @@ pub fn parse_login_lifetime(expires: Option<&str>) -> Result<Option<u64>, Failur
     }
 }
 
-/// Creates a token. An older server ignores the limits that it does not know, so its token is revoked unseen.
 pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::Result<v1::CreateTokenReply> {
-    let (is_limited, has_login_lifetime) = (message.grant.is_some(), message.login_lifetime_s.is_some());
-    let reply = client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner();
-    let (id, problem) = match &reply.record {
-        Some(record) if is_limited && record.grant.is_none() => {
-            (&record.id, "this server cannot limit a token to a tenant, role or app")
-        }
-        Some(record) if has_login_lifetime && record.login_lifetime_s.is_none() => {
-            (&record.id, "this server cannot make logins expire")
-        }
-        _ => return Ok(reply),
-    };
-
-    send_revocation(client, id.clone(), true).await?;
-    Err(Failure::new(problem).hint("upgrade the cluster").into())
+    Ok(client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner())
 }
 
 /// Returns the server's warnings.

@@ -2,13 +2,15 @@
 
 use super::before_level_5;
 use super::restart::{self, WaitArguments};
-use crate::client::operation::{Follower, if_supported};
+use crate::client::operation::{Follower, unless_too_large};
 use crate::client::retry::{may_be_disconnected, retry};
 use crate::client::{Client, request, request_within};
+use crate::commands::projects::manage::list_apps;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use bytes::Bytes;
 use nodectl_model::cluster::disposable;
+use nodectl_model::cluster::features::{FLOOR, FLOOR_ADVICE};
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::upgrades_client::UpgradesClient;
 use nodectl_proto::v1::{self, UpgradeRequest};
@@ -70,6 +72,8 @@ pub(super) struct Member {
 pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output).surviving_reader();
     let (binary, sha256) = read_binary(&args.file, args.sha256.as_deref())?;
+    require_previous_release(&client).await?;
+
     // An upload would replace the binary that a running upgrade has staged.
     let resumed = match restart::running(&client, "cluster-upgrade", &[]).await? {
         Some(operation) if operation.destination == sha256 => follow(&out, &client, operation).await?,
@@ -124,6 +128,15 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     show(&out, &report)
 }
 
+/// A running cluster upgrades only from the previous release.
+async fn require_previous_release(client: &Client) -> anyhow::Result<()> {
+    if list_apps(client).await?.feature_level >= FLOOR {
+        return Ok(());
+    }
+    let failure = Failure::new("this cluster has nodes that are too old for a live upgrade");
+    Err(failure.kind(Code::FailedPrecondition).hint(FLOOR_ADVICE).into())
+}
+
 /// Restarts `nodes` on their staged binary, and returns those that run it. The `optional` ones may have left.
 async fn restart_nodes(
     out: &Out,
@@ -147,7 +160,7 @@ async fn restart_nodes(
             }
         }
 
-        let Some(operation) = if_supported(reply)? else {
+        let Some(operation) = unless_too_large(reply)? else {
             before_level_5::upgrade::run(out, client, &nodes, sha256, wait).await?;
             break;
         };
@@ -258,16 +271,7 @@ pub(super) fn plan(
     Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
 }
 
-/// Version 0.1 denies every service that it does not know.
-pub(super) fn is_from_first_release(status: &tonic::Status) -> bool {
-    matches!(status.code(), Code::PermissionDenied | Code::Unimplemented)
-}
-
 pub(super) fn refused(node: &str, status: &tonic::Status) -> Failure {
-    if is_from_first_release(status) {
-        return Failure::new(format!("cannot upgrade {node}: nodectl 0.1 does not support this command"))
-            .hint("replace the binary and restart the service, one node at a time");
-    }
     Failure::new(format!("cannot upgrade {node}: {}", status.message()))
 }
 

@@ -7,7 +7,6 @@ use crate::commands::deployments::deploy::SourceArguments;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
@@ -66,7 +65,7 @@ pub async fn run(
         ..deployed(&source.name, apps, &volumes)
     };
     let mut recorded = v1::ProjectRecord::default();
-    if input.stored.is_none() && cluster.feature_level >= LEVEL_6 {
+    if input.stored.is_none() {
         recorded = record::get(&source.name, client).await?;
     }
     if recorded.can_encrypt_passwords {

@@ -6,10 +6,8 @@ use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::deploy_source::{DirectoryKind, check_dir};
 use crate::failure::Failure;
 use crate::output::{Tone, say};
-use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_project::compose::{self, Options, Source};
 use nodectl_project::source::confine;
-use nodectl_proto::v1;
 use std::path::{Path, PathBuf};
 
 /// The owner of the name that a commit is pushed to.
@@ -79,12 +77,7 @@ async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<b
     let (file, other) = (Options::default_file(dir), check_dir(dir, "").ok());
     let has_compose = file.is_some();
 
-    // A server of version 0.3 would deploy the next commit as an app.
-    let v1::ListAppsReply { apps, feature_level, .. } = manage::list_apps(client).await?;
-    if feature_level < LEVEL_4 {
-        return Ok(false);
-    }
-
+    let apps = manage::list_apps(client).await?.apps;
     let existing = if apps.iter().any(|status| manage::app_of(status) == name) {
         Existing::App
     } else if apps.iter().any(|status| manage::project_of(status) == Some(name)) {

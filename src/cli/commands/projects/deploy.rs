@@ -14,7 +14,6 @@ use crate::commands::deployments::unused::Report;
 use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, Table, plain};
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Deployed, Project, Source, Target};
 use nodectl_proto::v1;
@@ -165,7 +164,7 @@ async fn execute(
     };
     let changes_apps =
         !checked.removed.is_empty() || checked.steps.iter().any(|it| it.state != State::Unchanged);
-    if changes_apps && checked.cluster.feature_level >= LEVEL_6 {
+    if changes_apps {
         let deploy = Some(surrounding_steps(checked, stored, args)?);
         let whole = v1::ProjectRolloutRequest { deploy, ..rollouts.clone() };
         if let Some(started) = operation::submit(whole, client).await? {

@@ -1,13 +1,12 @@
-//! Takes the steps around a project's rollouts in this process: below feature level 6, when the plan is too large for
-//! an operation, and when no app changes, so that only the record is written.
+//! Takes the steps around a project's rollouts in this process: when the plan is too large for an operation, and when
+//! no app changes, so that only the record is written.
 
 use super::check::Checked;
 use super::step::{State, Step};
 use super::{manage, operation, record, rollout, secrets};
 use crate::client::{Client, request};
-use crate::failure::{self, may_be_unsupported};
+use crate::failure;
 use crate::output::Out;
-use nodectl_model::cluster::features::{LEVEL_5, LEVEL_6};
 use nodectl_project::compose::template::{Record, Request, files_record_name};
 use nodectl_project::compose::{Secret, Source};
 use nodectl_proto::v1;
@@ -20,7 +19,7 @@ pub async fn run(
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
-    let Checked { source, project, steps, cluster, .. } = checked;
+    let Checked { source, project, steps, .. } = checked;
     let undo_advice = match stored {
         Some(stored) => Box::pin(begin(stored, steps, client, out)).await?,
         None => None,
@@ -28,8 +27,7 @@ pub async fn run(
     secrets::store(project, &checked.secrets.changed, client).await?;
     let record_name = match stored {
         Some(stored) => Some(stored.record.secret_name(&project.name)),
-        None if cluster.feature_level >= LEVEL_5 => Box::pin(store_files(source, client)).await?,
-        None => None,
+        None => Box::pin(store_files(source, client)).await?,
     };
 
     let is_idle = steps.iter().all(|step| step.state == State::Unchanged);
@@ -45,10 +43,9 @@ pub async fn run(
     }
     if code == ExitCode::SUCCESS {
         // The leader has kept the unused secrets that a rollback needs.
-        let was_pruned = is_idle && cluster.feature_level >= LEVEL_6;
         let is_kept = |name: &str| {
             record_name.as_deref() == Some(name)
-                || (was_pruned && name != files_record_name(&project.name))
+                || (is_idle && name != files_record_name(&project.name))
                 || project.apps.iter().flat_map(|app| &app.secrets).any(|secret| secret.name == name)
         };
         secrets::remove_unused(&project.name, is_kept, client).await;
@@ -130,7 +127,7 @@ async fn store_files(source: &Source, client: &Client) -> anyhow::Result<Option<
     let Err(status) = client.secrets().await?.set(message).await else { return Ok(Some(name)) };
 
     // A token for single apps may set none of the tenant's secrets.
-    if !may_be_unsupported(&status) {
+    if status.code() != tonic::Code::PermissionDenied {
         crate::confirm::warn(&[format!("could not store the project's record: {}", status.message())]);
     }
     Ok(None)

@@ -337,8 +337,7 @@ async fn disconnect(project: &str, client: &Client, out: &Out) -> anyhow::Result
     let message = request(v1::DisconnectRepositoryRequest { tenant: String::new(), app: project.to_owned() });
     match repositories.disconnect_app(message).await {
         Ok(reply) => out.note(format!("disconnected from {}", plain(&reply.into_inner().url))),
-        Err(status)
-            if status.code() == tonic::Code::NotFound || crate::failure::may_be_unsupported(&status) => {}
+        Err(status) if matches!(status.code(), tonic::Code::NotFound | tonic::Code::PermissionDenied) => {}
         Err(status) => return Err(from_status(status)),
     }
     Ok(())

@@ -131,7 +131,9 @@ pub async fn submit(
     message: v1::ProjectRolloutRequest,
     client: &Client,
 ) -> anyhow::Result<Option<Operation>> {
-    operation::if_supported(ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await)
+    operation::unless_too_large(
+        ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await,
+    )
 }
 
 async fn follow(

@@ -4,7 +4,7 @@ use super::step::Step;
 use super::template;
 use crate::client::{Client, request};
 use crate::commands::images::image_transfer::pull_for_deploy;
-use crate::failure::{from_status, may_be_unsupported};
+use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, plain};
 use clap::Args;
 use nodectl_project::compose::template::Request;
@@ -94,11 +94,11 @@ pub async fn update(args: UpdateArguments, client: &Client) -> anyhow::Result<()
     template::deploy(&out, message, client).await
 }
 
-/// Empty on an older server, and for a caller who sees only some apps.
+/// Empty for a caller who sees only some apps.
 pub async fn get(project: &str, client: &Client) -> anyhow::Result<v1::ProjectRecord> {
     let message = request(v1::GetProjectRequest { tenant: String::new(), project: project.to_owned() });
     match ProjectRecordsClient::new(client.channel().await?).get(message).await {
-        Err(status) if may_be_unsupported(&status) => Ok(v1::ProjectRecord::default()),
+        Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(v1::ProjectRecord::default()),
         reply => Ok(reply.map_err(from_status)?.into_inner()),
     }
 }

@@ -1,5 +1,5 @@
-//! Deploys the services of a project from this process: before feature level 5, and when the project is too large for
-//! an operation. `operation.rs` is the usual path.
+//! Deploys the services of a project from this process, when the project is too large for an operation.
+//! `operation.rs` is the usual path.
 
 use super::manage;
 use super::step::{State, Step};

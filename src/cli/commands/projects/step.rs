@@ -62,7 +62,7 @@ pub async fn plan_all(
         let plan = plans.iter().find(|plan| plan.app == step.app.name);
         step.plan = plan
             .cloned()
-            .ok_or_else(|| Failure::new("the node is too old for projects").hint("upgrade it"))?;
+            .ok_or_else(|| Failure::new(format!("the server returned no plan for {}", step.app.name)))?;
         step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);

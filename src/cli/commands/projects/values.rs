@@ -2,7 +2,7 @@
 
 use super::step::{self, Step};
 use crate::client::{Client, request};
-use crate::failure::{Failure, from_status, may_be_unsupported};
+use crate::failure::{Failure, from_status};
 use nodectl_project::compose::template::Record;
 use nodectl_project::compose::{Deployed, Draft, Gaps, Options, Source, Stored, Target};
 use nodectl_project::dotenv::Variables;
@@ -69,7 +69,7 @@ async fn read_record(project: &str, client: &Client) -> anyhow::Result<Option<Re
     let message = request(v1::GetProjectRequest { tenant: String::new(), project: project.to_owned() });
     let json = match ProjectPasswordsClient::new(client.channel().await?).get_stored(message).await {
         // `check_gaps` then protects the values.
-        Err(status) if may_be_unsupported(&status) => Vec::new(),
+        Err(status) if status.code() == tonic::Code::PermissionDenied => Vec::new(),
         reply => reply.map_err(from_status)?.into_inner().record,
     };
     let record = (!json.is_empty()).then(|| serde_json::from_slice::<Record>(&json)).transpose();

@@ -1,12 +1,10 @@
 //! `nodectl ingress outside`: servers outside the cluster, to which the proxies forward requests or connections.
 
 use crate::client::{Client, request};
-use crate::commands::projects::manage::list_apps;
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use nodectl_model::cluster::features::LEVEL_7;
 use nodectl_model::outside::Declaration;
 use nodectl_proto::v1;
 use nodectl_proto::v1::outside_client::OutsideClient;
@@ -168,17 +166,11 @@ async fn set(client: &Client, args: SetArguments, old: v1::OutsideView) -> anyho
     out.line(format!("outside service {} is at {}{detail}", service.name, addresses(&spec)))
 }
 
-/// Sends a declaration. Checks the feature level first, since an older server would take a TCP service for an HTTP one.
+/// Sends a declaration.
 pub(crate) async fn declare(
     client: &Client,
     message: v1::SetOutsideRequest,
 ) -> anyhow::Result<v1::OutsideView> {
-    let is_tcp = message.spec.as_ref().is_some_and(|spec| spec.tcp_port != 0 || !spec.node.is_empty());
-    if is_tcp && list_apps(client).await?.feature_level < LEVEL_7 {
-        let failure = Failure::new("an outside TCP service needs nodectl 0.7 on every node");
-        return Err(failure.hint("see `nodectl cluster upgrade`").into());
-    }
-
     let reply = OutsideClient::new(client.channel().await?).set(request(message)).await;
     Ok(reply.map_err(from_status)?.into_inner())
 }

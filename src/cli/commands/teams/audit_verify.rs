@@ -3,7 +3,7 @@
 use super::audit::{fetch, to_entry};
 use super::audit_export::{Comparison, Export, Line, compare};
 use crate::client::{Client, request};
-use crate::failure::{Failure, from_status, may_be_unsupported};
+use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, ReadArguments, Table, Tone, plain};
 use anyhow::Context;
 use nodectl_model::audit::AuditEntry;
@@ -124,15 +124,7 @@ async fn verify_chains(arguments: &VerifyArguments, client: &Client) -> anyhow::
         stale: arguments.read.stale,
     };
     let reply = AuditChainClient::new(client.channel().await?).verify(request(message)).await;
-    let reply = reply.map_err(|status| {
-        // Only a server that does not know the service names it with its package.
-        if may_be_unsupported(&status) && status.message().contains("nodectl.v1.") {
-            return Failure::new("this server's audit log has no hash chain")
-                .hint("upgrade the cluster")
-                .into();
-        }
-        from_status(status)
-    })?;
+    let reply = reply.map_err(from_status)?;
 
     let view = |log: v1::AuditVerification| LogView {
         tenant: log.tenant,

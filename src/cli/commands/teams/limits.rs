@@ -35,11 +35,9 @@ struct Limit(Option<u64>);
 
 impl LimitArguments {
     pub(super) fn is_empty(&self) -> bool {
-        self.cpu.or(self.memory).or(self.instances).is_none() && !self.needs_level_3()
-    }
-
-    pub(super) fn needs_level_3(&self) -> bool {
-        self.builds.or(self.images).or(self.volumes).or(self.volume_size).is_some()
+        let limits =
+            [self.cpu, self.memory, self.instances, self.builds, self.images, self.volumes, self.volume_size];
+        limits.iter().all(Option::is_none)
     }
 
     /// `quota` with the limits that the flags change.

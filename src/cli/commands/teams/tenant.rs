@@ -115,9 +115,6 @@ async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<(
         let message = v1::CreateTenantRequest { name, quota: Some(quota) };
         TenantsClient::new(channel).create(request(message)).await.map_err(from_status)?;
     }
-    if args.limits.needs_level_3() {
-        check_stored(client, &args.name, quota).await?;
-    }
 
     if out.is_json() {
         return out.json(&views::Tenant::new(&fetch_one(client, &args.name).await?));
@@ -138,15 +135,6 @@ async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<(
 async fn is_member(client: &Client) -> anyhow::Result<bool> {
     let reply = TenantsClient::new(client.channel().await?).who_am_i(request(v1::WhoAmIRequest {})).await;
     Ok(reply.is_ok_and(|reply| reply.into_inner().user.is_some_and(|user| !user.is_administrator)))
-}
-
-/// A server of version 0.2 drops the limits that it does not know.
-async fn check_stored(client: &Client, name: &str, quota: v1::Quota) -> anyhow::Result<()> {
-    if fetch_one(client, name).await?.quota.unwrap_or_default() == quota {
-        return Ok(());
-    }
-    let failure = Failure::new("the server did not store the limits on builds, images and volumes");
-    Err(failure.hint("upgrade all nodes to nodectl 0.3, then run `nodectl tenant quota` again").into())
 }
 
 async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
@@ -192,9 +180,6 @@ async fn quota(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<()
         view.quota = Some(args.limits.applied_to(view.quota.unwrap_or_default()));
         let message = v1::SetQuotaRequest { name: args.name, quota: view.quota, replaces_all: true };
         TenantsClient::new(client.channel().await?).set_quota(request(message)).await.map_err(from_status)?;
-    }
-    if args.limits.needs_level_3() {
-        check_stored(client, &view.name, view.quota.unwrap_or_default()).await?;
     }
 
     let tenant = views::Tenant::new(&view);

@@ -130,7 +130,7 @@ async fn receivers(context: &Context) -> Markup {
     section("Receivers", button("Add receiver", "receiver-add", &[]), table)
 }
 
-/// Empty if the server is too old to have them.
+/// Empty if they cannot be read.
 async fn destinations(context: &Context) -> Markup {
     let Ok(reply) =
         context.read(rpc::self_service::LIST_DESTINATIONS, v1::ListAlertDestinationsRequest::default()).await

@@ -2,10 +2,9 @@
 
 use super::{JobArguments, Target, show};
 use crate::client::{Channel, request};
-use crate::failure::{Failure, from_status, is_unsupported};
+use crate::failure::from_status;
 use nodectl_proto::v1::{self, job_control_client::JobControlClient};
 use serde_json::json;
-use tonic::Status;
 
 #[derive(clap::Args, Debug)]
 pub struct ActionArguments {
@@ -26,7 +25,7 @@ pub(super) async fn pause(target: Target, reason: Option<String>) -> anyhow::Res
         reason: reason.unwrap_or_default(),
     };
     let reply =
-        JobControlClient::new(target.channel.clone()).pause(request(message)).await.map_err(explain)?;
+        JobControlClient::new(target.channel.clone()).pause(request(message)).await.map_err(from_status)?;
 
     report(&target, &reply.into_inner(), true)
 }
@@ -39,7 +38,7 @@ pub(super) async fn resume(target: Target, catch_up: Option<String>) -> anyhow::
         catch_up: catch_up.unwrap_or_default(),
     };
     let reply =
-        JobControlClient::new(target.channel.clone()).resume(request(message)).await.map_err(explain)?;
+        JobControlClient::new(target.channel.clone()).resume(request(message)).await.map_err(from_status)?;
 
     report(&target, &reply.into_inner(), false)
 }
@@ -58,7 +57,7 @@ pub(super) async fn change_action(
     let message = request(v1::JobActionRequest { tenant: String::new(), app, job, run: number, action });
     let mut client = JobControlClient::new(channel);
     let reply = if is_retry { client.retry(message).await } else { client.skip(message).await };
-    let runs = reply.map_err(explain)?.into_inner().runs;
+    let runs = reply.map_err(from_status)?.into_inner().runs;
     if out.is_json() {
         return show::runs(&out, &runs);
     }
@@ -92,11 +91,4 @@ fn report(target: &Target, reply: &v1::JobPauseReply, is_paused: bool) -> anyhow
     }
 
     Ok(())
-}
-
-fn explain(status: Status) -> anyhow::Error {
-    if is_unsupported(&status) {
-        return Failure::new(status.message()).hint("this command needs nodectl 0.3 on the servers").into();
-    }
-    from_status(status)
 }

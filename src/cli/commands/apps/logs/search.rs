@@ -3,7 +3,6 @@
 use super::{LogCursor, LogsArguments, Printer};
 use crate::client::Client;
 use crate::client::follow::Backoff;
-use crate::failure::{Failure, is_unsupported, may_be_unsupported};
 use crate::output::{Tone, plain, say, units};
 use nodectl_proto::v1::logs_client::LogsClient;
 use nodectl_proto::v1::{LogTailScope, LogsRequest, MissingLogs, SearchLogsRequest};
@@ -23,7 +22,7 @@ pub(super) fn filters(args: &LogsArguments) -> SearchLogsRequest {
     }
 }
 
-/// Prints the search's lines. Returns false if the server cannot search and `request` alone says the same.
+/// Prints the search's lines.
 pub(super) async fn stream(
     client: &Client,
     args: &LogsArguments,
@@ -31,21 +30,11 @@ pub(super) async fn stream(
     seen: &mut LogCursor,
     printer: &mut Printer<'_>,
     backoff: &mut Backoff,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<()> {
     let LogsRequest { target, since_ms, tail, follow, .. } = request.clone();
     let message = SearchLogsRequest { target, since_ms, tail, follow, ..filters(args) };
 
-    let mut replies = match LogsClient::new(client.channel().await?).search(message).await {
-        Ok(replies) => replies.into_inner(),
-        Err(status) if may_be_unsupported(&status) && !args.has_filters() => return Ok(false),
-        Err(status) if is_unsupported(&status) => {
-            let failure = Failure::new("this server cannot search logs");
-            return Err(failure
-                .hint("--until, --grep, --release and --node need nodectl 0.3 on the servers")
-                .into());
-        }
-        Err(status) => return Err(status.into()),
-    };
+    let mut replies = LogsClient::new(client.channel().await?).search(message).await?.into_inner();
     backoff.succeeded();
 
     while let Some(reply) = replies.message().await? {
@@ -62,7 +51,7 @@ pub(super) async fn stream(
         printer.write()?;
     }
 
-    Ok(true)
+    Ok(())
 }
 
 pub fn describe(missing: &MissingLogs) -> String {

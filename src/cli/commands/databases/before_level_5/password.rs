@@ -5,14 +5,14 @@
 //! ```
 //! Every run has a role of its own, so an interrupted one leaves all apps with a login that works.
 
-use super::users;
 use crate::client::{Client, request};
 use crate::commands::databases::session::Primary;
-use crate::commands::databases::{failure, follow_apps, service};
-use crate::failure::Failure;
+use crate::commands::databases::{follow_apps, service};
+use crate::failure::{Failure, from_status};
 use crate::output::Out;
 use anyhow::Context;
 use nodectl_base::clock;
+use nodectl_model::database::admin::MAINTENANCE;
 use nodectl_model::database::login::{self, TEMPORARY_USER_PREFIX};
 use nodectl_model::database::{APP_DATABASE, APP_USER, admin};
 use nodectl_proto::v1::{DatabaseLogin, RolledApp, SetDatabaseLoginRequest};
@@ -55,7 +55,7 @@ async fn set_login(
 ) -> anyhow::Result<Vec<RolledApp>> {
     let (name, login) = (name.to_owned(), Some(login.clone()));
     let message = SetDatabaseLoginRequest { tenant: String::new(), name, login, dry_run };
-    Ok(service(client).await?.set_login(request(message)).await.map_err(failure)?.into_inner().apps)
+    Ok(service(client).await?.set_login(request(message)).await.map_err(from_status)?.into_inner().apps)
 }
 
 /// `status` describes the database if this fails.
@@ -75,7 +75,7 @@ async fn roll_out(
 }
 
 async fn end_sessions(out: &Out, client: &Client, name: &str, condition: &str) -> anyhow::Result<()> {
-    let ended = users::end_sessions(out, client, &Primary::find(client, name).await?, condition).await;
+    let ended = end_sessions_on_members(out, client, &Primary::find(client, name).await?, condition).await;
     ended.with_context(|| format!("could not end the old sessions; run `nodectl db password {name}` again"))
 }
 
@@ -84,4 +84,23 @@ async fn execute(client: &Client, name: &str, script: String) -> anyhow::Result<
     output.with_context(|| {
         format!("could not change the roles of {name}; run `nodectl db password {name}` again")
     })
+}
+
+/// Ends the sessions on all members that meet a condition on `pg_stat_activity`.
+async fn end_sessions_on_members(
+    out: &Out,
+    client: &Client,
+    primary: &Primary,
+    condition: &str,
+) -> anyhow::Result<()> {
+    let script = admin::end_sessions(condition);
+    primary.script(client, MAINTENANCE, &script).await?;
+
+    // One that is unreachable must not keep a password from being revoked.
+    for standby in primary.standbys() {
+        if let Err(error) = standby.script(client, MAINTENANCE, &script).await {
+            out.note(format!("warning: old sessions on a standby may still be open: {error}"));
+        }
+    }
+    Ok(())
 }

@@ -8,10 +8,10 @@
 use super::server_copy;
 use crate::client::{Client, request, request_within};
 use crate::commands::databases::session::Primary;
-use crate::commands::databases::{failure, follow_apps, service, settings, wait};
+use crate::commands::databases::{follow_apps, service, settings, wait};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::redeploy::RollArguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::Out;
 use nodectl_model::database::admin::{self, MAINTENANCE};
 use nodectl_proto::v1::{
@@ -37,7 +37,7 @@ pub async fn run(
         cpu_milli: Some(old.cpu_milli),
         ..Default::default()
     };
-    service(client).await?.create(request_within(message, DEPLOY_WITHIN)).await.map_err(failure)?;
+    service(client).await?.create(request_within(message, DEPLOY_WITHIN)).await.map_err(from_status)?;
 
     if let Err(error) = fill(out, client, old, new).await {
         let message = RemoveDatabaseRequest { name: new.to_owned(), purge: true, ..Default::default() };

@@ -85,8 +85,7 @@ impl Plan {
         if compares_cluster {
             Box::pin(plan.add_cluster(&manifests, earlier, args, client, out)).await?;
         } else {
-            plan.steps =
-                Box::pin(step::plan_all(&manifests, &earlier, &plan.tenant, args, client, out)).await?;
+            plan.steps = Box::pin(step::plan_all(&manifests, &earlier, args, client, out)).await?;
         }
         if !plan.is_selection {
             let unknown = misplaced.iter().filter(|manifest| !plan.known_apps.contains(&manifest.app));
@@ -201,7 +200,7 @@ impl Plan {
         let services = self.projects.iter().flat_map(|project| &project.planned.all);
         let names: Vec<&str> = services.clone().map(|plan| plan.app.as_str()).collect();
         references::check_apps(file, manifests, &names, &observed).map_err(Failure::of_manifest)?;
-        self.steps = Box::pin(step::plan_all(manifests, &earlier, &self.tenant, args, client, out)).await?;
+        self.steps = Box::pin(step::plan_all(manifests, &earlier, args, client, out)).await?;
 
         // For a check, the new count is a difference.
         let errors = self.overridden_counts();

@@ -63,7 +63,6 @@ pub(super) struct Earlier {
 pub(super) async fn plan_all(
     files: &[ManifestFile],
     earlier: &Earlier,
-    tenant: &str,
     args: &ApplyArguments,
     client: &Client,
     out: &Out,
@@ -83,19 +82,12 @@ pub(super) async fn plan_all(
 
     let mut steps = Vec::<Step>::new();
     while !waiting.is_empty() {
-        let plan = plans.next();
-        let index =
-            plan.as_ref().and_then(|plan| waiting.iter().position(|step| step.file.app() == plan.app));
+        let plan = plans.next().context("the server returned too few plans")?;
+        let index = waiting.iter().position(|step| step.file.app() == plan.app);
         let mut step = waiting.remove(index.unwrap_or(0));
 
-        let result = match plan {
-            Some(plan) => {
-                let app = apps.remove(&plan.app).and_then(|status| status.app);
-                step.adopt(plan, &app.unwrap_or_default())
-            }
-            None => step.plan_alone(&steps, tenant, client).await,
-        };
-        result.with_context(|| failed(step.file.app()))?;
+        let app = apps.remove(&plan.app).and_then(|status| status.app);
+        step.adopt(plan, &app.unwrap_or_default()).with_context(|| failed(step.file.app()))?;
         steps.push(step);
     }
 
@@ -106,7 +98,7 @@ async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>
     Ok(list_apps(client).await?.apps.into_iter().map(|status| (app_of(&status).to_owned(), status)).collect())
 }
 
-/// Empty from a node before version 0.3, which plans only the request that carries the batch.
+/// Returns a plan for each deploy, in the order in which to perform them.
 async fn plan_batch(steps: &[Step], earlier: &Earlier, client: &Client) -> anyhow::Result<Vec<PlanReply>> {
     let batch: Vec<DeployRequest> =
         earlier.deploys.iter().cloned().chain(steps.iter().map(Step::plan_request)).collect();
@@ -181,14 +173,9 @@ impl Step {
         self.decide(app)
     }
 
-    /// Plans in the present state, except that the dependencies among `earlier` need not exist yet.
-    async fn plan_alone(&mut self, earlier: &[Step], tenant: &str, client: &Client) -> anyhow::Result<()> {
-        let is_pending =
-            |app: &&str| earlier.iter().any(|step| step.file.app() == *app && step.action != Action::Keep);
-        let dependencies = self.file.local_dependencies(Some(tenant));
-        let deployed_first = dependencies.into_iter().filter(is_pending).map(str::to_owned).collect();
-
-        let message = request(DeployRequest { deployed_first, ..self.plan_request() });
+    /// Plans in the present state.
+    async fn plan_alone(&mut self, client: &Client) -> anyhow::Result<()> {
+        let message = request(self.plan_request());
         self.plan = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
         if self.is_new() {
             return self.decide(&App::default());
@@ -264,7 +251,7 @@ impl Step {
         }
 
         let was_unplaced = !self.plan.unplaced.is_empty();
-        self.plan_alone(&[], "", client).await?;
+        self.plan_alone(client).await?;
         if self.action != Action::Deploy || self.plan.unplaced.is_empty() || was_unplaced || accepts_unplaced
         {
             return Ok(());

@@ -1,10 +1,9 @@
 //! Skips the build of an app whose source is unchanged.
 //!
 //! A build is not reproducible without its cache, so the server compares the hash of its inputs with the label of the
-//! image that the app runs. Below feature level 7, the image has the hash in a name instead: `APP:source-HASH`.
+//! image that the app runs. An image from before 0.7 has the hash in a name instead: `APP:source-HASH`.
 
 use super::{BuildOptions, Project, default_name, submit};
-use crate::client::operation::if_supported;
 use crate::client::{Client, request};
 use crate::commands::apps::task::{self, LimitArguments};
 use crate::failure::from_status;
@@ -35,15 +34,10 @@ pub(crate) async fn for_deploy(
         build: Some(v1::BuildSpec { secrets: Default::default(), ..spec.clone() }),
         former_name: former_name.clone(),
     };
-    let found = match if_supported(task::connect(client).await?.find_build(request(message)).await)? {
-        Some(reply) => Some(reply.image).filter(|image| !image.is_empty()),
-        None => {
-            spec.tags.push(former_name.clone());
-            find_readable(client, &former_name).await?
-        }
-    };
-    if let Some(digest) = found.filter(|_| !options.pull) {
-        return Ok(digest);
+    let found =
+        task::connect(client).await?.find_build(request(message)).await.map_err(from_status)?.into_inner();
+    if !found.image.is_empty() && !options.pull {
+        return Ok(found.image);
     }
 
     let digest = submit(client, spec, context, limits).await?.image;
@@ -85,14 +79,6 @@ fn hash(files: blake3::Hash, settings: &v1::BuildSpec) -> String {
     hasher.update(files.as_bytes());
     hasher.update(&settings.encode_to_vec());
     hasher.finalize().to_hex()[..32].to_owned()
-}
-
-/// The digest of a named image. A restored cluster has the names of earlier builds without their content.
-async fn find_readable(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
-    let message = v1::ImageRequest { image: name.to_owned(), ..v1::ImageRequest::default() };
-    // Any failure only costs a build.
-    let reply = client.images().await?.inspect(request(message)).await.ok();
-    Ok(reply.and_then(|reply| reply.into_inner().image).map(|image| image.digest))
 }
 
 async fn list_images(client: &Client) -> anyhow::Result<Vec<v1::NamedImage>> {

@@ -117,13 +117,8 @@ pub(super) async fn run(verb: ReceiverVerb, mut alerts: Alerts) -> anyhow::Resul
     match verb {
         ReceiverVerb::Add(args) => {
             let out = Out::new(args.output);
-            let wants_deploys = args.deploys;
             let receiver =
                 alerts.set_receiver(request(to_request(*args)?)).await.map_err(from_status)?.into_inner();
-            if wants_deploys && !receiver.deploys {
-                let failure = Failure::new(format!("receiver {} was saved without --deploys", receiver.name));
-                return Err(failure.hint("--deploys needs nodectl 0.7 on the servers").into());
-            }
             if out.is_json() {
                 return out.json(&to_json(&receiver));
             }

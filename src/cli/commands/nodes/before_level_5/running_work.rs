@@ -1,5 +1,4 @@
-//! Waits for the jobs, builds and commands that a node's restart would end. It uses only calls that 0.2 has, since
-//! an upgrade begins on older servers.
+//! Waits for the jobs, builds and commands that a node's restart would end.
 
 use crate::client::{Client, request};
 use crate::commands::nodes::bundle::tenants;

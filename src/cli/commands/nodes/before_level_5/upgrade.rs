@@ -4,9 +4,7 @@ use super::running_work::{Cordon, interruptible};
 use crate::client::retry::{may_be_disconnected, retry};
 use crate::client::{Client, request};
 use crate::commands::nodes::restart::WaitArguments;
-use crate::commands::nodes::upgrade::{
-    Member, RESTART_TIMEOUT, Role, is_from_first_release, members, refused,
-};
+use crate::commands::nodes::upgrade::{Member, RESTART_TIMEOUT, Role, members, refused};
 use crate::failure::Failure;
 use crate::output::Out;
 use nodectl_proto::v1::upgrades_client::UpgradesClient;
@@ -69,10 +67,8 @@ pub(super) async fn check_servers(client: &Client, remaining: &[String]) -> anyh
     for server in servers {
         anyhow::ensure!(server.is_up, "server {} is down", server.name);
         let target = UpgradeRequest { node: server.name.clone(), ..Default::default() };
-        let is_running = match upgrades.clone().status(request(target)).await {
-            Ok(status) => status.get_ref().is_settled,
-            Err(status) => is_from_first_release(&status),
-        };
+        let status = upgrades.clone().status(request(target)).await;
+        let is_running = status.is_ok_and(|status| status.get_ref().is_settled);
         anyhow::ensure!(is_running, "server {} is down or restarting", server.name);
     }
     Ok(())

@@ -146,7 +146,7 @@ impl Repository {
                 "context {} has no registry to copy images with",
                 self.context
             ))
-            .hint("it must be a cluster created with `nodectl init`, of version 0.2 or later")
+            .hint("it must be a cluster created with `nodectl init`")
             .into());
         }
 

@@ -2,8 +2,8 @@
 
 use super::{POLL_INTERVAL, connect};
 use crate::client::{Client, request};
-use crate::failure::{from_status, may_be_unsupported, may_pass};
-use crate::output::{Out, plain, print_warnings};
+use crate::failure::{from_status, may_pass};
+use crate::output::{plain, print_warnings};
 use nodectl_proto::v1;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,6 @@ pub(crate) async fn wait_for_deregistration(node: &str, client: &Client) -> anyh
         let departure = match dns.get_departure(request(v1::DepartureRequest { node: node.to_owned() })).await
         {
             Ok(reply) => reply.into_inner(),
-            Err(status) if may_be_unsupported(&status) => return Ok(Duration::ZERO),
             Err(status) if may_pass(&status) && began.elapsed() < DEREGISTRATION_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
@@ -36,14 +35,4 @@ pub(crate) async fn wait_for_deregistration(node: &str, client: &Client) -> anyh
             }
         }
     }
-}
-
-/// Also waits for the resolvers' caches, because the node is about to stop serving.
-pub(crate) async fn wait_for_clients_to_leave(node: &str, client: &Client, out: &Out) -> anyhow::Result<()> {
-    let linger = wait_for_deregistration(node, client).await?;
-    if !linger.is_zero() {
-        out.note(format!("{node} serves for {} s more, until DNS caches expire", linger.as_secs() + 1));
-        tokio::time::sleep(linger).await;
-    }
-    Ok(())
 }

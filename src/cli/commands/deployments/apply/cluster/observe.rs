@@ -7,7 +7,6 @@ use crate::commands::projects::manage::{app_of, list_apps};
 use crate::failure::{Failure, from_status};
 use futures_util::future::try_join_all;
 use nodectl_model::app::config::Origin;
-use nodectl_model::cluster::features::LEVEL_6;
 use nodectl_model::database::Engine;
 use nodectl_proto::v1::{self, config_key::Owner};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,11 +38,6 @@ pub struct Observed {
 impl Observed {
     pub async fn read(client: &Client) -> anyhow::Result<Self> {
         let listed = list_apps(client).await?;
-        if listed.feature_level < LEVEL_6 {
-            let failure = Failure::new("comparing or exporting a cluster needs nodectl 0.6 on every node");
-            return Err(failure.hint("see `nodectl cluster upgrade`").into());
-        }
-
         let mut observed = Self::default();
         observed.read_tenants(client).await?;
         observed.read_apps(listed.apps, client).await?;
