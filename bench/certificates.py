@@ -127,7 +127,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="bench-", dir="/var/tmp") as name, contextlib.ExitStack() as nodes:
         directory = Path(name)
         nodes.enter_context(node(directory, 1, "init", "--no-tokens", "--recovery-key-file", f"{name}/recovery.key"))
-        create = [NODECTL, "--addr", f"unix://{name}/1/api.sock", "user", "token", "add", "--kind", "worker", "-o", "json"]
+        cli = [NODECTL, "--addr", f"unix://{name}/1/api.sock"]
+        create = [*cli, "user", "token", "add", "--kind", "worker", "-o", "json"]
         until("the server", lambda: subprocess.run(create, capture_output=True, check=False).returncode == 0)
         nodes.enter_context(node(directory, 2, "join", "127.0.0.1", "--token", json.loads(run(*create))["token"]))
 

@@ -1,7 +1,7 @@
 //! A node that plays a script: for each method the requests that came, and the replies to give.
 
 use crate::golden::{Run, nodectl};
-use crate::single_reply::{LOGS, OPERATIONS, REGISTRY, SingleReply, VOLUME_LIFECYCLE};
+use crate::single_reply::{DNS, LOGS, OPERATIONS, REGISTRY, SingleReply, VOLUME_LIFECYCLE};
 use nodectl_proto::v1::*;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -459,9 +459,10 @@ impl Node {
                 .add_service(config_server::ConfigServer::new(service.clone()))
                 .add_service(volumes_server::VolumesServer::new(service.clone()))
                 .add_service(upgrades_server::UpgradesServer::new(service.clone()))
-                // The trash is empty, no operation runs, and there is no image to pull.
+                // The trash is empty, no operation runs, DNS is not managed, and there is no image to pull.
                 .add_service(SingleReply::<VOLUME_LIFECYCLE>::new(|()| ()))
                 .add_service(SingleReply::<OPERATIONS>::new(|()| ()))
+                .add_service(SingleReply::<DNS>::new(|()| ()))
                 .add_service(SingleReply::<REGISTRY>::new(|()| PullProgress {
                     stage: "done".into(),
                     ..Default::default()

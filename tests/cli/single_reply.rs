@@ -12,12 +12,18 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 
 /// tonic needs a type for each service's name, so a service is an index into this list.
-const NAMES: [&str; 4] =
-    ["nodectl.v1.VolumeLifecycle", "nodectl.v1.Operations", "nodectl.v1.Registry", "nodectl.v1.Logs"];
+const NAMES: [&str; 5] = [
+    "nodectl.v1.VolumeLifecycle",
+    "nodectl.v1.Operations",
+    "nodectl.v1.Registry",
+    "nodectl.v1.Logs",
+    "nodectl.v1.Dns",
+];
 pub const VOLUME_LIFECYCLE: usize = 0;
 pub const OPERATIONS: usize = 1;
 pub const REGISTRY: usize = 2;
 pub const LOGS: usize = 3;
+pub const DNS: usize = 4;
 
 /// A flag for compression, and the message's length.
 const FRAME_HEADER_BYTES: usize = 5;
