@@ -116,6 +116,18 @@ impl Store for Memory {
         view.mark_changed();
         Box::new(MemoryWatch(view))
     }
+    fn shared_view(&self) -> std::sync::Arc<View> {
+        self.view().into()
+    }
+    fn awaits_vote(&self) -> bool {
+        false
+    }
+    async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
+        None
+    }
+    fn cut_off_servers(&self) -> Option<Vec<nodectl_model::ids::NodeId>> {
+        Some(Vec::new())
+    }
     fn voters(&self) -> Vec<RaftId> {
         vec![RaftId(1)]
     }

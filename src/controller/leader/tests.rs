@@ -54,6 +54,26 @@ impl Store for FakeStore {
         self.0.lock().unwrap().0
     }
 
+    fn shared_view(&self) -> Arc<View> {
+        Arc::new(self.view())
+    }
+
+    fn awaits_vote(&self) -> bool {
+        false
+    }
+
+    async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
+        None
+    }
+
+    fn cut_off_servers(&self) -> Option<Vec<nodectl_model::ids::NodeId>> {
+        Some(Vec::new())
+    }
+
+    fn is_time_known(&self) -> bool {
+        true
+    }
+
     fn voters(&self) -> Vec<RaftId> {
         Vec::new()
     }

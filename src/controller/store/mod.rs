@@ -31,9 +31,7 @@ pub trait Store: Send + Sync + 'static {
     /// The state that this node has applied; may lag behind the leader.
     fn view(&self) -> View;
     /// Like [`Store::view`], and cheaper, for checks that every request makes.
-    fn shared_view(&self) -> Arc<View> {
-        Arc::new(self.view())
-    }
+    fn shared_view(&self) -> Arc<View>;
     /// A linearizable read: the view includes every change acknowledged before the call.
     async fn read(&self) -> Result<View, StoreError>;
     fn watch(&self) -> Box<dyn Watch>;
@@ -41,24 +39,16 @@ pub trait Store: Send + Sync + 'static {
     /// The Raft ids of the voters.
     fn voters(&self) -> Vec<RaftId>;
     /// Whether this server has yet to get a vote that the cluster needs.
-    fn awaits_vote(&self) -> bool {
-        false
-    }
+    fn awaits_vote(&self) -> bool;
     /// The unreachable voters, if too few are left for a quorum.
-    async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
-        None
-    }
+    async fn lost_quorum(&self) -> Option<Vec<RaftId>>;
     /// On the leader, the servers that have not acknowledged it lately. `None` if the others are no quorum.
-    fn cut_off_servers(&self) -> Option<Vec<NodeId>> {
-        Some(Vec::new())
-    }
+    fn cut_off_servers(&self) -> Option<Vec<NodeId>>;
 
     /// Cluster time, as this node would stamp it.
     fn now(&self) -> Timestamp;
     /// Whether the servers have compared their clocks. Until then, [`Store::now`] may be behind.
-    fn is_time_known(&self) -> bool {
-        true
-    }
+    fn is_time_known(&self) -> bool;
 }
 
 /// A subscription to state changes.

@@ -15,8 +15,6 @@ use std::sync::Arc;
 pub type EditedKeys = BTreeSet<String>;
 
 const IMAGE_KEY: &str = "image";
-/// Every retained release may have a copy of the keys.
-const KEYS_MAX: usize = 200;
 /// The values at or below these keys may be credentials.
 const PRIVATE_KEYS: [&str; 6] = ["env", "publish", "route", "headers", "http", "files"];
 
@@ -91,11 +89,6 @@ impl Edit {
     /// from before then must still keep that.
     pub fn is_adopted(&self) -> bool {
         self.value.is_some() && self.value == self.original
-    }
-
-    /// The keys that stand for `edits` while older servers would drop them.
-    pub fn keys(edits: &[Edit]) -> EditedKeys {
-        edits.iter().filter(|edit| !edit.is_adopted()).take(KEYS_MAX).map(Edit::key).collect()
     }
 
     fn of_image(original: &Digest, name: &str) -> Self {
