@@ -129,6 +129,7 @@ impl From<StoreError> for Fault {
         match error {
             StoreError::Rejected(rejection) => rejection.into(),
             StoreError::NoLeader(_) | StoreError::ShuttingDown => Fault::Unavailable(text),
+            StoreError::FeatureLevel(rejection) => rejection.into(),
             StoreError::TooLarge(_) => Fault::TooLarge(text),
             StoreError::Failed(_) => Fault::Internal(text),
         }

@@ -110,6 +110,9 @@ pub enum ProposeError {
     },
     #[error("the change is {size_bytes} bytes; the limit is {limit_bytes}")]
     TooLarge { size_bytes: u64, limit_bytes: u64 },
+    /// Nothing was written: the cluster's feature level is too low. A retry helps only after an upgrade.
+    #[error("{0}")]
+    FeatureLevel(Rejection),
     #[error("the node is shutting down")]
     ShuttingDown,
     /// The store failed, and this node no longer participates in Raft.

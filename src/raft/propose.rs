@@ -85,7 +85,7 @@ impl Handle {
     /// Like [`Handle::propose`], but returns the full outcome, which includes any rejection.
     ///
     /// # Errors
-    /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level or an unreadable record.
+    /// See [`ProposeError`]; `Rejected` only if the command needs an unreadable record.
     pub async fn propose_outcome(&self, by: &str, action: Action) -> Result<Outcome, ProposeError> {
         self.propose_command(Command::new(self.now(), by, action)).await
     }
@@ -143,7 +143,7 @@ impl Handle {
 
     fn encode(&self, call: &PendingCall<'_>, command: Command) -> Result<Encoded, ProposeError> {
         let view = self.shared_view();
-        view.state.check_floor(&command.action)?;
+        view.state.check_floor(&command.action).map_err(ProposeError::FeatureLevel)?;
         view.state.check_records(&command.action).map_err(Rejection::from)?;
 
         let command = Encoded::new(&Command { call: Some(call.name), ..command });
@@ -165,7 +165,9 @@ impl Handle {
         if state.feature_level < features::NEWEST
             && let Some(member) = levels::first_above(command.bytes(), state.feature_level.max(1))
         {
-            state.require_level(member.level, &format!("this change ({})", member.name))?;
+            state
+                .require_level(member.level, &format!("this change ({})", member.name))
+                .map_err(ProposeError::FeatureLevel)?;
         }
         Ok(())
     }

@@ -33,6 +33,7 @@ impl Store for Handle {
 
         proposed.map_err(|error| match error {
             ProposeError::Rejected(rejection) => StoreError::Rejected(rejection),
+            ProposeError::FeatureLevel(rejection) => StoreError::FeatureLevel(rejection),
             ProposeError::NoLeader { leader } => StoreError::NoLeader(self.no_leader(leader)),
             ProposeError::NoQuorum { missing } => StoreError::NoLeader(self.no_quorum(&missing)),
             ProposeError::TooLarge { size_bytes, limit_bytes } => StoreError::TooLarge(format!(

@@ -72,6 +72,9 @@ pub enum StoreError {
     NoLeader(String),
     #[error("{0}")]
     TooLarge(String),
+    /// Outdated nodes keep the feature level too low. Unlike a conflict, a retry does not end it.
+    #[error("{0}")]
+    FeatureLevel(Rejection),
     #[error("this node is shutting down: retry when it is back, or use another node")]
     ShuttingDown,
     /// A local failure of the disk or the log.
