@@ -267,8 +267,7 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     match tokio::time::timeout(Duration::from_secs(5), call).await {
         Ok(Ok(_)) | Err(_) => Code::Ok,
         Ok(Err(status)) => {
-            // The traits' default bodies keep the compiler from noticing a forgotten handler.
-            assert!(!status.message().contains("has no handler for"), "{status}");
+            assert_ne!(status.code(), Code::Unknown, "{service}/{method}: {status:?}");
             status.code()
         }
     }

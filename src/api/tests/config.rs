@@ -302,7 +302,9 @@ async fn release_diff_includes_variable_origin() {
 async fn config_change_is_not_saved_if_its_release_is_unschedulable() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
-    world.deployed("app = \"shop\"\n[process.web]\nmemory = \"20GB\"").await;
+    world
+        .deployed("app = \"shop\"\n[deploy]\nstrategy = \"bluegreen\"\n[process.web]\nmemory = \"20GB\"")
+        .await;
 
     let wanted = |deploy| change(app("shop"), &[("A", "1")], deploy);
     let refused = client(&world).change(wanted(true)).await.expect_err("4 GB are free");

@@ -139,7 +139,9 @@ fn the_log_and_the_snapshot_of_0_7_have_its_kept_layer() {
         let state = nodectl_raft::examine(&directory.path().join(store)).unwrap().view.state;
         let media = state.apps.keys().find(|key| key.app.as_str() == "media").unwrap();
 
-        let data = state.kept_layers(media).flat_map(|(_, layer)| &layer.files.paths);
+        // Not `kept_layers`, which leaves out those on the nodes that a restore has removed.
+        let trash = state.trash.values().filter(|deleted| deleted.record.key.app == *media);
+        let data = trash.flat_map(|deleted| &deleted.layer).flat_map(|layer| &layer.files.paths);
         let paths: Vec<&str> = data.map(|data| data.path.as_str()).collect();
 
         assert_eq!(paths, ["/app/uploads", "/var/lib/media"], "{store}");

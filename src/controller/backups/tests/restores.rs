@@ -59,13 +59,11 @@ fn a_restore_that_would_leave_the_instance_without_a_place_is_refused() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();
     let node = cluster.home("data");
-    cluster.act(Action::SetNodeMode {
-        node,
-        cordoned: Some(true),
-        draining: None,
-        drain_deadline: None,
-        drain_parallel: None,
-    });
+    let mut facts =
+        nodectl_model::command::NodeFacts::plain(node, cluster.world.state.nodes[&node].name.as_str());
+    facts.capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+    facts.pool = "other".into();
+    cluster.act(Action::RegisterNode(facts));
 
-    assert!(cluster.plan_restore("data").unwrap_err().contains("cordoned"));
+    assert!(cluster.plan_restore("data").unwrap_err().contains("nothing was restored"));
 }
