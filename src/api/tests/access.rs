@@ -303,10 +303,17 @@ async fn expired_certificate_is_not_reported_as_non_membership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_table_is_enforced_for_every_method_and_caller() {
     let world = world().await;
+    // The worker's calls start its leave, so it must not be the node of the other callers.
+    let mut leaving = node_facts();
+    leaving.id = NodeId(9);
+    leaving.name = nodectl_model::ids::NodeName::new("node-9").unwrap();
+    leaving.raft_id = None;
+    world.store.apply("test", Action::RegisterNode(leaving)).unwrap();
+
     let callers: BTreeMap<CallerKind, Option<Credentials>> = BTreeMap::from([
         (CallerKind::Operator, Some(world.credentials(Role::Operator, 3, SHORT_LIVED))),
         (CallerKind::Server, Some(world.credentials(Role::Server, 1, SHORT_LIVED))),
-        (CallerKind::Worker, Some(world.credentials(Role::Worker, 2, SHORT_LIVED))),
+        (CallerKind::Worker, Some(world.credentials(Role::Worker, 9, SHORT_LIVED))),
         (CallerKind::Proxy, Some(world.credentials(Role::Proxy, 2, SHORT_LIVED))),
         (CallerKind::Expired, Some(world.credentials(Role::Worker, 2, Duration::from_secs(60)))),
         (CallerKind::Stranger, None),
