@@ -30,7 +30,7 @@ httpd -p 8080
 wait";
 
 const PLAIN: &str = "Plain sockets";
-const PORT_FORWARD: &str = "`port-forward`";
+const PORT_FORWARD: &str = "`app port-forward`";
 
 /// Observations by row and column.
 type Table = BTreeMap<(String, String), String>;
