@@ -232,6 +232,7 @@ fn stopped_dependency_and_failed_job_are_found_without_naming_an_app() {
             |app: &str| report["incidents"].as_array().unwrap().iter().find(|it| it["app"] == app).unwrap();
         assert_eq!(of("shop")["coincided"][0]["message"], "prices: app stopped", "{report}");
         assert_eq!(of("shop")["coincided"][0]["by"], "operator", "{report}");
+        assert!(["at", "kind"].iter().all(|field| of("shop")["coincided"][0][field].is_string()), "{report}");
         let quoted = of("shop")["new_lines"][0]["text"].as_str().unwrap_or_default();
         assert!(quoted.starts_with("ERROR: no price for item "), "{report}");
         assert_eq!(of("mail")["last_lines"][0], "no relay", "{report}");
