@@ -70,7 +70,7 @@ pub(crate) fn node_services(machine: Machine, api: Option<&Api>) -> RoutesBuilde
 
 fn reply_bytes_max(service: &str) -> usize {
     match service {
-        "Apps" | "Waits" => STATUS_BYTES_MAX,
+        "Apps" | "Secrets" | "Waits" => STATUS_BYTES_MAX,
         "Agents" => PROJECTION_BYTES_MAX,
         _ => MESSAGE_BYTES_MAX,
     }

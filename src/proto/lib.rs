@@ -43,5 +43,5 @@ pub const UNDO_WARNING: &str = "warning: this deploy undoes an edit: ";
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The largest status reply: some hundreds of thousands of instances.
+/// The largest status reply or list of secrets: some hundreds of thousands of instances or secrets.
 pub const STATUS_BYTES_MAX: usize = 256 << 20;

@@ -174,7 +174,8 @@ impl Client {
         Ok(ConfigClient::new(self.channel().await?))
     }
     pub async fn secrets(&self) -> anyhow::Result<SecretsClient<Channel>> {
-        Ok(SecretsClient::new(self.channel().await?))
+        Ok(SecretsClient::new(self.channel().await?)
+            .max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX))
     }
     pub async fn ingress(&self) -> anyhow::Result<IngressClient<Channel>> {
         Ok(IngressClient::new(self.channel().await?))

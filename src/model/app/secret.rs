@@ -154,10 +154,15 @@ impl Drop for SecretValue {
 impl AppSpec {
     /// Every secret that the spec names.
     pub fn all_secrets(&self) -> BTreeSet<&SecretRef> {
+        self.secret_references().collect()
+    }
+
+    /// As [`Self::all_secrets`], with repetitions and without allocating, for a pass over many releases.
+    pub(crate) fn secret_references(&self) -> impl Iterator<Item = &SecretRef> {
         let own = self.all_processes().flat_map(|process| {
             process.secrets.values().chain(process.secret_files.iter().map(|file| &file.secret))
         });
-        self.secrets.values().chain(own).collect()
+        self.secrets.values().chain(own)
     }
 
     /// The secrets that an instance of the process receives.

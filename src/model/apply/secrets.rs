@@ -67,15 +67,26 @@ impl ClusterState {
     /// The apps whose serving, target or still running releases use the secret, each with the highest version
     /// used.
     pub fn apps_with_secret(&self, id: &SecretId) -> BTreeMap<AppKey, u64> {
-        let mut users = BTreeMap::new();
-        for (key, app) in self.apps.iter().filter(|(key, app)| key.tenant == id.tenant && !app.removing) {
-            let running = self.instances_of(key).map(|instance| instance.release);
+        self.secret_users(&id.tenant, |name| *name == id.name).remove(&id.name).unwrap_or_default()
+    }
+
+    /// [`Self::apps_with_secret`] for each wanted secret that is in use, in one pass over the tenant's apps.
+    pub fn secret_users(
+        &self,
+        tenant: &TenantName,
+        is_wanted: impl Fn(&SecretName) -> bool,
+    ) -> BTreeMap<SecretName, BTreeMap<AppKey, u64>> {
+        let mut users = BTreeMap::<SecretName, BTreeMap<AppKey, u64>>::new();
+        for app in self.apps_of(tenant).filter(|app| !app.removing) {
+            let running = self.instances_of(&app.key).map(|instance| instance.release);
             let numbers: BTreeSet<_> =
                 [app.target, app.serving].into_iter().flatten().chain(running).collect();
-            let releases = numbers.into_iter().filter_map(|number| self.release(key, number));
-            let pinned = releases.flat_map(|release| release.spec.all_secrets());
-            if let Some(secret) = pinned.filter(|secret| secret.name == id.name).max() {
-                users.insert(key.clone(), secret.version);
+            let releases = numbers.into_iter().filter_map(|number| self.release(&app.key, number));
+            let pinned = releases.flat_map(|release| release.spec.secret_references());
+            for secret in pinned.filter(|secret| is_wanted(&secret.name)) {
+                let highest =
+                    users.entry(secret.name.clone()).or_default().entry(app.key.clone()).or_default();
+                *highest = secret.version.max(*highest);
             }
         }
 

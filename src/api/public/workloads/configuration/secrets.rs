@@ -13,6 +13,7 @@ use nodectl_model::ids::{AppKey, SecretName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::{Request, Response, Status};
 
@@ -38,17 +39,21 @@ impl v1::secrets_server::Secrets for Api {
     ) -> Result<Response<v1::ListSecretsReply>, Status> {
         let tenant = tenant(&request.into_inner().tenant)?;
         let state = self.view(false).await?.state;
+        let mut users = state.secret_users(&tenant, |_| true);
+        let of_databases: BTreeSet<SecretName> =
+            state.databases_of(&tenant).flat_map(|database| database.secrets()).collect();
         let view = |secret: &std::sync::Arc<nodectl_model::app::secret::Secret>| {
             let newest = secret.versions.last_key_value();
             let user = |(app, version): (AppKey, u64)| v1::SecretUser { app: app.to_string(), version };
-            let users = state.apps_with_secret(&secret.id).into_iter().filter(|(app, _)| auth::sees_app(app));
+            let users =
+                users.remove(&secret.id.name).into_iter().flatten().filter(|(app, _)| auth::sees_app(app));
             v1::SecretView {
                 name: secret.id.to_string(),
                 version: secret.newest(),
                 set_at_ms: newest.map_or(0, |(_, version)| version.at.unix_ms),
                 set_by: newest.map(|(_, version)| version.by.clone()).unwrap_or_default(),
                 used_by: users.map(user).collect(),
-                is_of_database: state.database_with_secret(&secret.id).is_some(),
+                is_of_database: of_databases.contains(&secret.id.name),
             }
         };
 
