@@ -7,6 +7,8 @@ use nodectl_model::command::Action;
 
 /// Bytes of re-encrypted values per command.
 const BATCH_BYTES: usize = 512 * 1024;
+/// The most that a secret's id, version and nonce add to a command. For a short value, that is most of its size.
+const ITEM_BYTES: usize = 160;
 
 /// The next step of a re-encryption.
 #[derive(Default)]
@@ -33,7 +35,7 @@ impl Vault {
             let value = self.open(state, id, number);
             match value.and_then(|value| self.seal(state.cluster_id, key, id, number, &value)) {
                 Ok(sealed) => {
-                    bytes += sealed.text.bytes.len();
+                    bytes += ITEM_BYTES + sealed.text.bytes.len();
                     items.push((id.clone(), number, sealed));
                 }
                 Err(error) => unreadable = Some(error),

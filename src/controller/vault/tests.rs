@@ -44,6 +44,38 @@ fn secret_decrypts_only_with_the_cluster_key() {
 }
 
 #[test]
+fn many_short_secrets_are_resealed_in_commands_that_fit_the_log() {
+    const COUNT: usize = 12_000;
+    const LOG_ENTRY_BYTES: usize = 3 << 19;
+
+    let vault = vault(1);
+    let mut state = world(&vault, b"1");
+    let old_key = state.data_key().unwrap().clone();
+    let template = state.secret(&id("db")).unwrap().clone();
+    for number in 1..COUNT {
+        let mut secret = template.as_ref().clone();
+        secret.id =
+            SecretId { tenant: TenantName::new(&"t".repeat(40)).unwrap(), ..id(&format!("{number:040}")) };
+        let sealed = vault.seal(CLUSTER, &old_key, &secret.id, 1, &SecretValue::new(b"1".to_vec())).unwrap();
+        secret.versions.get_mut(&1).unwrap().sealed = sealed;
+        state.secrets.insert(secret.id.clone(), secret.into());
+    }
+    let key = vault.new_data_key(CLUSTER, Timestamp::default());
+    act(&mut state, Action::AddDataKey { key, replaces: old_key.id });
+
+    let mut resealed = 0;
+    while let Some(action) = vault.plan_reseal(&state).action {
+        let command = Command::new(Timestamp::default(), "test", action.clone());
+        assert!(prost::Message::encoded_len(&v1::Command::from(&command)) < LOG_ENTRY_BYTES);
+        let Action::Reseal { items } = &action else { panic!("there are no settings") };
+        resealed += items.len();
+        act(&mut state, action);
+    }
+
+    assert_eq!((resealed, state.data_keys.len()), (COUNT, 1));
+}
+
+#[test]
 fn ciphertext_is_bound_to_cluster_name_version_and_key() {
     let vault = vault(1);
     let state = world(&vault, b"hunter2");
