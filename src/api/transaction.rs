@@ -30,6 +30,20 @@ impl Transaction {
         Ok(reply)
     }
 
+    /// As [`Self::add`] for each action, but the copy applies them as one command. All are added, or none.
+    pub fn add_all(&mut self, actions: Vec<Action>) -> Result<(), Rejection> {
+        if actions.is_empty() {
+            return Ok(());
+        }
+
+        let together = Action::Transaction { reads: BTreeMap::new(), steps: actions.clone() };
+        self.add(together)?;
+        // Transactions do not nest.
+        self.steps.pop();
+        self.steps.extend(actions);
+        Ok(())
+    }
+
     /// The state with the actions so far.
     pub fn state(&self) -> &ClusterState {
         &self.after

@@ -104,6 +104,13 @@ impl TenantName {
     }
 }
 
+impl SecretName {
+    /// Sorts before every valid name: the start of a range.
+    pub(crate) fn lowest() -> Self {
+        Self("".into())
+    }
+}
+
 impl AppName {
     /// Sorts before every valid name: the start of a range.
     pub(crate) fn lowest() -> Self {

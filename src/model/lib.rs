@@ -37,6 +37,6 @@ pub mod task; // one-off commands and builds
 pub mod tenant;
 pub mod time;
 
+pub use apply::configs::SETS_MAX;
 pub use apply::configs::{Configured, Missing};
-pub use apply::{configs::SETS_MAX, secrets::TENANT_BYTES_MAX};
 pub use state::ClusterState;

@@ -1,12 +1,14 @@
 //! Secrets are never shown, are pinned by releases, can be re-encrypted, and are rejected where invalid.
 
 use super::World;
+use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::ids::{ReleaseNumber, SecretName, TenantName};
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 use nodectl_proto::v1::secrets_client::SecretsClient;
 use nodectl_scheduler::testing::key;
+use std::ops::Range;
 use std::sync::Arc;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -247,4 +249,78 @@ async fn invalid_secret_names_and_values_are_rejected() {
     let reply = put(&world, dry).await;
     assert_eq!((reply.version, &reply.apps[0].what), (2, &Some(What::Pending(true))));
     assert_eq!(opened(&world, 1), b"a\0b", "nothing was changed");
+}
+
+/// Gives the app a variable `KEY_n` for each number, and returns how many have changed.
+async fn import(world: &World, app: &str, numbers: Range<u32>, value: &str) -> Result<usize, tonic::Status> {
+    let variables = numbers.map(|n| (format!("KEY_{n}"), value.to_owned())).collect();
+    let request = v1::SetAppSecretRequest { app: app.into(), variables, ..Default::default() };
+    let reply = v1::edits_client::EditsClient::new(world.channel.clone()).set_secret(request).await?;
+    Ok(reply.into_inner().changed_variables.len())
+}
+
+#[tokio::test]
+async fn number_of_secret_variables_is_limited_for_each_app() {
+    let world = World::new().await;
+    let refused = import(&world, "shop", 0..700, "a").await.unwrap_err();
+    assert!(refused.message().starts_with("app shop would have 700 secret variables, but the limit is 500"));
+    assert!(world.store.state().secrets.is_empty());
+
+    for app in ["shop", "blog", "wiki"] {
+        assert_eq!(import(&world, app, 0..500, "a").await.unwrap(), 500);
+    }
+    assert_eq!(import(&world, "shop", 499..501, "b").await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(import(&world, "shop", 0..10, "b").await.unwrap(), 10);
+    assert_eq!(import(&world, "shop", 0..30, "b").await.unwrap(), 20);
+
+    let state = world.store.state();
+    assert_eq!((state.secrets.len(), state.sealed_values().count(), state.data_keys.len()), (1500, 1500, 1));
+}
+
+#[tokio::test]
+async fn size_of_secret_variables_is_limited_for_each_app() {
+    let world = World::new().await;
+    let long = "x".repeat(60_000);
+    let refused = import(&world, "shop", 0..15, &long).await.unwrap_err();
+    assert!(refused.message().contains("would take 879 KiB, but the limit is 256 KiB"), "{refused}");
+
+    import(&world, "shop", 0..4, &long).await.unwrap();
+    import(&world, "shop", 4..5, "short").await.unwrap();
+    import(&world, "shop", 4..5, &long).await.expect_err("a longer value counts too");
+    import(&world, "blog", 0..4, &long).await.unwrap();
+}
+
+#[tokio::test]
+async fn app_above_the_limits_can_replace_its_secrets_but_add_none() {
+    let world = World::new().await;
+    import(&world, "shop", 0..400, &"a".repeat(600)).await.unwrap();
+    import(&world, "blog", 400..700, &"a".repeat(600)).await.unwrap();
+    // Version 0.7 accepted all of them for one app.
+    world.store.change(|state| {
+        let blog = state.configs.remove(&ConfigKey::of_app(&key("blog"))).unwrap();
+        let shop = state.configs.get_mut(&ConfigKey::of_app(&key("shop"))).unwrap();
+        Arc::make_mut(shop).secrets.extend(blog.secrets.clone());
+    });
+
+    assert_eq!(import(&world, "shop", 0..700, &"b".repeat(601)).await.unwrap(), 700);
+    import(&world, "shop", 700..701, "c").await.expect_err("one more");
+}
+
+#[tokio::test]
+async fn list_of_fifty_thousand_secrets_fits_in_a_reply() {
+    let world = World::new().await;
+    put(&world, set("db", b"1", false)).await;
+    world.store.change(|state| {
+        let template = state.secret(&id("db")).unwrap().clone();
+        for number in 1..50_000 {
+            let mut secret = template.as_ref().clone();
+            secret.id = id(&format!("{number:040}"));
+            secret.versions.values_mut().for_each(|version| version.by = "a".repeat(40));
+            state.secrets.insert(secret.id.clone(), Arc::new(secret));
+        }
+    });
+
+    let mut client = client(&world).max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX);
+    let reply = client.list(v1::ListSecretsRequest::default()).await.unwrap().into_inner();
+    assert_eq!(reply.secrets.len(), 50_000);
 }

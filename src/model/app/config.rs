@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 /// More variables than any program reads; larger configurations belong in a file.
-const VARIABLES_MAX: usize = 500;
+pub const VARIABLES_MAX: usize = 500;
 /// Limited because each release holds a copy of the merged values.
-const VALUES_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const VALUES_BYTES_MAX: usize = 256 * 1024;
 /// The number of history entries kept per config.
 const CHANGES_KEPT: usize = 50;
 /// Limits the history's size, so that the config fits in a snapshot record.

@@ -5,6 +5,7 @@ use crate::app::AppSpec;
 use crate::app::secret::{
     DataKey, Sealed, Secret, SecretId, SecretRef, SecretVersion, VALUE_BYTES_MAX, named,
 };
+use crate::cluster::features::LEVEL_8;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, SecretName, TenantName};
@@ -12,12 +13,36 @@ use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The limit per tenant; secrets are set by hand.
-const SECRETS_MAX: usize = 1000;
-/// The limit per tenant, over all retained versions. Every server's memory and every snapshot holds them.
-pub const TENANT_BYTES_MAX: usize = 16 << 20;
+/// Users meet the limits of each app, in `secret_variables`. These only protect the memory of the servers and
+/// their snapshots, and leave room for 1,000 apps with 100 secrets each.
+const TENANT_LIMITS: TenantLimits = TenantLimits { secrets: 100_000, bytes: 64 << 20 };
+const TENANT_LIMITS_BEFORE_LEVEL_8: TenantLimits = TenantLimits { secrets: 1000, bytes: 16 << 20 };
 /// The size of the XChaCha20-Poly1305 authentication tag.
-const TAG_BYTES: usize = 16;
+pub(super) const TAG_BYTES: usize = 16;
+
+struct TenantLimits {
+    secrets: usize,
+    /// Over all retained versions.
+    bytes: usize,
+}
+
+impl TenantLimits {
+    fn check(&self, secrets: usize, bytes: usize) -> Result<(), Rejection> {
+        if secrets > self.secrets {
+            return Err(Rejection::Conflict(format!(
+                "there are {} secrets already: remove unused ones (see `nodectl secret ls`)",
+                self.secrets
+            )));
+        }
+        if bytes > self.bytes {
+            return Err(Rejection::Conflict(format!(
+                "secrets already take {} MiB, including the versions that releases keep: remove unused ones (see `nodectl secret ls`), or put large files in an image or a volume",
+                self.bytes >> 20
+            )));
+        }
+        Ok(())
+    }
+}
 
 impl ClusterState {
     pub fn secret(&self, id: &SecretId) -> Option<&Arc<Secret>> {
@@ -26,7 +51,9 @@ impl ClusterState {
 
     /// The tenant's secrets, ordered by name.
     pub fn secrets_of<'a>(&'a self, tenant: &'a TenantName) -> impl Iterator<Item = &'a Arc<Secret>> {
-        self.secrets.values().filter(move |secret| secret.id.tenant == *tenant)
+        let from_first =
+            self.secrets.range(SecretId { tenant: tenant.clone(), name: SecretName::lowest() }..);
+        from_first.map_while(move |(id, secret)| (id.tenant == *tenant).then_some(secret))
     }
 
     /// Looks up one version of a secret.
@@ -117,6 +144,23 @@ impl ClusterState {
         version: u64,
         sealed: &Sealed,
     ) -> Result<Reply, Rejection> {
+        let before = self.clone();
+        self.add_version(fx, id, version, sealed)?;
+        let settled = self.settle_secrets(&id.tenant, BTreeSet::from([id.name.clone()]));
+        if settled.is_err() {
+            *self = before;
+        }
+        settled.map(|()| Reply::Done)
+    }
+
+    /// The first half of setting a secret. [`Self::settle_secrets`] must follow in the same command.
+    pub(super) fn add_version(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: &SecretId,
+        version: u64,
+        sealed: &Sealed,
+    ) -> Result<Reply, Rejection> {
         if self.next_version(id) != version || self.data_key != sealed.data_key {
             return Err(Rejection::Conflict(format!("the secret {id} was just changed: try again")));
         }
@@ -126,20 +170,7 @@ impl ClusterState {
             )));
         }
 
-        let old = self.secrets.get(id);
-        if old.is_none() && self.secrets_of(&id.tenant).count() >= SECRETS_MAX {
-            return Err(Rejection::Conflict(format!(
-                "there are {SECRETS_MAX} secrets already: remove unused ones (see `nodectl secret ls`)"
-            )));
-        }
-        if self.kept_bytes(id) + sealed.text.bytes.len() > TENANT_BYTES_MAX {
-            return Err(Rejection::Conflict(format!(
-                "secrets already take {} MiB, including the versions that releases keep: remove unused ones (see `nodectl secret ls`), or put large files in an image or a volume",
-                TENANT_BYTES_MAX >> 20
-            )));
-        }
-
-        let mut versions = old.map(|secret| secret.versions.clone()).unwrap_or_default();
+        let mut versions = self.secrets.get(id).map(|secret| secret.versions.clone()).unwrap_or_default();
         let new = SecretVersion { sealed: sealed.clone(), at: fx.command.at, by: fx.command.by.clone() };
         versions.insert(version, new);
 
@@ -147,9 +178,27 @@ impl ClusterState {
         self.secrets.insert(id.clone(), Arc::new(secret));
         let message = format!("secret {id} set (version {version})");
         fx.event(EventKind::SecretChanged, None, id.to_string(), message);
-        self.drop_old_versions(&id.tenant, BTreeSet::from([id.name.clone()]));
 
         Ok(Reply::Done)
+    }
+
+    /// Drops the versions that new ones have replaced, and checks the tenant's limits. It reads all of the tenant's
+    /// secrets and releases, so a command calls it once. After an error, the caller must restore the state.
+    pub(super) fn settle_secrets(
+        &mut self,
+        tenant: &TenantName,
+        names: BTreeSet<SecretName>,
+    ) -> Result<(), Rejection> {
+        self.drop_old_versions(tenant, names);
+
+        let mut secrets = 0;
+        let mut bytes = 0;
+        for secret in self.secrets_of(tenant) {
+            secrets += 1;
+            bytes += secret.versions.values().map(|version| version.sealed.text.bytes.len()).sum::<usize>();
+        }
+        let limits = if self.feature_level >= LEVEL_8 { TENANT_LIMITS } else { TENANT_LIMITS_BEFORE_LEVEL_8 };
+        limits.check(secrets, bytes)
     }
 
     pub(crate) fn remove_secret(&mut self, fx: &mut Effects<'_>, id: &SecretId) -> Result<Reply, Rejection> {
@@ -235,11 +284,15 @@ impl ClusterState {
     }
 
     /// Forgets versions of these secrets that are not the newest and that no release pins.
-    fn drop_old_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
+    fn drop_old_versions(&mut self, tenant: &TenantName, mut names: BTreeSet<SecretName>) {
         if names.is_empty() {
             return;
         }
 
+        names.retain(|name| {
+            let id = SecretId { tenant: tenant.clone(), name: name.clone() };
+            self.secrets.get(&id).is_some_and(|secret| secret.versions.len() > 1)
+        });
         let pinned = self.pinned(tenant, &names);
         for name in names {
             let id = SecretId { tenant: tenant.clone(), name: name.clone() };
@@ -259,22 +312,13 @@ impl ClusterState {
 
     /// The versions of these secrets that releases pin.
     pub(crate) fn pinned(&self, tenant: &TenantName, names: &BTreeSet<SecretName>) -> BTreeSet<SecretRef> {
-        let of_tenant = self.releases.iter().filter(|((app, _), _)| app.tenant == *tenant);
-        let all = of_tenant.flat_map(|(_, release)| release.spec.all_secrets());
-        all.filter(|secret| names.contains(&secret.name)).cloned().collect()
-    }
+        if names.is_empty() {
+            return BTreeSet::new();
+        }
 
-    /// The tenant's encrypted bytes that remain when `id` gets a new version, which replaces its unpinned
-    /// versions.
-    fn kept_bytes(&self, id: &SecretId) -> usize {
-        let pinned = self.pinned(&id.tenant, &BTreeSet::from([id.name.clone()]));
-        let is_kept = |secret: &Secret, version: u64| {
-            secret.id != *id || pinned.contains(&SecretRef { name: id.name.clone(), version })
-        };
-        let versions = self
-            .secrets_of(&id.tenant)
-            .flat_map(|secret| secret.versions.iter().filter(|(version, _)| is_kept(secret, **version)));
-        versions.map(|(_, version)| version.sealed.text.bytes.len()).sum()
+        let of_tenant = self.releases.iter().filter(|((app, _), _)| app.tenant == *tenant);
+        let all = of_tenant.flat_map(|(_, release)| release.spec.secret_references());
+        all.filter(|secret| names.contains(&secret.name)).cloned().collect()
     }
 
     /// Every encrypted value in the state: secret versions and settings.

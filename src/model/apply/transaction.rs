@@ -2,9 +2,11 @@
 
 use super::Effects;
 use crate::app::config::ConfigKey;
+use crate::cluster::features::LEVEL_8;
 use crate::command::{Action, Command, Rejection, Reply, Touched};
+use crate::ids::{SecretName, TenantName};
 use crate::state::ClusterState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl ClusterState {
     pub(super) fn apply_transaction(
@@ -35,6 +37,7 @@ impl ClusterState {
         steps: &[Action],
         mut reply: Reply,
     ) -> Result<Reply, Rejection> {
+        let mut set_secrets = BTreeMap::<TenantName, BTreeSet<SecretName>>::new();
         for step in steps {
             let command = Command::new(fx.command.at, fx.command.by.clone(), step.clone());
             let mut inner = Effects {
@@ -45,7 +48,14 @@ impl ClusterState {
                 events: std::mem::take(&mut fx.events),
                 filled: BTreeMap::new(),
             };
-            let result = self.within_quota(&mut inner, Self::act);
+            let result = match step {
+                Action::SetSecret { id, version, sealed } if self.feature_level >= LEVEL_8 => {
+                    set_secrets.entry(id.tenant.clone()).or_default().insert(id.name.clone());
+                    self.check_tenant_exists(step)
+                        .and_then(|()| self.add_version(&mut inner, id, *version, sealed))
+                }
+                _ => self.within_quota(&mut inner, Self::act),
+            };
             fx.events = inner.events;
             fx.touched.merge(inner.touched);
             fx.refused += inner.refused;
@@ -56,6 +66,9 @@ impl ClusterState {
             }
         }
 
+        for (tenant, names) in set_secrets {
+            self.settle_secrets(&tenant, names)?;
+        }
         Ok(reply)
     }
 }

@@ -9,7 +9,7 @@ use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, check_variable};
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
-use nodectl_model::command::{Action, Reply};
+use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1::{self, rolled_app::What};
@@ -97,20 +97,29 @@ impl Api {
         key: &AppKey,
         values: &SecretValues,
     ) -> Result<Vec<String>, Fault> {
-        let mut changed = Vec::new();
-        for (variable, value) in values {
-            let state = transaction.state();
-            check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
-            let id = state.secret_for_variable(key, variable);
-            check_is_own(state, key, &id, &self.by())?;
+        let state = transaction.state().clone();
+        state.check_secret_variables_fit(key, values)?;
+        let config = state.config(&ConfigKey::of_app(key));
+        let ids = state.secrets_for_variables(key, values.keys());
 
-            let version = self.add_secret(transaction, &id, value)?;
+        let mut changed = Vec::new();
+        let mut actions = Vec::new();
+        for ((variable, value), id) in values.iter().zip(ids) {
+            check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
+            let present = config.and_then(|record| record.secrets.get(variable));
+            if present.is_none() && state.secret(&id).is_some() {
+                check_is_own(&state, key, &id, &self.by())?;
+            }
+
+            let version = self.plan_secret(transaction, &id, value, &mut actions)?;
             let secret = SecretRef { name: id.name, version };
-            let action = Action::GiveSecret { app: key.clone(), variable: variable.clone(), secret };
-            if transaction.add(action)? != Reply::Unchanged {
+            if present != Some(&secret) {
                 changed.push(variable.clone());
             }
+            actions.push(Action::GiveSecret { app: key.clone(), variable: variable.clone(), secret });
         }
+
+        transaction.add_all(actions)?;
         Ok(changed)
     }
 }

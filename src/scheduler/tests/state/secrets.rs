@@ -1,10 +1,10 @@
 //! The model's rules for secrets.
 
 use crate::testing::{World, key};
-use nodectl_model::TENANT_BYTES_MAX;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::Ciphertext;
 use nodectl_model::app::secret::{DataKey, Sealed, SecretId, SecretRef, VALUE_BYTES_MAX};
+use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::command::Action;
 use nodectl_model::command::{Rejection, Reply};
 use nodectl_model::ids::Digest;
@@ -150,23 +150,85 @@ fn unused_data_key_is_deleted() {
 
 #[test]
 fn tenant_at_its_secret_size_limit_can_still_replace_secrets() {
-    let mut world = World::new();
-    new_key(&mut world, 7).unwrap();
+    for (level, full, message) in
+        [(LEVEL_7, 256, "already take 16 MiB"), (LEVEL_8, 1024, "already take 64 MiB")]
+    {
+        let mut world = World::at_level(level);
+        new_key(&mut world, 7).unwrap();
 
-    let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
-    let mut put = |name: &str, version| {
-        let sealed = Sealed { data_key: 7, text: long.clone() };
-        act(&mut world, Action::SetSecret { id: id(name), version, sealed })
-    };
-    let full = TENANT_BYTES_MAX / VALUE_BYTES_MAX;
-    for n in 0..full {
-        put(&format!("s-{n}"), 1).unwrap();
+        let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
+        let put = |name: &str, version| {
+            let sealed = Sealed { data_key: 7, text: long.clone() };
+            Action::SetSecret { id: id(name), version, sealed }
+        };
+        for n in 0..full {
+            act(&mut world, put(&format!("s-{n}"), 1)).unwrap();
+        }
+
+        for action in [put("more", 1), together(vec![put("s-0", 2), put("more", 1)])] {
+            let refused = act(&mut world, action).expect_err("full").to_string();
+            assert!(refused.contains(message), "{refused}");
+        }
+        act(&mut world, put("s-0", 2)).expect("nothing keeps its first version");
+        act(&mut world, together(vec![put("s-0", 3), put("s-1", 2)])).unwrap();
+        assert_eq!(world.state.secrets.len(), full);
+        assert_eq!((versions(&world, "s-0"), versions(&world, "s-1")), (vec![3], vec![2]));
     }
+}
 
-    let refused = put("more", 1).expect_err("full").to_string();
-    assert!(refused.contains("already take 16 MiB"), "{refused}");
-    put("s-0", 2).expect("nothing keeps its first version");
-    assert_eq!(world.state.secrets.len(), full);
+fn together(steps: Vec<Action>) -> Action {
+    Action::Transaction { reads: Default::default(), steps }
+}
+
+#[test]
+fn number_of_a_tenants_secrets_is_limited() {
+    for (level, limit) in [(LEVEL_7, 1000), (LEVEL_8, 100_000)] {
+        let mut world = World::at_level(level);
+        new_key(&mut world, 7).unwrap();
+        let sealed = Sealed { data_key: 7, text: text(1) };
+        let put = |n| Action::SetSecret { id: id(&format!("s-{n}")), version: 1, sealed: sealed.clone() };
+        act(&mut world, together((0..limit).map(put).collect())).unwrap();
+
+        let refused = set(&mut world, "more", 1).expect_err("full").to_string();
+        assert!(refused.starts_with(&format!("there are {limit} secrets already")), "{refused}");
+        set(&mut world, "s-0", 2).unwrap();
+        assert_eq!(world.state.secrets.len(), limit);
+    }
+}
+
+/// Sets the variables `KEY_0` to `KEY_49` as the API does, and deploys the app.
+fn import(world: &mut World, app: &str) {
+    let variables: Vec<String> = (0..50).map(|n| format!("KEY_{n}")).collect();
+    let ids = world.state.secrets_for_variables(&key(app), variables.iter());
+    let mut steps = Vec::new();
+    for (variable, id) in variables.into_iter().zip(ids) {
+        let secret = SecretRef { name: id.name.clone(), version: world.state.next_version(&id) };
+        // 50,000 of these exceed 16 MiB.
+        let text = Ciphertext { nonce: [0; 24], bytes: vec![0; 400].into() };
+        steps.push(Action::SetSecret { id, version: secret.version, sealed: Sealed { data_key: 7, text } });
+        steps.push(Action::GiveSecret { app: key(app), variable, secret });
+    }
+    act(world, together(steps)).unwrap();
+    deploy(world, app, &AppSpec::default());
+}
+
+#[test]
+fn a_thousand_apps_have_fifty_secrets_each() {
+    let mut world = World::unchecked();
+    new_key(&mut world, 7).unwrap();
+    for n in 0..1000 {
+        import(&mut world, &format!("app-{n}"));
+    }
+    import(&mut world, "app-500");
+
+    let users = world.state.secret_users(&TenantName::default_tenant(), |_| true);
+    assert_eq!((world.state.secrets.len(), users.len()), (50_000, 50_000));
+    assert_eq!(
+        world.state.sealed_values().count(),
+        50_050,
+        "the first release of app-500 keeps its versions"
+    );
+    assert_eq!(users[&SecretName::of_variable(&key("app-500").app, "KEY_7")], [(key("app-500"), 2)].into());
 }
 
 #[test]

@@ -135,6 +135,23 @@ impl Api {
         id: &SecretId,
         value: &SecretValue,
     ) -> Result<u64, Fault> {
+        let mut actions = Vec::new();
+        let version = self.plan_secret(transaction, id, value, &mut actions)?;
+        for action in actions {
+            transaction.add(action)?;
+        }
+        Ok(version)
+    }
+
+    /// As [`Self::add_secret`], but leaves the action that sets the secret in `later`. A new data key is added at
+    /// once, because the next secret needs it too.
+    pub(crate) fn plan_secret(
+        &self,
+        transaction: &mut Transaction,
+        id: &SecretId,
+        value: &SecretValue,
+        later: &mut Vec<Action>,
+    ) -> Result<u64, Fault> {
         let state = transaction.state();
         let vault = self.vault()?;
         // A value that cannot be decrypted counts as different, so setting it again repairs it.
@@ -145,7 +162,11 @@ impl Api {
 
         let version = state.next_version(id);
         for action in self.actions_to_set(state, id, value)? {
-            transaction.add(action)?;
+            if matches!(action, Action::AddDataKey { .. }) {
+                transaction.add(action)?;
+            } else {
+                later.push(action);
+            }
         }
         Ok(version)
     }
