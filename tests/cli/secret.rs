@@ -169,3 +169,18 @@ fn secret_rm_refuses_secrets_in_use_and_rotate_key_succeeds() {
     node.scripts.rotate_key.answer(RotateKeyReply { values: 4 });
     node.run(&["secret", "rotate-key"]).matches("secret-rotate-key", &[]);
 }
+
+#[test]
+fn file_with_far_too_many_variables_is_refused_before_any_request() {
+    let node = Node::start();
+    let lines: Vec<String> = (0..90_000).map(|n| format!("K{n}=1")).collect();
+    for command in ["secret", "config"] {
+        let run = piped(&node, lines.join("\n").as_bytes(), &[command, "import", "-", "-a", "shop"]);
+        assert_eq!(run.code, Some(1));
+        assert!(
+            run.stderr.contains("has 90000 variables, but an app can have at most 500"),
+            "{}",
+            run.stderr
+        );
+    }
+}

@@ -5,10 +5,14 @@ use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, say};
 use clap::Args;
+use nodectl_model::app::config::VARIABLES_MAX;
 use nodectl_project::dotenv;
 use nodectl_proto::v1::{ChangeConfigRequest, ShowConfigRequest};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+
+/// No app accepts a file with more variables. For a shorter file, the server decides, since it knows the app.
+const FILE_VARIABLES_MAX: usize = 4 * VARIABLES_MAX;
 
 #[derive(Args, Debug)]
 pub struct ImportArguments {
@@ -51,10 +55,15 @@ pub(crate) fn read_variables(file: &Path) -> anyhow::Result<dotenv::Variables> {
     if variables.is_empty() {
         return Err(Failure::new(format!("{name} has no variables to import")).into());
     }
+    if variables.len() > FILE_VARIABLES_MAX {
+        let message =
+            format!("{name} has {} variables, but an app can have at most {VARIABLES_MAX}", variables.len());
+        return Err(Failure::new(message).hint("give it to the app as a file instead").into());
+    }
 
     for (key, _) in variables
         .iter()
-        .filter(|(key, value)| text.contains(&format!("{key}='{value}'")) && value.contains(r"\\"))
+        .filter(|(key, value)| value.contains(r"\\") && text.contains(&format!("{key}='{value}'")))
     {
         let warning = format!(
             "warning: {key} keeps its doubled backslashes, as in a shell; `heroku config --shell` adds them, so \
