@@ -2,6 +2,7 @@
 
 use super::{Error, static_site};
 use nodectl_images::{Imported, Limits, Store};
+use nodectl_project::source::check_depth;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -49,6 +50,7 @@ fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
             return Err(refuse("the site is larger than an image may be"));
         }
 
+        check_depth(&name).map_err(io("unpack", Path::new("the site")))?;
         let place = below(dir, &name).ok_or_else(|| refuse("its name leaves the directory"))?;
         match entry.header().entry_type() {
             tar::EntryType::Directory => fs::create_dir_all(&place).map_err(io("make", &name))?,

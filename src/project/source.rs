@@ -10,7 +10,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-const CONTEXT_BYTES_MAX: u64 = 4 << 30;
+/// For a build context and for a static site.
+const UPLOAD_BYTES_MAX: u64 = 4 << 30;
+/// An image's paths have at most 256 components, and a static site lies in a directory of the image.
+const DEPTH_MAX: usize = 255;
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// The differences between checkouts under the usual umasks (022, 002 and 000), and in a group's shared directory.
 const CHECKOUT_BITS: u32 = 0o2022;
@@ -32,10 +35,32 @@ pub struct ContentHashes {
 }
 
 pub fn check_context_size(size_bytes: u64) -> io::Result<()> {
-    if size_bytes > CONTEXT_BYTES_MAX {
+    if size_bytes > UPLOAD_BYTES_MAX {
         return Err(io::Error::other(
             "the build context is larger than 4 GiB; exclude files in .dockerignore",
         ));
+    }
+    Ok(())
+}
+
+pub fn check_site_size(size_bytes: u64) -> io::Result<()> {
+    if size_bytes > UPLOAD_BYTES_MAX {
+        return Err(io::Error::other(
+            "the site is larger than 4 GiB; move large files out of its directory, or list them in .gitignore",
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses a relative path that is nested too deeply for an image. The time to unpack a tree grows with the cube of
+/// its depth, so this must not wait for the image store's check.
+pub fn check_depth(path: &Path) -> io::Result<()> {
+    if path.iter().nth(DEPTH_MAX).is_some() {
+        let start: PathBuf = path.iter().take(3).collect();
+        return Err(io::Error::other(format!(
+            "{}/... is nested more than {DEPTH_MAX} levels deep; remove it from the source",
+            start.display()
+        )));
     }
     Ok(())
 }
@@ -136,6 +161,7 @@ impl Context {
                 }
 
                 if is_included && (kind.is_dir() || kind.is_file() || kind.is_symlink()) {
+                    check_depth(&path)?;
                     let metadata = entry.metadata().map_err(at(&entry.path()))?;
                     if is_own_output(&metadata) {
                         continue;
@@ -250,6 +276,21 @@ mod tests {
         assert_eq!(confine(&root, "../link").unwrap(), root.join("web"));
         assert_eq!(confine(&root, ".").unwrap(), root);
         assert!(confine(&root, "..").is_err());
+    }
+
+    #[test]
+    fn a_source_that_is_too_deep_is_refused_unless_that_part_is_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        let scan = || Context::for_dockerfile(root.path(), &root.path().join("Dockerfile"));
+        fs::create_dir_all(root.path().join("d/".repeat(255))).unwrap();
+        assert_eq!(scan().unwrap().entries.len(), 255);
+
+        fs::create_dir(root.path().join("d/".repeat(256))).unwrap();
+        let error = scan().err().unwrap().to_string();
+        assert_eq!(error, "d/d/d/... is nested more than 255 levels deep; remove it from the source");
+
+        fs::write(root.path().join(".dockerignore"), "d").unwrap();
+        assert_eq!(scan().unwrap().entries.len(), 1);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{Attributes, ENTRIES_MAX, Owner, Writer, normalize};
 use crate::executor::{Failure, Result, fail};
+use nodectl_project::source::check_depth;
 use nodectl_runtime::rootfs::users::RANGE;
 use std::cell::Cell;
 use std::fs::File;
@@ -36,7 +37,9 @@ impl Writer {
         root: &Path,
         owner: Option<Owner>,
     ) -> Result<()> {
-        let path = root.join(normalize(&entry.path()?));
+        let name = normalize(&entry.path()?);
+        check_depth(&name)?;
+        let path = root.join(name);
         let target = entry.link_name()?.unwrap_or_default().into_owned();
 
         let header = entry.header();
@@ -146,6 +149,20 @@ impl Drop for Decompressor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_entry_that_is_too_deep_is_refused_before_anything_is_created() {
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        archive.append_data(&mut header, "d/".repeat(255) + "file", io::empty()).unwrap();
+
+        let layer = tempfile::tempdir().unwrap();
+        let mut writer = Writer::new(layer.path().to_owned(), &[], u64::MAX).unwrap();
+        let error = writer.extract(&archive.into_inner().unwrap()[..], Path::new("/"), None).unwrap_err();
+        assert!(error.0.contains("more than 255 levels deep"), "{}", error.0);
+        assert_eq!(std::fs::read_dir(layer.path()).unwrap().count(), 0);
+    }
 
     #[test]
     fn an_unmapped_owner_becomes_root_without_its_setuid_bit() {

@@ -17,6 +17,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::variants::Variants;
 use nodectl_model::command::{Action, HolderChange, ImageRecord};
 use nodectl_model::ids::{AppKey, Digest, TenantName};
+use nodectl_project::source::check_site_size;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -94,7 +95,7 @@ impl Api {
             wait.send_replace(Some(reason));
             progress.set(WAITING, 0);
         }
-        let upload = self.receive(slot, first, chunks, &progress).await?;
+        let upload = self.receive(kind, slot, first, chunks, &progress).await?;
         if upload.bytes == 0 {
             return Err(Fault::Invalid("nothing was uploaded: the archive is empty".into()));
         }
@@ -170,6 +171,7 @@ impl Api {
 
     async fn receive(
         &self,
+        kind: Kind,
         slot: Ticket,
         first: Chunk,
         mut chunks: Chunks,
@@ -183,6 +185,9 @@ impl Api {
             if is_files && upload.bytes > files::ARCHIVE_BYTES_MAX {
                 let limit = nodectl_model::app::files::BYTES_MAX >> 20;
                 return Err(Fault::TooLarge(format!("the files of a release may have {limit} MiB in all")));
+            }
+            if kind == Kind::StaticFolder {
+                check_site_size(upload.bytes).map_err(|error| Fault::TooLarge(error.to_string()))?;
             }
             progress.set("receiving", upload.bytes);
             chunk = upload.slot.unless_idle(next(&mut chunks)).await.map_err(stalled)??;

@@ -4,6 +4,7 @@
 use crate::failure::Failure;
 use nodectl_project::git_ignore::GitIgnore;
 use nodectl_project::own_output::is_own_output;
+use nodectl_project::source::{check_depth, check_site_size};
 use nodectl_project::staticfile::{self, AUTH_FILE};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -160,7 +161,11 @@ impl Scan<'_> {
                     Failure::new(format!("{} holds more than a million files", self.root.display())).into()
                 );
             }
+            check_depth(&name)?;
             self.child(into, source, name, above)?;
+            if self.choice != Choice::Everything {
+                check_site_size(into.total_bytes)?;
+            }
         }
 
         Ok(())
@@ -319,6 +324,26 @@ mod tests {
         std::os::unix::fs::symlink("css/site.css", dir.path().join("link.css")).expect("linked");
         assert_eq!(Folder::scan(dir.path(), Choice::Site).expect("scanned").ignored, ["css", "link.css"]);
         assert!(Folder::scan(dir.path(), Choice::CommittedSite).expect("scanned").ignored.is_empty());
+    }
+
+    #[test]
+    fn site_above_4_gib_is_refused_but_an_image_layout_is_not() {
+        let dir = site();
+        File::create(dir.path().join("css/film.mp4")).expect("created").set_len(5 << 30).expect("sparse");
+        let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");
+        assert!(error.to_string().starts_with("the site is larger than 4 GiB"), "{error}");
+        assert!(Folder::scan(dir.path(), Choice::Everything).expect("scanned").total_bytes > 5 << 30);
+
+        fs::write(dir.path().join(".gitignore"), "*.mp4").expect("written");
+        assert_eq!(Folder::scan(dir.path(), Choice::Site).expect("scanned").ignored, ["css/film.mp4"]);
+    }
+
+    #[test]
+    fn site_that_is_too_deep_is_refused() {
+        let dir = site();
+        fs::create_dir_all(dir.path().join("d/".repeat(256))).expect("created");
+        let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");
+        assert!(error.to_string().contains("more than 255 levels deep"), "{error}");
     }
 
     #[test]
