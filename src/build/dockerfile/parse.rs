@@ -8,6 +8,8 @@ use parse_dockerfile::{self as syntax, HealthcheckArguments, JsonOrStringArray, 
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// Stages are built recursively, so their number bounds the stack.
 const STAGES_MAX: usize = 128;
+/// Each step copies the variables before it, so a build's time grows with the square of this.
+const INSTRUCTIONS_MAX: usize = 2000;
 /// Replaces `<<` in the text that the library sees; `lines.rs` has read the here-documents already.
 const HEREDOC_MASK: &str = "\u{e000}";
 
@@ -107,12 +109,27 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Dockerfile> {
 }
 
 pub(super) fn parse_steps(file: &str, text: &str, escape: char) -> Result<Vec<Step>> {
-    let step = |line: Line| {
+    let mut steps = Vec::new();
+    let mut count = 0;
+    for line in lines::split(file, text, escape)? {
         let location = format!("{file}:{}", line.number);
         let (instruction, flags) = parse_line(&line, escape).map_err(|error| error.at(&location))?;
-        Ok(Step { location, text: line.text, flags, heredocs: line.heredocs, instruction })
-    };
-    lines::split(file, text, escape)?.into_iter().map(step).collect()
+
+        count += match &instruction {
+            Instruction::Arg(variables) => variables.len().max(1),
+            Instruction::Set(Setting::Env(variables)) => variables.len().max(1),
+            _ => 1,
+        };
+        if count > INSTRUCTIONS_MAX {
+            fail!(
+                "{location}: a Dockerfile can have at most {INSTRUCTIONS_MAX} instructions, and each variable of \
+                 ENV or ARG counts as one"
+            );
+        }
+        steps.push(Step { location, text: line.text, flags, heredocs: line.heredocs, instruction });
+    }
+
+    Ok(steps)
 }
 
 fn parse_line(line: &Line, escape: char) -> Result<(Instruction, Vec<(String, String)>)> {

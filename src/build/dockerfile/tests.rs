@@ -68,6 +68,24 @@ fn errors_name_the_file_and_line() {
 }
 
 #[test]
+fn instructions_and_variables_are_limited_together() {
+    let lines = |count| format!("FROM a\n{}", "ENV A=1\n".repeat(count));
+    assert_eq!(parse("F", &lines(1999)).unwrap().stages[0].steps.len(), 1999);
+
+    for (text, line) in [
+        (lines(50_000), 2001),
+        (format!("FROM a\nENV {}", "A=1 ".repeat(2000)), 2),
+        (format!("ARG {}\nFROM a", "A ".repeat(2001)), 1),
+    ] {
+        let error = parse("F", &text).err().unwrap().0;
+        assert!(
+            error.starts_with(&format!("F:{line}: a Dockerfile can have at most 2000 instructions")),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn settings_change_the_configuration() {
     let text = "FROM a\nENV PATH=/x B=\"$A\"\nENV C c  d\nLABEL \"a b\"=$V\nEXPOSE 80-81 53/UDP\nVOLUME [\"/$V\"]\n\
         SHELL [\"bash\", \"-c\"]\nENTRYPOINT go $A\nHEALTHCHECK --interval=1m30s CMD [\"ok\"]\nONBUILD RUN a";
