@@ -294,6 +294,33 @@ async fn a_domain_is_added_once_and_never_taken_from_another_app() {
 }
 
 #[tokio::test]
+async fn thousands_of_domains_are_listed_all_or_by_host() {
+    let world = shop().await;
+    let mut manifest = "app = 'sites'\n[[route]]\nhost = 'r7-7.test'\npath = '/docs'\n".to_owned();
+    for route in 0..30 {
+        let hosts: Vec<String> = (0..100).map(|n| format!("r{route}-{n}.test")).collect();
+        manifest += &format!("[[route]]\nhosts = {hosts:?}\n");
+    }
+    world.deployed(&manifest).await;
+    let list = async |hosts: &[&str]| {
+        let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let request = v1::ListDomainsRequest { hosts, ..Default::default() };
+        edits(&world).list_domains(request).await.unwrap().into_inner().domains
+    };
+
+    let all = list(&[]).await;
+    assert_eq!(all.len(), 3000);
+    assert!(all.is_sorted_by_key(|domain| domain.host.clone()));
+    assert!(all.iter().all(|domain| domain.url.starts_with(&format!("http://{}", domain.host))));
+
+    let [one] = &list(&["r7-7.test", "other.test"]).await[..] else { panic!("expected one domain") };
+    assert_eq!((one.host.as_str(), one.app.as_str()), ("r7-7.test", "sites"));
+    assert_eq!(one.processes, ["web"]);
+    assert!(one.url.ends_with("/docs"), "the first route gives the URL: {}", one.url);
+    assert!(list(&["other.test"]).await.is_empty());
+}
+
+#[tokio::test]
 async fn removing_a_domain_never_opens_a_restricted_app() {
     let world = shop().await;
     world.deployed("app = 'wiki'\nroute = [{ host = 'old.localhost', allow = ['192.0.2.0/24'] }]").await;

@@ -13,7 +13,7 @@ use nodectl_model::routes::options::TlsMode;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_proto::v1;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Far more than any address that somebody pastes.
 const WRITTEN_BYTES_MAX: usize = 2048;
@@ -95,10 +95,8 @@ impl Api {
 
         let state = self.store.view().state;
         let mut reply = edited.reply;
-        reply.domains = {
-            let ingress = self.ingress_report(&state);
-            hosts.iter().map(|host| view(&ingress, &key, &edited.spec, host)).collect()
-        };
+        let added = hosts.iter().map(String::as_str).collect();
+        reply.domains = views(&self.ingress_report(&state), &key, &edited.spec, &added);
         self.check_names(&state, &key.tenant, &mut reply.domains).await;
 
         if let Some(project) = crate::public::projects::record::project_of(&state, &key)
@@ -151,13 +149,12 @@ impl Api {
             name => vec![target::app(&state, &tenant, &target::app_name(name)?)?],
         };
 
+        let wanted: BTreeSet<&str> = request.hosts.iter().map(String::as_str).collect();
         let mut domains = Vec::new();
         let ingress = self.ingress_report(&state);
         for app in apps {
             let Some(release) = target::base_of(&state, app) else { continue };
-            domains.extend(
-                hosts_of(&release.spec).into_iter().map(|host| view(&ingress, &app.key, &release.spec, host)),
-            );
+            domains.extend(views(&ingress, &app.key, &release.spec, &wanted));
         }
         if request.check_dns {
             self.check_names(&state, &tenant, &mut domains).await;
@@ -227,22 +224,45 @@ fn tls_of(spec: &AppSpec, host: &str) -> Option<TlsMode> {
         .max()
 }
 
-fn view(ingress: &IngressReport<'_>, key: &AppKey, spec: &AppSpec, host: &str) -> v1::DomainView {
-    let routes = spec.routes.iter().filter(|route| route.host.as_deref() == Some(host));
-    let forwarding = routes.filter(|route| route.options.redirect.is_none());
-    let processes: BTreeSet<String> = forwarding.map(|route| route.process.to_string()).collect();
-
-    let tls = tls_of(spec, host).unwrap_or_default();
-    let is_its = |url: &String| url.split(['/', ':']).nth(3) == Some(host);
-    v1::DomainView {
-        host: host.to_owned(),
-        app: key.app.to_string(),
-        url: ingress.urls(key, spec).into_iter().find(is_its).unwrap_or_default(),
-        processes: processes.into_iter().collect(),
-        tls: TLS_MODES.iter().find(|(_, mode)| *mode == tls).map_or("", |(name, _)| *name).to_owned(),
-        certificate: ingress.certificate_status(&key.tenant, host, tls).to_owned(),
-        ..Default::default()
+/// The app's domains among `wanted`, or all if that is empty, ordered by host.
+fn views(
+    ingress: &IngressReport<'_>,
+    key: &AppKey,
+    spec: &AppSpec,
+    wanted: &BTreeSet<&str>,
+) -> Vec<v1::DomainView> {
+    let mut routes_by_host = BTreeMap::<&str, Vec<_>>::new();
+    for route in &spec.routes {
+        if let Some(host) = route.host.as_deref().filter(|host| wanted.is_empty() || wanted.contains(host)) {
+            routes_by_host.entry(host).or_default().push(route);
+        }
     }
+    if routes_by_host.is_empty() {
+        return Vec::new();
+    }
+
+    let urls = ingress.urls(key, spec);
+    let mut first_urls = BTreeMap::new();
+    for url in &urls {
+        first_urls.entry(url.split(['/', ':']).nth(3)).or_insert(url);
+    }
+
+    let mut views = Vec::new();
+    for (host, routes) in routes_by_host {
+        let forwarding = routes.iter().filter(|route| route.options.redirect.is_none());
+        let processes: BTreeSet<String> = forwarding.map(|route| route.process.to_string()).collect();
+        let tls = routes.iter().map(|route| route.options.tls).max().unwrap_or_default();
+        views.push(v1::DomainView {
+            host: host.to_owned(),
+            app: key.app.to_string(),
+            url: first_urls.remove(&Some(host)).cloned().unwrap_or_default(),
+            processes: processes.into_iter().collect(),
+            tls: TLS_MODES.iter().find(|(_, mode)| *mode == tls).map_or("", |(name, _)| *name).to_owned(),
+            certificate: ingress.certificate_status(&key.tenant, host, tls).to_owned(),
+            ..Default::default()
+        });
+    }
+    views
 }
 
 #[cfg(test)]
