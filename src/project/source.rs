@@ -28,6 +28,7 @@ pub struct Context {
 }
 
 /// The result of [`Context::content_hashes`].
+#[derive(Clone, Copy, Debug)]
 pub struct ContentHashes {
     /// Leaves out the permissions that depend on the machine which made the checkout.
     pub portable: blake3::Hash,

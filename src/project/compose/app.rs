@@ -119,6 +119,26 @@ impl App {
         changed
     }
 
+    /// Whether both services are built, and one build gives the image of both.
+    pub fn has_same_build(&self, other: &Self) -> bool {
+        let settings = |app: &Self| {
+            let mut build = app.manifest["build"].clone();
+            // The file of an inline Dockerfile is named after its service.
+            if app.dockerfile.is_some() {
+                take(&mut build, "dockerfile");
+            }
+            (build, app.always_pulls, app.skips_cache)
+        };
+        // Each app resolves the names of stored secrets for itself.
+        let is_shareable = self.manifest["build"].is_object() && self.manifest["build"]["secrets"].is_null();
+
+        is_shareable
+            && self.dir == other.dir
+            && self.dockerfile == other.dockerfile
+            && self.build_secrets == other.build_secrets
+            && settings(self) == settings(other)
+    }
+
     pub fn dockerfile_path(&self) -> PathBuf {
         self.dir.join(format!("{}.nodectl.Dockerfile", self.name))
     }

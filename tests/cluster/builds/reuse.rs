@@ -83,3 +83,39 @@ fn apply_builds_again_after_a_variable_has_changed() {
         assert_eq!(project.in_app("cat compiled"), "blue");
     });
 }
+
+#[test]
+fn compose_services_with_the_same_build_share_one() {
+    on_own_network(|| {
+        let project = Project::new();
+        let earlier = project.builds().as_array().unwrap().len();
+        let deploy = |services: &[(&str, &str)]| {
+            let rest = "command: sleep 999, stop_grace_period: 1s, restart: always";
+            let lines =
+                services.iter().map(|(name, build)| format!("  {name}: {{ build: {build}, {rest} }}"));
+            project.write("compose.yaml", format!("services:\n{}", lines.collect::<Vec<_>>().join("\n")));
+            project.ok("deploy -f compose.yaml");
+            project.builds().as_array().unwrap().len() - earlier
+        };
+        let page_of = |app: &str| project.node.ok(&["exec", "-a", app, "--", "cat", "/page"]);
+        let image_of =
+            |name: &str| project.node.json(&["image", "show", name])["digest"].as_str().unwrap().to_owned();
+        project.write("Dockerfile", "FROM base\nARG SUFFIX\nCOPY page /\nRUN echo -n $SUFFIX >>/page");
+        project.write(".dockerignore", "compose.yaml");
+        let services = [("b", "."), ("c", "{ context: ., args: [SUFFIX=x] }"), ("d", "."), ("e", ".")];
+
+        project.write("page", "one");
+        assert_eq!(deploy(&services), 2);
+        assert_eq!(deploy(&services), 2);
+        project.write("page", "two");
+        assert_eq!(deploy(&services), 4);
+        assert_eq!(["shop-b", "shop-c", "shop-e"].map(page_of), ["two", "twox", "two"]);
+        assert_eq!(image_of("shop-e:nodectl-build"), image_of("shop-b:nodectl-build"));
+
+        // Without the cache, a new service gets another image. The others keep theirs.
+        project.ok("image build prune");
+        project.node.ok(&["exec", "-a", "shop-e", "--", "sh", "-c", "echo -n kept >/page"]);
+        assert_eq!(deploy(&[&[("a", ".")], &services[..]].concat()), 5);
+        assert_eq!(["shop-a", "shop-e"].map(page_of), ["two", "kept"]);
+    });
+}

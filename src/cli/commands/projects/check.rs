@@ -4,13 +4,15 @@ use super::step::{self, Step};
 use super::{data, manage, operation, record, report, rollout, secrets, values};
 use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
+use crate::commands::images::build::SharedBuild;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
@@ -203,6 +205,7 @@ async fn prepare_all(
 ) -> anyhow::Result<Vec<Step>> {
     let mut pending: Vec<_> =
         apps.iter().enumerate().map(|(index, app)| (index, app, app.base_images())).collect();
+    let mut shared_builds = shared_builds(&pending);
     let mut steps = BTreeMap::new();
     let mut built = BTreeMap::new();
     while !pending.is_empty() {
@@ -215,12 +218,33 @@ async fn prepare_all(
         app.use_images(&built);
         let problem = format!("could not prepare {}, so nothing was deployed", app.service);
         let patch = patches.get(&app.service);
-        let step = Box::pin(Step::prepare(app, patch, running, input, client, out)).await.context(problem)?;
+        let shared = shared_builds.remove(&app.name);
+        let step = Box::pin(Step::prepare(app, patch, shared, running, input, client, out))
+            .await
+            .context(problem)?;
         built.extend(step.app.builds.clone().zip(step.built_image()));
         steps.insert(index, step);
     }
 
     Ok(steps.into_values().collect())
+}
+
+/// The build that each app shares with others, by app. `apps` have their positions and base images. Those can differ
+/// for one Dockerfile, since a service never starts `FROM` the image that it builds itself.
+fn shared_builds(apps: &[(usize, &App, BTreeSet<String>)]) -> BTreeMap<String, Arc<SharedBuild>> {
+    let mut builds = BTreeMap::new();
+    for (_, app, bases) in apps {
+        if builds.contains_key(&app.name) {
+            continue;
+        }
+
+        let same =
+            apps.iter().filter(|(_, other, other_bases)| bases == other_bases && app.has_same_build(other));
+        let names: Vec<String> = same.map(|(_, other, _)| other.name.clone()).collect();
+        let build = Arc::new(SharedBuild::new(names.clone()));
+        builds.extend(names.into_iter().map(|name| (name, build.clone())));
+    }
+    builds
 }
 
 fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -> Deployed {

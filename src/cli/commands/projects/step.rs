@@ -11,6 +11,7 @@ use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments}
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of_manifest;
 use crate::commands::deployments::deploy_watch::Rollout;
+use crate::commands::images::build::SharedBuild;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
 use nodectl_model::ids::AppName;
@@ -20,6 +21,7 @@ use nodectl_project::compose::template::Patch;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::sync::Arc;
 use tonic::Code;
 
 pub struct Step {
@@ -106,6 +108,7 @@ impl Step {
     pub async fn prepare(
         app: App,
         patch: Option<&Patch>,
+        shared: Option<Arc<SharedBuild>>,
         running: &[v1::AppStatus],
         input: Input<'_>,
         client: &Client,
@@ -125,7 +128,7 @@ impl Step {
             notes: Vec::new(),
         };
         if patch.is_none_or(|patch| patch.takes_image || patch.takes_files) {
-            step.build(input, client, out).await?;
+            step.build(shared, input, client, out).await?;
         } else if step.app.image().is_none() {
             let status = running.iter().find(|status| app_of(status) == step.app.name);
             step.request.image_override =
@@ -148,7 +151,13 @@ impl Step {
         Ok(step)
     }
 
-    async fn build(&mut self, input: Input<'_>, client: &Client, out: &Out) -> anyhow::Result<()> {
+    async fn build(
+        &mut self,
+        shared: Option<Arc<SharedBuild>>,
+        input: Input<'_>,
+        client: &Client,
+        out: &Out,
+    ) -> anyhow::Result<()> {
         let Input { what, base, .. } = input;
         let app = &self.app;
         let mut args = SourceArguments {
@@ -157,6 +166,7 @@ impl Step {
             build: what.build.clone(),
             ..Default::default()
         };
+        args.build.shared = shared;
         args.build.pull |= app.always_pulls;
         args.build.no_cache |= app.skips_cache;
         args.build.reuse_unchanged = !args.build.no_cache;

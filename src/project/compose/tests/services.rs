@@ -254,3 +254,36 @@ fn http_3_and_unusable_udp_ports_stay_closed_without_failing_the_deploy() {
     assert_eq!(project.losses(), ["a.ports[3]", "a.ports[4]"]);
     assert_eq!(Vec::from_iter(project.process("a").container.public_udp.clone()), [(53, 53)]);
 }
+
+#[test]
+fn services_share_a_build_only_if_all_of_its_inputs_are_equal() {
+    let compose = "
+services:
+  web: { build: ., command: serve }
+  worker: { build: { context: ., dockerfile: Dockerfile }, image: worker, environment: [A=1] }
+  args: { build: { context: ., args: [A=1] } }
+  target: { build: { context: ., target: test } }
+  context: { build: other }
+  file: { build: { context: ., dockerfile: other/Dockerfile } }
+  fresh: { build: { context: ., no_cache: true } }
+  secret: { build: { context: ., secrets: [token] } }
+  inline-a: { build: { context: ., dockerfile_inline: FROM a } }
+  inline-b: { build: { context: ., dockerfile_inline: FROM a } }
+  inline-c: { build: { context: ., dockerfile_inline: FROM c } }
+  pulled-a: { image: redis }
+  pulled-b: { image: redis }
+secrets: { token: { file: token } }
+";
+    let files =
+        [("compose.yaml", compose), ("Dockerfile", "FROM a"), ("other/Dockerfile", "FROM a"), ("token", "x")];
+    let fixture = Fixture::new(&files);
+    let apps = fixture.deploy().apps;
+
+    let mut pairs = Vec::new();
+    for one in &apps {
+        let others = apps.iter().filter(|other| one.service < other.service && one.has_same_build(other));
+        pairs.extend(others.map(|other| format!("{} {}", one.service, other.service)));
+    }
+    pairs.sort();
+    assert_eq!(pairs, ["inline-a inline-b", "web worker"]);
+}

@@ -7,7 +7,7 @@ mod reuse;
 
 pub(crate) use project::{Project, is_buildable};
 pub(crate) use repository::{Checkout, commit_subject, working_revision};
-pub(crate) use reuse::for_deploy;
+pub(crate) use reuse::{SharedBuild, for_deploy};
 
 use crate::client::Client;
 use crate::client::upload::spawn_upload;
@@ -22,6 +22,7 @@ use nodectl_project::source;
 use nodectl_proto::v1::{self, exec_input::Input, task_start::Work};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tokio_stream::StreamExt;
 
 #[derive(Args, Debug)]
@@ -113,6 +114,9 @@ pub struct BuildOptions {
     /// Build secrets that are already read, by id.
     #[arg(skip)]
     pub secret_values: BTreeMap<String, bytes::Bytes>,
+    /// Set if other apps of this deploy have the same build.
+    #[arg(skip)]
+    pub shared: Option<Arc<SharedBuild>>,
 }
 
 impl BuildOptions {

@@ -1,4 +1,4 @@
-//! Skips the build of an app whose source is unchanged.
+//! Skips the build of an app whose source is unchanged, or that another app of the same deploy has just had.
 //!
 //! A build is not reproducible without its cache, so the server compares the hash of its inputs with the label of the
 //! image that the app runs. An image from before 0.7 has the hash in a name instead: `APP:source-HASH`.
@@ -8,8 +8,54 @@ use crate::client::{Client, request};
 use crate::commands::apps::task::{self, LimitArguments};
 use crate::failure::from_status;
 use crate::output::{Tone, say};
+use nodectl_project::source::{ContentHashes, Context};
 use nodectl_proto::v1::{self, build_spec::Method};
 use prost::Message;
+use std::sync::OnceLock;
+
+/// The build of several apps that have the same source and settings. The first app that needs an image builds it.
+#[derive(Debug, Default)]
+pub struct SharedBuild {
+    /// In the order in which they are prepared.
+    apps: Vec<String>,
+    files: OnceLock<ContentHashes>,
+    /// Only a new image is shared. The one that an app already runs may lack later security updates.
+    image: OnceLock<String>,
+}
+
+impl SharedBuild {
+    pub fn new(apps: Vec<String>) -> Self {
+        Self { apps, ..Self::default() }
+    }
+
+    /// The names of the image that `app` builds: its own, and those of the apps after it.
+    fn image_names(&self, app: &str) -> Vec<String> {
+        let later = self.apps.iter().map(String::as_str).skip_while(|other| *other != app).skip(1);
+        std::iter::once(app).chain(later).map(default_name).collect()
+    }
+
+    fn hash_files(&self, context: &Context) -> std::io::Result<ContentHashes> {
+        if let Some(known) = self.files.get() {
+            return Ok(*known);
+        }
+        let files = context.content_hashes()?;
+        Ok(*self.files.get_or_init(|| files))
+    }
+
+    async fn build(
+        &self,
+        client: &Client,
+        spec: v1::BuildSpec,
+        context: Context,
+        limits: LimitArguments,
+    ) -> anyhow::Result<String> {
+        if let Some(known) = self.image.get() {
+            return Ok(known.clone());
+        }
+        let image = submit(client, spec, context, limits).await?.image;
+        Ok(self.image.get_or_init(|| image).clone())
+    }
+}
 
 /// Returns the digest of the image of the current source. With `reuse_unchanged`, builds it only if the app does not
 /// run it already.
@@ -19,13 +65,14 @@ pub(crate) async fn for_deploy(
     options: &BuildOptions,
     app: &str,
 ) -> anyhow::Result<String> {
-    let (mut spec, context) = project.request(options, &[default_name(app)])?;
-    let files = context.content_hashes()?;
+    let shared = options.shared.clone().unwrap_or_default();
+    let (mut spec, context) = project.request(options, &shared.image_names(app))?;
+    let files = shared.hash_files(&context)?;
     let former_name = format!("{app}:source-{}", hash(files.exact, &settings(&spec)));
     spec.source_hash = hash(files.portable, &lasting(settings(&spec)));
     let limits = project.limits(LimitArguments::default());
     if !options.reuse_unchanged {
-        return Ok(submit(client, spec, context, limits).await?.image);
+        return shared.build(client, spec, context, limits).await;
     }
 
     let message = v1::FindBuildRequest {
@@ -40,7 +87,7 @@ pub(crate) async fn for_deploy(
         return Ok(found.image);
     }
 
-    let digest = submit(client, spec, context, limits).await?.image;
+    let digest = shared.build(client, spec, context, limits).await?;
     remove_unused_names(client, app, &former_name).await?;
     Ok(digest)
 }
