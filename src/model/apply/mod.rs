@@ -23,6 +23,7 @@ pub(super) mod stages;
 pub(super) mod traffic;
 mod transaction;
 pub(super) mod trash;
+mod volume_use;
 pub(super) mod volumes;
 mod watch;
 

@@ -323,6 +323,7 @@ impl ClusterState {
                 self.check_no_task_mounts(key)?;
             } else {
                 self.check_volume_unused(&deleted.record)?;
+                self.check_no_app_mounts(key)?;
             }
         }
 
@@ -354,6 +355,7 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         // Binding keeps the replaced data only if it is on the same node.
         self.check_copy_is_current(record, app_modified)?;
+        self.check_no_app_mounts(&record.key)?;
         if let Some(old) = self.volumes.get(&record.key).filter(|old| old.node != record.node).cloned() {
             self.add_replaced_to_trash(fx, &old);
         }

@@ -222,7 +222,10 @@ impl ClusterState {
             )));
         }
 
-        chosen.iter().try_for_each(|record| self.check_no_task_mounts(&record.key))?;
+        for record in &chosen {
+            self.check_no_task_mounts(&record.key)?;
+            self.check_no_app_mounts(&record.key)?;
+        }
 
         for record in chosen {
             self.drop_volume(fx, &record, disposal);

@@ -174,7 +174,10 @@ impl ClusterState {
             Maintenance::PromoteStandby { node } => self.promote_standby(fx, *node),
             Maintenance::ChangeKeys(change) => self.change_keys(fx, change),
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
-            Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
+            Maintenance::BindVolume { record, app_modified } => {
+                self.check_no_app_mounts(&record.key)?;
+                self.bind_volume(fx, record, *app_modified)
+            }
             Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),
             Maintenance::RewindTime { from } => Ok(self.rewind_time(fx, *from)),
         }

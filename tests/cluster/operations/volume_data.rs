@@ -198,3 +198,23 @@ fn volume_rm_waits_for_a_stop_but_not_for_a_restart() {
         assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 1));
     });
 }
+
+#[test]
+fn sleeping_app_keeps_its_volume() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.deploy(
+            "db",
+            "volumes = ['data:/www/data']\nautoscale = { min = 0, max = 1, idle_after = '3s' }",
+        );
+        server.page("db", "/");
+        server.ok("exec db/web -- sh -c 'echo order >/www/data/orders'");
+        server.ok("volume export db/data.1 copy.tar");
+        server.wait_for("status db | grep -q 'web[.]1' || echo gone", "gone");
+
+        for command in ["volume rm db/data.1 --purge", "volume import db/data.1 copy.tar --force"] {
+            assert_contains(&server.fails(command), "in use by db/web.1, which may start at any time");
+        }
+        assert_contains(&server.page("db", "/data/orders"), "order");
+    });
+}

@@ -22,3 +22,4 @@ mod self_service;
 mod storage_quotas;
 mod tenants;
 mod uptests;
+mod volume_use;

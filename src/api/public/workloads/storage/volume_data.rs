@@ -161,6 +161,7 @@ impl Api {
         self.wait_for_stop(old).await;
         let state = self.store.view().state;
         state.check_volume_unused(old)?;
+        state.check_no_app_mounts(&old.key)?;
         let app_modified = state.users_modified(&old.key);
         // The creation time distinguishes the new content from the old.
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
