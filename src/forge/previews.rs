@@ -208,6 +208,9 @@ fn check_name_is_free(state: &ClusterState, app: &AppKey, preview: &Preview) -> 
         None if state.volumes_of(app).next().is_some() => {
             format!("a removed app named {app} has left volumes: see `nodectl volume ls`")
         }
+        None if state.has_kept_secrets(app) => {
+            format!("a removed app named {app} has left secrets: see `nodectl config show -a {app}`")
+        }
         None => match lack_of_room(state, &parent, app) {
             Some(problem) => problem,
             None => return Ok(()),

@@ -20,7 +20,7 @@ from state import (
     VolumeName,
     volume_name,
 )
-from steps import KEYS, MEMBERS, TEMPLATE_APP, Step
+from steps import KEYS, MEMBERS, PREVIEWS, TEMPLATE_APP, Step
 
 FIRST_COMMIT = Commit("", {"data": PRESENT, "mail-key": PRESENT})
 FIRST_COMPOSE_FILE = Commit("", {"data": PRESENT})
@@ -119,7 +119,7 @@ class Rules:
 
     def release(self, name: str, commit: Commit) -> None:
         """An edit lasts until the manifest changes its key."""
-        app = self.state.apps.setdefault(name, App(Release(commit, {}), commit))
+        app = self.app_to_deploy(name, commit)
         app.source = commit
         added = [key for key, edit in app.edits.items() if edit == Edit(None, PRESENT)]
         given = [*app.adopted, *added]
@@ -130,6 +130,12 @@ class Rules:
             if commit.manifest.get(key) == edit.replaced != edit.value
         }
         self.roll_out(app, Release(commit, dict(app.variables)))
+
+    def app_to_deploy(self, name: str, commit: Commit) -> App:
+        """A new app gets the secrets that a removed one has left with its data."""
+        secrets = self.state.kept_secrets.pop(name, {})
+        new = App(Release(commit, {}), commit, secrets)
+        return self.state.apps.setdefault(name, new)
 
     def roll_out(self, app: App, release: Release) -> None:
         app.release = app.history[self.step.number] = release
@@ -372,6 +378,7 @@ class Rules:
             require(not plain & self.state.secrets)
             app.history = {self.step.number: app.release}
             self.state.apps[name] = app
+            self.state.kept_secrets.pop(name, None)
         self.state.volumes[MEMBERS[0], "data"] = Volume(files)
 
     def template_change(self, change: str) -> None:
@@ -386,7 +393,7 @@ class Rules:
         commit = self.state.template
         if commit is None:
             raise NotApplicable
-        app = self.state.apps.setdefault(TEMPLATE_APP, App(Release(commit, {}), commit))
+        app = self.app_to_deploy(TEMPLATE_APP, commit)
         self.roll_out(app, Release(commit, dict(app.variables)))
         first = Volume({"a": self.step.value("text")})
         self.state.volumes.setdefault((TEMPLATE_APP, "data"), first)
@@ -404,7 +411,10 @@ class Rules:
     def remove(self, name: str, volumes: str) -> None:
         if self.app(name).connection:
             self.disconnect(name)
-        del self.state.apps[name]
+        variables = self.state.apps.pop(name).variables
+        if name in self.state.names_with_data and name not in PREVIEWS:
+            secrets = {key: it for key, it in variables.items() if it.is_secret}
+            self.state.kept_secrets[name] = secrets
         for volume in self.volumes_of(name):
             self.state.volumes[volume].newest_backup = None
             if volumes == "delete-volumes":

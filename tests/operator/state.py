@@ -100,6 +100,8 @@ class State:
     template: Commit | None = None
     # The apps, also removed ones, that have had a volume, and so have automatic backups.
     names_with_data: set[str] = field(default_factory=set)
+    # The secret variables of removed apps that have left data.
+    kept_secrets: dict[str, dict[str, Variable]] = field(default_factory=dict)
     # The values that no command may print.
     secrets: set[str] = field(default_factory=lambda: {MAIL_KEY})
 

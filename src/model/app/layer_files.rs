@@ -130,12 +130,8 @@ impl ClusterState {
         &'a self,
         app: &'a AppKey,
     ) -> impl Iterator<Item = (&'a DeletedVolume, &'a KeptLayer)> {
-        let first = super::volume::VolumeKey { app: app.clone(), name: String::new(), slot: 0 };
-        let own = self.trash.range((first, 0)..).take_while(move |((key, _), _)| key.app == *app);
-        own.filter(|(_, deleted)| {
-            self.now < deleted.expires_at() && self.nodes.contains_key(&deleted.record.node)
-        })
-        .filter_map(|(_, deleted)| Some((&**deleted, deleted.layer.as_ref()?)))
+        let retained = self.trash_of(app).filter(|deleted| self.is_retained(deleted, self.now));
+        retained.filter_map(|deleted| Some((deleted, deleted.layer.as_ref()?)))
     }
 
     /// The layer in the trash with which a volume of the app would start, and its directory.

@@ -207,9 +207,10 @@ impl ClusterState {
         self.settings.remove(&crate::app::secret::build_secrets_key(key));
         self.settings.remove(&crate::app::precedence::record_key(key));
         self.forget_dependency_requests(fx, key);
+        let keeps_secrets = self.may_keep_secrets(key) && !self.is_being_purged(key);
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
-        self.configs.remove(&ConfigKey::of_app(key));
+        let config = self.configs.remove(&ConfigKey::of_app(key));
         let project = self.project_of(key).filter(|_| self.volumes_of(key).next().is_some());
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
@@ -228,8 +229,11 @@ impl ClusterState {
                 secrets.extend(release.spec.all_secrets().into_iter().map(|secret| secret.name.clone()));
             }
         }
-        self.drop_versions(&key.tenant, secrets);
-        self.drop_own_secrets(key, own_secrets);
+        // With all their versions, since the config may pin one that is not the newest.
+        let kept = config.filter(|_| keeps_secrets).map(|config| self.keep_secrets(fx, key, &config));
+        let kept = kept.unwrap_or_default();
+        self.drop_versions(&key.tenant, &secrets - &kept);
+        self.drop_own_secrets(key, &own_secrets - &kept);
 
         let deployments: Vec<_> = self.deployments_of(key).map(|d| d.id).collect();
         for id in deployments {

@@ -13,6 +13,7 @@ pub(super) mod deploy;
 mod edited_rollback;
 pub(super) mod holders;
 mod image_eviction;
+pub(super) mod kept_secrets;
 mod own_secrets;
 mod rename;
 mod restore;
@@ -109,6 +110,7 @@ impl ClusterState {
             self.roll_out_due_values(&mut effects);
             self.keep_fallbacks_of_lost_volumes(&mut effects);
             self.protect_last_copies(&mut effects);
+            self.review_kept_secrets(&mut effects);
         }
 
         let mut outcome =

@@ -51,7 +51,8 @@ impl ClusterState {
         let is_taken = |id: &SecretId| {
             let mut others = self.apps_of(&app.tenant).filter(|other| other.key != *app);
             self.secret(id).is_some()
-                && others.any(|other| self.own_secret_names(&other.key).contains(&id.name))
+                && (others.any(|other| self.own_secret_names(&other.key).contains(&id.name))
+                    || self.owner_of_secret(id).is_some_and(|(owner, _)| owner != *app))
         };
         // No variable's name has a space.
         let labels =

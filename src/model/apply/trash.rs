@@ -51,6 +51,13 @@ impl ClusterState {
         self.trash.values().filter(move |deleted| self.is_retained(deleted, now))
     }
 
+    /// The app's entries, by key and then oldest first, also those that are no longer retained.
+    pub(crate) fn trash_of<'a>(&'a self, app: &'a AppKey) -> impl Iterator<Item = &'a DeletedVolume> {
+        let first = VolumeKey { app: app.clone(), name: String::new(), slot: 0 };
+        let own = self.trash.range((first, 0)..).take_while(move |((key, _), _)| key.app == *app);
+        own.map(|(_, deleted)| &**deleted)
+    }
+
     /// # Errors
     /// The trash has no such volume.
     pub fn find_deleted(
@@ -253,6 +260,10 @@ impl ClusterState {
         self.retain_trash(fx, |_, deleted| deleted.record.key.app.tenant != *tenant);
     }
 
+    pub(super) fn is_being_purged(&self, app: &AppKey) -> bool {
+        self.setting(&purge_setting(app)).is_some()
+    }
+
     /// Returns what `app rm --volumes` asked for, and forgets the request.
     pub(super) fn take_disposal(&mut self, app: &AppKey) -> Disposal {
         match self.settings.remove(&purge_setting(app)) {
@@ -261,7 +272,7 @@ impl ClusterState {
         }
     }
 
-    fn is_retained(&self, deleted: &DeletedVolume, now: Timestamp) -> bool {
+    pub(crate) fn is_retained(&self, deleted: &DeletedVolume, now: Timestamp) -> bool {
         now < deleted.expires_at() && self.nodes.contains_key(&deleted.record.node)
     }
 

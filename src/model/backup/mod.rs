@@ -150,9 +150,17 @@ impl ClusterState {
     /// tenant of the same name cannot reach these backups.
     pub fn repository_path(&self, subject: &Subject) -> String {
         let Some(VolumeKey { app, name, slot }) = subject.volume() else { return "cluster".into() };
+        format!("{}{name}.{slot}", self.repositories_prefix(app))
+    }
+
+    /// Whether the catalogue of any of the app's volumes lists a backup.
+    pub(crate) fn has_backups(&self, app: &AppKey) -> bool {
+        self.settings_under(&format!("{CATALOGUES}{}", self.repositories_prefix(app))).next().is_some()
+    }
+
+    fn repositories_prefix(&self, app: &AppKey) -> String {
         let created = self.tenant_created_at(&app.tenant).map(|at| format!(".{}", at.unix_ms));
-        let directory = self.backup_directory(app);
-        format!("volumes/{}{}/{directory}/{name}.{slot}", app.tenant, created.unwrap_or_default())
+        format!("volumes/{}{}/{}/", app.tenant, created.unwrap_or_default(), self.backup_directory(app))
     }
 
     pub(crate) fn backup_directory<'a>(&'a self, app: &'a AppKey) -> &'a str {

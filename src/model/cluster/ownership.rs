@@ -69,6 +69,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("forge/preview/", Owner::Tenant),
     ("ingress/cert/tenant/", Owner::Tenant),
     (job::ACTIVE_PREFIX, Owner::Tenant),
+    (crate::apply::kept_secrets::MARKS, Owner::Tenant),
     ("oci/", Owner::Tenant),
     ("operation/active/", Owner::Tenant),
     ("operation/data/", Owner::Tenant),

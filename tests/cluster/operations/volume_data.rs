@@ -218,3 +218,26 @@ fn sleeping_app_keeps_its_volume() {
         assert_contains(&server.page("db", "/data/orders"), "order");
     });
 }
+
+#[test]
+fn removed_app_keeps_its_secret_for_its_volume_and_no_preview_gets_it() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let volume = "volumes = ['data:/data']";
+        server.shell("printf opener | \"$NODECTL\" secret set KEY -a db-try");
+        server.deploy("db-try", volume);
+        assert_contains(
+            &server.ok("app rm db-try --volumes 2>&1"),
+            "the next app named db-try gets them: KEY",
+        );
+
+        server.deploy("db", "");
+        assert_contains(&server.fails("preview add try -f app.toml"), "has left secrets");
+
+        server.ok("volume undelete db-try/data");
+        server.deploy("db-try", volume);
+        assert_eq!(server.ok("exec db-try/web -- sh -c 'echo $KEY'"), "opener\n");
+        server.ok("app rm db-try --volumes --purge");
+        assert!(!server.ok("secret ls").contains("db-try"));
+    });
+}

@@ -306,6 +306,7 @@ impl v1::apps_server::Apps for Api {
                 "volume",
             );
         }
+        reply.get_mut().notes.extend(super::storage::volume_warnings::kept_secrets(&view.state, &key));
 
         Ok(reply)
     }

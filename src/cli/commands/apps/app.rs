@@ -100,7 +100,7 @@ pub struct AppRmArguments {
     /// Also delete its volumes; otherwise a new app with the same name reuses them
     #[arg(long)]
     pub volumes: bool,
-    /// Delete the volumes at once instead of keeping them in the trash for a week
+    /// Delete the volumes and the app's secrets at once, instead of keeping them for a week
     #[arg(long, requires = "volumes")]
     pub purge: bool,
     /// Do not ask for confirmation

@@ -9,6 +9,7 @@ mod host_claims;
 mod image_retention;
 mod internal_names;
 mod kept_layers;
+mod kept_secrets;
 mod network_policy;
 mod operations;
 mod outside;

@@ -96,6 +96,17 @@ pub(crate) fn purged<'a>(records: impl IntoIterator<Item = &'a Arc<VolumeRecord>
     records.into_iter().map(|record| format!("warning: volume {} is deleted for good", record.key)).collect()
 }
 
+/// For removing an app without `--purge`.
+pub(crate) fn kept_secrets(state: &ClusterState, app: &AppKey) -> Option<String> {
+    let variables = state.secrets_outlasting(app);
+    (!variables.is_empty()).then(|| {
+        format!(
+            "its secrets stay as long as its data and backups, and the next app named {app} gets them: {}",
+            variables.join(", ")
+        )
+    })
+}
+
 /// For `join --replace`, which removes the node `name`.
 pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
     let replaced = state.nodes.values().filter(|node| node.name == *name);
