@@ -311,8 +311,9 @@ pub fn last_copy(name: &NodeName, record: &VolumeRecord) -> String {
 /// For an entry of [`ClusterState::irreplaceable_trash_on`] the node `name`.
 pub fn irreplaceable(name: &NodeName, deleted: &DeletedVolume) -> String {
     let key = &deleted.record.key;
+    let rescue = if deleted.layer.is_some() { "export it, and" } else { "undelete it, or" };
     format!(
-        "the copy of {key} in the trash of {name} may have writes that exist nowhere else: undelete it, or delete it \
+        "the copy of {key} in the trash of {name} may have writes that exist nowhere else: {rescue} delete it \
          with `{} volume rm {key} --purge --id {}`",
         program(&key.app),
         deleted.id

@@ -9,7 +9,7 @@ use nodectl_model::ids::InstanceId;
 use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::time::Timestamp;
 use nodectl_runtime::Container;
-use nodectl_runtime::layers::{LayerTrash, Origin};
+use nodectl_runtime::layers::{LayerTrash, Origin, set_paused};
 use std::cmp::Reverse;
 use std::io;
 use tokio::sync::watch;
@@ -47,6 +47,14 @@ impl Host {
         let Some(watched) = self.get(assignment.instance.id, attempt) else { return };
         if let Err(error) = Origin::record(&watched.container, ready_at, &process.container.disposable) {
             tracing::warn!(%error, container = watched.container.name(), "could not record the origin of a layer");
+        }
+    }
+
+    /// The mark tells [`keep_layer`] that the disk floor has paused the container for its data.
+    pub(crate) fn mark_layer_as_paused(&self, instance: InstanceId, is_paused: bool) {
+        let Some(container) = self.running(instance) else { return };
+        if let Err(error) = set_paused(&container.writable_layer(), is_paused) {
+            tracing::warn!(%error, container = container.name(), is_paused, "could not mark a layer");
         }
     }
 

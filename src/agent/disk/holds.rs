@@ -4,11 +4,13 @@ use super::floor::{Level, Resource};
 use super::layer;
 use super::ledger::{Account, Place, Sizes};
 use crate::containers::Host;
+use nodectl_base::clock;
 use nodectl_model::app::copies::program;
+use nodectl_model::app::layer_files::trash_name;
 use nodectl_model::cluster::condition::WRITERS;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::{Desired, Instance};
-use nodectl_model::project::Assignments;
+use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::resources::Bytes;
 use std::collections::BTreeMap;
 use std::fs;
@@ -48,7 +50,7 @@ pub(super) fn largest_excess<'a>(accounts: &'a [Account], sizes: &Sizes, level: 
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Measure {
-    /// Its container was killed at this time, which deleted the layer. It restarts.
+    /// Its container was killed at this time, which deleted its temporary files. It restarts.
     Replaced(Instant),
     /// It does not start until there is space.
     Stopped,
@@ -85,6 +87,7 @@ impl Holds {
             match self.held.get(&id) {
                 Some((Measure::Paused, text)) if self.host.is_writer_paused(id) => {
                     self.host.explain_pause(id, text.clone());
+                    self.host.mark_layer_as_paused(id, true);
                 }
                 _ => self.host.resume_writer(id),
             }
@@ -93,7 +96,8 @@ impl Holds {
 
     /// Pauses the writer while the node deletes what it may. If the disk `is_short` still, the writer stays paused,
     /// stops or is replaced.
-    pub async fn stop(&mut self, instance: &Instance, cause: Cause<'_>, is_short: impl Fn() -> bool) {
+    pub async fn stop(&mut self, assignment: &Assignment, cause: Cause<'_>, is_short: impl Fn() -> bool) {
+        let instance = &assignment.instance;
         let Some(container) = self.host.running(instance.id) else { return };
         if self.held.get(&instance.id).is_some_and(|(measure, _)| !matches!(measure, Measure::Replaced(_))) {
             return;
@@ -105,12 +109,18 @@ impl Holds {
             return self.host.resume_writer(instance.id);
         }
 
+        // It has none if it has never been ready.
+        self.host.record_origin(assignment, container.attempt(), clock::now());
         let layer = container.writable_layer();
         let resource = cause.level.resource;
         let scan = move || layer::scan(&layer, resource, layer::ENTRIES_MAX);
         let Ok(contents) = tokio::task::spawn_blocking(scan).await else { return };
 
-        // An instance that is being stopped loses its layer anyway.
+        if contents.may_hold_data {
+            self.host.mark_layer_as_paused(instance.id, true);
+        }
+
+        // The layer of an instance that is being stopped goes to the trash anyway.
         let keeps_layer = contents.may_hold_data && instance.desired == Desired::Run;
         let measure = match (&paused, &cause.account.place) {
             (Err(error), _) if keeps_layer => {
@@ -122,10 +132,7 @@ impl Holds {
         };
 
         let problem = describe_problem(&cause, contents.largest.as_deref());
-        let reason = format!(
-            "{problem}; {}",
-            advice(measure, &cause.account.place, instance, &container.writable_layer())
-        );
+        let reason = format!("{problem}; {}", advice(measure, &cause.account.place, instance));
         let text = format!("{} {reason}", instance.qualified_name());
         tracing::error!("the disk is at its floor: {text}");
         self.held.insert(instance.id, (measure, text));
@@ -154,6 +161,9 @@ impl Holds {
                     Measure::Paused => !has_space && self.host.is_writer_paused(*id),
                 };
             if !is_held {
+                if *measure == Measure::Paused && is_wanted && has_space {
+                    self.host.mark_layer_as_paused(*id, false);
+                }
                 tracing::info!(instance = id.0, "the disk floor no longer holds an instance back");
                 self.host.resume_writer(*id);
             }
@@ -229,12 +239,12 @@ fn describe_problem(cause: &Cause<'_>, largest: Option<&Path>) -> String {
     }
 }
 
-fn advice(measure: Measure, place: &Place, instance: &Instance, layer: &Path) -> String {
+fn advice(measure: Measure, place: &Place, instance: &Instance) -> String {
     let nodectl = program(&instance.app);
     let app = &instance.app;
     let stop = format!("`{nodectl} app stop {app}`");
     let remedy = match place {
-        Place::Layer(..) => format!("discard the rest with `{nodectl} restart {app}`"),
+        Place::Layer(..) => format!("run `{nodectl} restart {app}`"),
         Place::Volume(_) => {
             let flags = instance_flags(instance.process.as_str(), instance.slot);
             format!(
@@ -250,9 +260,10 @@ fn advice(measure: Measure, place: &Place, instance: &Instance, layer: &Path) ->
         }
         Measure::Stopped => format!("it stays stopped until there is space; {remedy}"),
         Measure::Paused => format!(
-            "it is paused until there is space, because its container may hold data; copy what you need from {} on \
-             its node, then {remedy}",
-            layer.display()
+            "it is paused until there is space, because its container may hold data; free some space, or {remedy}: \
+             that deletes the container's logs and temporary files, and keeps the rest in the trash as {app}/{}.{}",
+            trash_name(&instance.process),
+            instance.slot
         ),
     }
 }

@@ -1,16 +1,12 @@
-//! Finds out whether a writable layer may hold data, which replacing its container would delete. Unlike the
-//! warnings of `crate::layers`, it takes a doubtful file for data.
+//! Finds out whether a writable layer may hold data, so that its container must be paused and not replaced.
 
 use super::floor::Resource;
 use super::walk::walk;
-use crate::layers::rules::{SQLITE_HEADER, is_temporary};
-use nodectl_model::app::layer_files::is_within;
+use crate::layers::contents::{in_container, is_expendable};
 use nodectl_runtime::layers::Origin;
 use nodectl_runtime::volumes::Usage;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A few seconds, during which the container is paused.
@@ -29,11 +25,10 @@ pub(super) fn scan(layer: &Path, resource: Resource, entries_max: usize) -> Cont
     let mut has_data = false;
     let mut amounts: BTreeMap<PathBuf, u64> = BTreeMap::new();
     let is_complete = walk(layer, &[], entries_max, |path, metadata| {
-        let inside = Path::new("/").join(path.strip_prefix(layer).unwrap_or(path));
-        if metadata.is_file() && metadata.len() > 0 && !has_data && !is_within(&inside, &disposable) {
-            has_data = !is_temporary(&inside) || is_sqlite(path).unwrap_or(true);
-        }
+        has_data =
+            has_data || metadata.is_file() && metadata.len() > 0 && !is_expendable(layer, path, &disposable);
 
+        let inside = in_container(layer, path);
         let charged = if resource == Resource::Inodes { inside.parent().unwrap_or(&inside) } else { &inside };
         let usage = Usage { bytes: metadata.blocks() * 512, files: 1 };
         *amounts.entry(charged.to_owned()).or_default() += resource.of(usage);
@@ -41,13 +36,6 @@ pub(super) fn scan(layer: &Path, resource: Resource, entries_max: usize) -> Cont
 
     let largest = amounts.into_iter().max_by_key(|(_, amount)| *amount).map(|(path, _)| path);
     Contents { may_hold_data: has_data || !is_complete, largest }
-}
-
-fn is_sqlite(path: &Path) -> io::Result<bool> {
-    let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
-    let mut header = Vec::new();
-    file.take(SQLITE_HEADER.len() as u64).read_to_end(&mut header)?;
-    Ok(header == SQLITE_HEADER)
 }
 
 #[cfg(test)]

@@ -184,7 +184,7 @@ impl Guard {
             && let Some(assignment) = disk.counters.main_writer(cause.account, cause.level.resource)
         {
             let is_short = || self.floor.levels(root).is_ok_and(|now| now.iter().any(Level::is_below_floor));
-            self.holds.stop(&assignment.instance, cause, is_short).await;
+            self.holds.stop(assignment, cause, is_short).await;
         }
 
         let ledgers = self.disks.values().map(|disk| &disk.ledger);

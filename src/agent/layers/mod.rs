@@ -1,20 +1,21 @@
 //! Keeps the data that apps write outside their volumes. `model::app::layer_files` has the cluster's part.
 //!
-//! `rules` says which files are data, and `scan` finds them. When a container ends, [`keep_layer`] moves a layer with
-//! data to the node's trash, and the instance's next report enters it in the cluster's. [`keep`] deletes the layers
-//! that the cluster no longer lists.
+//! When a container ends, [`keep_layer`] moves its layer to the node's trash if its `contents` are worth keeping, and
+//! the instance's next report enters it in the cluster's. [`keep`] deletes the layers that the cluster no longer lists.
+//! `rules` says which files a warning names, and `scan` finds them.
 
-pub(crate) mod rules;
+pub(crate) mod contents;
+mod rules;
 pub(crate) mod scan;
 
 use crate::containers::Host;
-use crate::disk::walk;
+use crate::disk::reserve;
 use nodectl_base::clock;
-use nodectl_model::app::layer_files::{is_trash_name, superseded};
+use nodectl_model::app::layer_files::{KeptLayer, LayerFiles, is_trash_name, superseded};
 use nodectl_model::app::trash::RETENTION;
 use nodectl_model::project::Assignments;
 use nodectl_model::time::Timestamp;
-use nodectl_runtime::layers::{Kept, LayerTrash, Origin};
+use nodectl_runtime::layers::{Kept, LayerTrash, Origin, was_paused};
 use nodectl_runtime::volumes::{DiskSpace, is_low_on_inodes};
 use std::path::Path;
 use std::time::Duration;
@@ -23,42 +24,37 @@ use tokio::sync::watch;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Disk pressure spares a layer for this long, because a new volume may be about to take its files.
 const PRESSURE_GRACE: Duration = Duration::from_secs(600);
-/// This much data is kept even if it is most of a layer whose space is needed at once.
-const SMALL_BYTES_MAX: u64 = 16 << 20;
 /// The assumed start-up time of a container that an earlier version started.
 const ASSUMED_START: Duration = Duration::from_secs(60);
 
-/// Moves the layer of a container that has ended to the trash, if it has data. If it `needs_space`, only the data is
-/// kept, unless that is what took the space. Blocks.
+/// Moves the layer of a container that has ended to the trash, if the container wrote files. If it `needs_space`, or
+/// the floor had paused it, its logs and temporary files are deleted first. Blocks.
 pub(crate) fn keep_layer(trash: &LayerTrash, layer: &Path, needs_space: bool) {
     let Some(origin) = Origin::of(layer) else { return };
-    let files = scan::scan(layer, &origin);
-    if files.paths.is_empty() {
+    let was_paused = was_paused(layer);
+    if needs_space || was_paused {
+        contents::trim(layer, &origin);
+    }
+
+    let mut files = LayerFiles { was_paused, ..scan::scan(layer, &origin) };
+    contents::count_unnamed(layer, &origin, &mut files);
+    if files.is_empty() {
         return;
     }
-    if needs_space && is_bulk_of(layer, files.bytes) {
-        return tracing::warn!(
-            instance = origin.instance,
-            bytes = files.bytes,
-            "deleting data to free the disk"
-        );
-    }
 
-    tracing::info!(instance = origin.instance, bytes = files.bytes, "moving a layer with data to the trash");
-    if let Err(error) = trash.add(layer, &origin, files, needs_space, clock::now()) {
-        tracing::warn!(%error, instance = origin.instance, "could not keep a layer with data");
+    // The entry needs a few blocks and inodes.
+    if was_paused {
+        reserve::release_if_full(trash.data_dir());
     }
-}
-
-/// Whether the data is itself the reason for a layer's size, rather than the temporary files beside it.
-fn is_bulk_of(layer: &Path, data_bytes: u64) -> bool {
-    let mut layer_bytes: u64 = 0;
-    walk::walk(layer, &[], usize::MAX, |_, metadata| {
-        if metadata.is_file() {
-            layer_bytes = layer_bytes.saturating_add(metadata.len());
-        }
-    });
-    data_bytes > SMALL_BYTES_MAX && data_bytes > layer_bytes / 2
+    tracing::info!(
+        instance = origin.instance,
+        bytes = files.bytes,
+        was_paused,
+        "moving a layer to the trash"
+    );
+    if let Err(error) = trash.add(layer, &origin, files, clock::now()) {
+        tracing::warn!(%error, instance = origin.instance, "could not keep a layer");
+    }
 }
 
 /// Keeps the data of the containers that have no directory in `run_dir`, as after a reboot. Blocks.
@@ -88,9 +84,8 @@ pub fn keep(host: Host, mut views: watch::Receiver<Assignments>) -> impl Future<
             // Listed before the view is read, so that the view is not older than a layer's instance.
             let layers = host.layer_trash().list();
             let mut deleted = unwanted(&layers, &views.borrow_and_update(), clock::now());
-            if deleted.is_empty() && !layers.is_empty() && is_under_pressure(&host) {
-                let is_old = |kept_at: &Timestamp| clock::now().since(*kept_at) > PRESSURE_GRACE;
-                deleted.extend(layers.iter().map(|kept| kept.layer.kept_at).find(is_old));
+            if deleted.is_empty() && !layers.is_empty() && is_low_on_space(host.volumes().data_dir()) {
+                deleted = evicted(&layers, host.volumes().may_empty_trash(), clock::now());
             }
 
             let host = host.clone();
@@ -117,12 +112,22 @@ fn note_adopted(host: &Host, view: &Assignments) {
     }
 }
 
-/// Whether the data directory is low on space, and the node has deleted everything else that it may.
-fn is_under_pressure(host: &Host) -> bool {
-    let data_dir = host.volumes().data_dir();
-    let is_low =
-        DiskSpace::of(data_dir).is_ok_and(|space| space.is_low(false)) || is_low_on_inodes(data_dir, false);
-    is_low && host.volumes().may_empty_trash()
+fn is_low_on_space(data_dir: &Path) -> bool {
+    DiskSpace::of(data_dir).is_ok_and(|space| space.is_low(false)) || is_low_on_inodes(data_dir, false)
+}
+
+/// The layers to delete under disk pressure: first those with only temporary files. Once the node has deleted
+/// everything else, and so `may_empty_trash`, the others follow one by one. A paused one never does.
+fn evicted(layers: &[Kept], may_empty_trash: bool, now: Timestamp) -> Vec<Timestamp> {
+    let layers = layers.iter().map(|kept| &kept.layer).filter(|layer| !layer.files.was_paused);
+    let temporary: Vec<_> =
+        layers.clone().filter(|it| !it.files.may_have_data()).map(|it| it.kept_at).collect();
+    if !temporary.is_empty() || !may_empty_trash {
+        return temporary;
+    }
+
+    let old = layers.filter(|layer| now.since(layer.kept_at) > PRESSURE_GRACE);
+    old.min_by_key(|layer| !layer.files.paths.is_empty()).map(|layer| layer.kept_at).into_iter().collect()
 }
 
 /// The layers to delete. One stays while the cluster's trash lists it, or its instance's report is outstanding.
@@ -145,35 +150,10 @@ fn unwanted(layers: &[Kept], view: &Assignments, now: Timestamp) -> Vec<Timestam
         staying.extend(remaining.map(|(_, kept)| kept.layer.kept_at));
     }
 
-    let all = layers.iter().map(|kept| kept.layer.kept_at);
-    all.filter(|kept_at| !staying.contains(kept_at) || now.since(*kept_at) > RETENTION).collect()
+    let has_expired = |layer: &KeptLayer| !layer.files.was_paused && now.since(layer.kept_at) > RETENTION;
+    let all = layers.iter().map(|kept| &kept.layer);
+    all.filter(|layer| !staying.contains(&layer.kept_at) || has_expired(layer)).map(|it| it.kept_at).collect()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::process::Command;
-
-    /// The files that remain of a layer whose space is needed.
-    fn kept_files(data_size: &str, log_size: &str) -> String {
-        let root = tempfile::tempdir().unwrap();
-        let shell = |script: &str| {
-            let output = Command::new("sh").args(["-ec", script]).current_dir(&root).output().unwrap();
-            String::from_utf8(output.stdout).unwrap()
-        };
-        shell(&format!(
-            "mkdir -p upper/tmp; truncate -s {data_size} upper/orders; truncate -s {log_size} upper/tmp/log"
-        ));
-        std::fs::write(root.path().join("origin"), serde_json::json!(Origin::default()).to_string()).unwrap();
-
-        keep_layer(&LayerTrash::open(root.path()), &root.path().join("upper"), true);
-        shell("rm -rf upper; find . -name orders -printf '%f ' -o -name log -printf '%f '")
-    }
-
-    #[test]
-    fn data_is_deleted_for_space_only_if_it_took_the_space() {
-        assert_eq!(kept_files("100M", "400M"), "orders ");
-        assert_eq!(kept_files("10M", "1M"), "orders ");
-        assert_eq!(kept_files("400M", "100M"), "");
-    }
-}
+mod tests;

@@ -1,11 +1,13 @@
 //! Tells an app's data from the files that programs recreate, by their paths in the container. Pure.
 //!
-//! A false warning is worse than none, so a doubtful name counts as generated.
+//! A false warning is worse than none, so a doubtful name counts as generated. Only [`is_temporary`] decides about
+//! deletions.
 
 use nodectl_model::app::layer_files::is_within;
 use std::path::Path;
 
 pub(crate) const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
+pub(super) const SQLITE_JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 const TEMPORARY_DIRECTORIES: [&str; 8] =
     ["tmp", "temp", "cache", ".cache", "log", "logs", "run", "__pycache__"];
@@ -105,7 +107,7 @@ impl Directory {
             || has_word(&name, CACHE_WORDS)
             || name.starts_with("sess_");
 
-        let is_journal = ["-wal", "-shm", "-journal"].iter().any(|suffix| name.ends_with(suffix));
+        let is_journal = SQLITE_JOURNAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
         !name.starts_with('.')
             && !is_journal
             && !TEMPORARY_EXTENSIONS.contains(&extension)
@@ -115,11 +117,13 @@ impl Directory {
 
 /// Whether a file is temporary beyond doubt. The disk floor deletes no others.
 pub(crate) fn is_temporary(path: &Path) -> bool {
-    let mut directories = path.parent().into_iter().flatten();
-    directories.any(|name| TEMPORARY_DIRECTORIES.iter().any(|known| name == *known))
-        || path
-            .extension()
-            .is_some_and(|extension| TEMPORARY_EXTENSIONS.iter().any(|known| extension == *known))
+    let is_below = |names: &[&str]| {
+        path.parent().into_iter().flatten().any(|name| names.iter().any(|known| name == *known))
+    };
+    let has_temporary_extension = path
+        .extension()
+        .is_some_and(|extension| TEMPORARY_EXTENSIONS.iter().any(|known| extension == *known));
+    is_below(&TEMPORARY_DIRECTORIES) || has_temporary_extension && !is_below(&UPLOAD_DIRECTORIES)
 }
 
 pub(super) fn has_database_extension(path: &Path) -> bool {

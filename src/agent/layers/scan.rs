@@ -82,21 +82,17 @@ impl Scan<'_> {
 
             let is_changed = log.is_some() || !self.is_from_image(&path, metadata);
             let bytes = metadata.len() + log.as_ref().map_or(0, Metadata::len);
-            let is_used = self.is_after_start(metadata) || log.is_some_and(|log| self.is_after_start(&log));
+            let is_used = is_after_start(self.origin, metadata)
+                || log.is_some_and(|log| is_after_start(self.origin, &log));
             let is_data = is_changed && directory.counts_database(&path);
             return is_data.then_some(DataFile { path, bytes, is_database: true, is_used });
         }
 
-        let is_used = self.is_after_start(metadata);
+        let is_used = is_after_start(self.origin, metadata);
         let is_data = directory.counts_file(&path)
             && (is_used || directory == Directory::Uploads)
             && !self.is_from_image(&path, metadata);
         is_data.then_some(DataFile { path, bytes: metadata.len(), is_database: false, is_used })
-    }
-
-    /// By the time of change, which `tar` and `cp -p` cannot set.
-    fn is_after_start(&self, metadata: &Metadata) -> bool {
-        milliseconds(metadata.ctime(), metadata.ctime_nsec()) > i128::from(self.origin.ready_at.unix_ms)
     }
 
     /// Whether the overlay copied the file only because it was opened for writing, or got another owner.
@@ -139,6 +135,7 @@ impl Scan<'_> {
             paths: named.into_iter().map(|(path, directory)| describe(path, directory)).collect(),
             bytes: files.iter().map(|file| file.bytes).sum(),
             is_used: files.iter().any(|file| file.is_used),
+            ..LayerFiles::default()
         }
     }
 
@@ -164,9 +161,14 @@ impl Scan<'_> {
     }
 }
 
+/// By the time of change, which `tar` and `cp -p` cannot set.
+pub(super) fn is_after_start(origin: &Origin, metadata: &Metadata) -> bool {
+    milliseconds(metadata.ctime(), metadata.ctime_nsec()) > i128::from(origin.ready_at.unix_ms)
+}
+
 /// An app chooses the names. One that cannot be printed gives way to its directory, and one that a shell would
 /// interpret is not proposed for a command.
-fn describe(path: &Path, directory: Option<&Path>) -> DataPath {
+pub(super) fn describe(path: &Path, directory: Option<&Path>) -> DataPath {
     let is_printable =
         |text: &&str| text.len() <= PATH_BYTES_MAX && !text.contains(|it: char| it.is_control() || it == '`');
     let is_plain = |text: &&str| text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-@+".contains(it));

@@ -14,10 +14,12 @@ use crate::state::ClusterState;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Begins the name of a layer in the trash. No volume's name can contain `@`.
 const NAME_PREFIX: &str = "files@";
+const LAYERS_PER_SLOT_MAX: usize = 3;
 
 /// A file or directory with data, as the container sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,13 +29,22 @@ pub struct DataPath {
     pub directory: Option<String>,
 }
 
-/// The data in one writable layer.
+/// The files in one writable layer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LayerFiles {
+    /// The files that look like data, and that warnings name.
     pub paths: Vec<DataPath>,
+    /// The size of the data in `paths`.
     pub bytes: u64,
     /// Some of it was written after the instance became ready, so the next start will not recreate it.
     pub is_used: bool,
+    /// The size of the logs and temporary files that were written after the instance became ready.
+    pub temporary_bytes: u64,
+    /// The size of the other such files outside `paths`.
+    pub other_bytes: u64,
+    /// The disk floor had paused the container for these files, so only a person may delete them.
+    pub was_paused: bool,
 }
 
 /// The layer of a container that has ended.
@@ -59,6 +70,16 @@ pub fn is_within(path: impl AsRef<Path>, directories: &[impl AsRef<Path>]) -> bo
 }
 
 impl LayerFiles {
+    /// Whether it has nothing to keep.
+    pub fn is_empty(&self) -> bool {
+        !self.may_have_data() && self.temporary_bytes == 0
+    }
+
+    /// Whether it has more than logs and temporary files.
+    pub fn may_have_data(&self) -> bool {
+        !self.paths.is_empty() || self.other_bytes > 0
+    }
+
     /// Whether a volume at `directory` would get some of the data.
     pub fn overlaps(&self, directory: &str) -> bool {
         self.paths.iter().any(|it| is_within(&it.path, &[directory]) || is_within(directory, &[&it.path]))
@@ -67,17 +88,34 @@ impl LayerFiles {
 
 /// Among the layers of one slot, oldest first, the one that its owner most likely wants back.
 pub fn most_wanted(layers: &[&LayerFiles]) -> Option<usize> {
-    layers.iter().rposition(|files| files.is_used).or(layers.len().checked_sub(1))
+    let used = layers.iter().rposition(|files| files.is_used);
+    used.or_else(|| layers.iter().rposition(|files| files.may_have_data())).or(layers.len().checked_sub(1))
 }
 
 /// Among the layers of one slot, oldest first, those to delete. The last one stays, as do the most wanted and the
-/// first of the largest, because the successors in a crash loop may each write a little.
+/// first of the largest, because the successors in a crash loop may each write a little. Layers with unnamed files
+/// get the places that are left. A paused one needs no place.
 pub fn superseded(layers: &[&LayerFiles]) -> Vec<usize> {
-    let largest =
-        (0..layers.len()).min_by_key(|index| (!layers[*index].is_used, Reverse(layers[*index].bytes)));
-    let largest = largest.filter(|index| layers[*index].is_used);
-    let staying = [layers.len().checked_sub(1), most_wanted(layers), largest];
-    (0..layers.len()).filter(|index| !staying.contains(&Some(*index))).collect()
+    let largest = |size: fn(&LayerFiles) -> Option<u64>| {
+        let sizes =
+            layers.iter().enumerate().filter_map(|(index, files)| Some((Reverse(size(files)?), index)));
+        sizes.min().map(|(_, index)| index)
+    };
+    let by_priority = [
+        layers.len().checked_sub(1),
+        most_wanted(layers),
+        largest(|files| files.is_used.then_some(files.bytes)),
+        largest(|files| (files.other_bytes > 0).then_some(files.other_bytes)),
+        layers.iter().rposition(|files| files.other_bytes > 0),
+    ];
+
+    let mut staying = BTreeSet::new();
+    for index in by_priority.into_iter().flatten() {
+        if staying.len() < LAYERS_PER_SLOT_MAX {
+            staying.insert(index);
+        }
+    }
+    (0..layers.len()).filter(|index| !staying.contains(index) && !layers[*index].was_paused).collect()
 }
 
 /// A volume that an instance is about to create.
@@ -155,9 +193,16 @@ mod tests {
 
     #[test]
     fn crash_loop_does_not_supersede_the_layer_with_the_data() {
-        let used = |bytes| LayerFiles { paths: Vec::new(), bytes, is_used: true };
+        let used = |bytes| LayerFiles { bytes, is_used: true, ..LayerFiles::default() };
         let fresh = |bytes| LayerFiles { is_used: false, ..used(bytes) };
+        let unnamed = |other_bytes| LayerFiles { other_bytes, ..LayerFiles::default() };
+        let logs = || LayerFiles { temporary_bytes: 999, ..LayerFiles::default() };
+        let paused = LayerFiles { was_paused: true, ..used(1) };
         for (layers, deleted, wanted) in [
+            (vec![unnamed(8), logs(), logs()], vec![1], 0),
+            (vec![used(8), unnamed(90), unnamed(9), unnamed(9)], vec![2], 0),
+            (vec![used(90), used(8), unnamed(99), logs()], vec![2], 1),
+            (vec![paused, used(90), used(8), used(8), fresh(8)], vec![2], 3),
             (vec![used(8), fresh(8), fresh(8), fresh(9)], vec![1, 2], 0),
             (vec![used(8), used(8), used(8), used(8)], vec![1, 2], 3),
             (vec![used(90), used(8), used(8), fresh(8)], vec![1], 2),

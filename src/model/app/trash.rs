@@ -27,8 +27,8 @@ pub struct DeletedVolume {
     /// Tells apart deleted volumes of the same name; a later deletion has a higher id.
     pub id: u64,
     pub deleted_at: Timestamp,
-    /// It was replaced while its data was out of reach, so it may have writes that exist nowhere else. Neither
-    /// age nor disk pressure deletes it.
+    /// It was replaced while its data was out of reach, or is the layer of a paused container, so it may have writes
+    /// that exist nowhere else. Neither age nor disk pressure deletes it.
     pub is_protected: bool,
     /// Other data took its place. Disk pressure does not delete it, so that the change can be undone.
     pub is_replaced: bool,

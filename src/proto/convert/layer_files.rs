@@ -7,7 +7,14 @@ use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
 impl From<&LayerFiles> for v1::LayerFiles {
     fn from(files: &LayerFiles) -> Self {
         let path = |it: &DataPath| v1::DataPath { path: it.path.clone(), directory: it.directory.clone() };
-        Self { paths: files.paths.iter().map(path).collect(), bytes: files.bytes, is_used: files.is_used }
+        Self {
+            paths: files.paths.iter().map(path).collect(),
+            bytes: files.bytes,
+            is_used: files.is_used,
+            temporary_bytes: files.temporary_bytes,
+            other_bytes: files.other_bytes,
+            was_paused: files.was_paused,
+        }
     }
 }
 
@@ -18,6 +25,9 @@ impl From<v1::LayerFiles> for LayerFiles {
             paths: files.paths.into_iter().map(path).collect(),
             bytes: files.bytes,
             is_used: files.is_used,
+            temporary_bytes: files.temporary_bytes,
+            other_bytes: files.other_bytes,
+            was_paused: files.was_paused,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!  DATA/scratch/CONTAINER/upper/   the layer of a container that runs
 //!                         origin   its `Origin`, once it is ready
+//!                         paused   exists from a pause at the disk floor until there is space
 //!  DATA/trash/MS/files/            a kept layer, with unshifted ids
 //!                record            its `Kept`
 //! ```
@@ -30,6 +31,7 @@ const TRASH: &str = "trash";
 const FILES: &str = "files";
 const RECORD: &str = "record";
 const ORIGIN: &str = "origin";
+const PAUSED: &str = "paused";
 
 /// The facts about a container that are needed to judge its layer, even after a reboot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -74,6 +76,18 @@ impl Origin {
     }
 }
 
+/// Whether the writable layer has the mark of [`set_paused`], which outlasts its container and a reboot.
+pub fn was_paused(layer: &Path) -> bool {
+    layer.with_file_name(PAUSED).exists()
+}
+
+/// # Errors
+/// Disk I/O fails.
+pub fn set_paused(layer: &Path, is_paused: bool) -> io::Result<()> {
+    let mark = layer.with_file_name(PAUSED);
+    if is_paused { fs::write(mark, "") } else { remove_all(&mark) }
+}
+
 /// A layer in the trash.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Kept {
@@ -106,27 +120,21 @@ impl LayerTrash {
         data_dir.join(TRASH).join(kept_at.unix_ms.to_string()).join(FILES)
     }
 
+    pub fn data_dir(&self) -> &Path {
+        self.root.parent().expect("it was joined to the data directory")
+    }
+
     /// Oldest first.
     pub fn list(&self) -> Vec<Kept> {
         lock(&self.index).values().cloned().collect()
     }
 
-    /// Moves the writable layer of a container that has ended to the trash. With `only_data`, its other files are
-    /// deleted.
+    /// Moves the writable layer of a container that has ended to the trash.
     ///
     /// # Errors
     /// Disk I/O fails.
-    pub fn add(
-        &self,
-        layer: &Path,
-        origin: &Origin,
-        files: LayerFiles,
-        only_data: bool,
-        now: Timestamp,
-    ) -> io::Result<()> {
-        // As text, so that a database's path includes its journal.
-        let is_data = |path: &Path| files.paths.iter().any(|it| path.to_string_lossy().starts_with(&it.path));
-        tree::prepare(layer, origin.id_base, |path| !only_data || is_data(path));
+    pub fn add(&self, layer: &Path, origin: &Origin, files: LayerFiles, now: Timestamp) -> io::Result<()> {
+        tree::prepare(layer, origin.id_base);
 
         let _changing = lock(&self.changing);
         let last = lock(&self.index).keys().next_back().copied().unwrap_or_default();
@@ -163,7 +171,9 @@ impl LayerTrash {
         }
 
         kept.instance = heir;
-        kept.layer.files.paths.retain(|it| !is_within(&it.path, &[path]));
+        let files = &mut kept.layer.files;
+        files.paths.retain(|it| !is_within(&it.path, &[path]));
+        files.is_used &= !files.paths.is_empty();
         lock(&self.index).insert(kept_at, kept.clone());
         self.write_record(&kept).map(|()| true)
     }
@@ -216,7 +226,7 @@ mod tests {
     const NOW: Timestamp = Timestamp::from_unix_ms(5000);
 
     /// Keeps a layer with `/app/uploads/a`, `/app/big.log` and a link `/app/link` to `outside`.
-    fn keep(data_dir: &Path, only_data: bool) -> LayerTrash {
+    fn keep(data_dir: &Path) -> LayerTrash {
         let layer = data_dir.join("upper");
         fs::create_dir_all(layer.join("app/uploads")).unwrap();
         fs::create_dir_all(data_dir.join("outside/inner")).unwrap();
@@ -226,15 +236,15 @@ mod tests {
         std::os::unix::fs::symlink(data_dir.join("outside"), layer.join("app/link")).unwrap();
 
         let paths = vec![DataPath { path: "/app/uploads".into(), directory: None }];
-        let files = LayerFiles { paths, bytes: 5, is_used: true };
-        LayerTrash::open(data_dir).add(&layer, &Origin::default(), files, only_data, NOW).unwrap();
+        let files = LayerFiles { paths, bytes: 5, is_used: true, ..LayerFiles::default() };
+        LayerTrash::open(data_dir).add(&layer, &Origin::default(), files, NOW).unwrap();
         LayerTrash::open(data_dir)
     }
 
     #[test]
     fn directory_moves_to_a_volume_once_and_never_through_a_link() {
         let data_dir = tempfile::tempdir().unwrap();
-        let trash = keep(data_dir.path(), false);
+        let trash = keep(data_dir.path());
         let volume = data_dir.path().join("volume");
         let moved = ["/app/link", "/app/link/inner", "/app/big.log", "/absent/x", "/app/uploads", "/app"]
             .map(|path| trash.move_to_volume(NOW, path, &volume, 7).unwrap());
@@ -246,11 +256,10 @@ mod tests {
     }
 
     #[test]
-    fn layer_can_be_reduced_to_its_data_and_deleted() {
+    fn layer_is_deleted_without_following_its_links() {
         let data_dir = tempfile::tempdir().unwrap();
-        let trash = keep(data_dir.path(), true);
+        let trash = keep(data_dir.path());
         let files = data_dir.path().join("trash/5000/files/app");
-        assert_eq!(["uploads/a", "big.log"].map(|name| files.join(name).exists()), [true, false]);
 
         trash.remove(|_| false).unwrap();
         assert!(files.exists());

@@ -10,16 +10,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, lchown};
 use std::path::Path;
 
-/// Converts host ids to container ids, as a volume has them, and deletes the files whose path in the container is
-/// not `wanted`. Can be repeated.
-pub(super) fn prepare(layer: &Path, id_base: Option<u32>, wanted: impl Fn(&Path) -> bool) {
+/// Converts host ids to container ids, as a volume has them. Can be repeated.
+pub(super) fn prepare(layer: &Path, id_base: Option<u32>) {
     let unshifted = |id: u32| id_base.and_then(|base| id.checked_sub(base));
     visit(layer, |path, metadata| {
-        let inside = Path::new("/").join(path.strip_prefix(layer).unwrap_or(path));
-        if !metadata.is_dir() && !wanted(&inside) {
-            return fs::remove_file(path);
-        }
-
         let uid = unshifted(metadata.uid());
         let gid = unshifted(metadata.gid());
         if uid.is_none() && gid.is_none() {

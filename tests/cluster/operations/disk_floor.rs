@@ -64,6 +64,38 @@ fn writer_is_replaced_paused_or_stopped_and_its_neighbour_can_write() {
 }
 
 #[test]
+fn paused_apps_data_outlasts_a_new_release_and_a_shutdown_until_it_is_purged() {
+    with_small_server(|mut host| {
+        host.deploy("keeper", &writer("/uploads/film"));
+        let fill = |host: &Host, name: &str| {
+            let script =
+                format!("mkdir /uploads; echo {name} >/uploads/first; echo line >/tmp/log; : >/tmp/go");
+            host.wait_for(&format!("exec keeper/web -- sh -c '{script}'"), "");
+            host.wait_for("status keeper", "it is paused until there is space");
+        };
+        let export_and_purge = |host: &Host| {
+            host.wait_for("status keeper", "and it stays until you run");
+            host.ok("volume export keeper/files@web.1 files.tar");
+            let files =
+                host.shell("tar -xOf files.tar --wildcards '*first'; tar -tf files.tar; rm files.tar");
+            assert!(files.contains("uploads/film") && !files.contains("tmp/log"), "{files}");
+            host.ok("volume rm keeper/files@web.1 --purge");
+            host.shell("timeout 60 sh -c 'while ls d1/trash/*/files; do sleep .1; done'");
+            files
+        };
+
+        fill(&host, "before-the-release");
+        host.ok("config set -a keeper COLOUR=red");
+        assert_contains(&export_and_purge(&host), "before-the-release");
+
+        fill(&host, "before-the-shutdown");
+        host.stop();
+        host.start("node run");
+        assert_contains(&export_and_purge(&host), "before-the-shutdown");
+    });
+}
+
+#[test]
 fn full_node_keeps_its_app_starts_again_and_counts_a_sized_volume_once() {
     with_small_server(|mut host| {
         host.ok("exec wiki/web -- busybox dd if=/dev/zero of=/data/pages bs=1M count=70 conv=fsync");

@@ -241,3 +241,17 @@ fn removed_app_keeps_its_secret_for_its_volume_and_no_preview_gets_it() {
         assert!(!server.ok("secret ls").contains("db-try"));
     });
 }
+
+#[test]
+fn files_that_do_not_look_like_data_go_to_the_trash_without_a_warning() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        server.deploy("git", "");
+        server.ok("exec git/web -- sh -c 'sleep .1; mkdir -p /etc/gitea; echo token >/etc/gitea/app.ini'");
+        assert!(!server.ok("config set -a git COLOUR=red 2>&1").contains("outside a volume"));
+
+        server.wait_for("volume export git/files@web.1 files.tar", "");
+        assert_eq!(server.shell("tar -xOf files.tar --wildcards '*app.ini'"), "token\n");
+        assert_contains(&server.ok("volume ls --deleted 2>&1"), "volume export");
+    });
+}

@@ -7,6 +7,7 @@ use crate::failure::from_status;
 use crate::output::{Cell, Out, Table, Tone, plain, units};
 use crate::views;
 use clap::Args;
+use nodectl_model::app::layer_files::is_trash_name;
 use nodectl_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
@@ -196,7 +197,8 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
         return out.line("no deleted volumes");
     }
 
-    let layer_count = deleted.iter().filter(|view| !view.paths.is_empty()).count();
+    let layer_count =
+        deleted.iter().flat_map(|view| &view.record).filter(|it| is_trash_name(&it.name)).count();
     let mut headers = vec!["VOLUME", "ID", "NODE", "DELETED", "EXPIRES", "SIZE"];
     headers.extend((layer_count > 0).then_some("FILES"));
     let mut table = Table::new(&headers);

@@ -5,6 +5,7 @@ use crate::pages::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
 use maud::{Markup, html};
+use nodectl_model::app::layer_files::is_trash_name;
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
 use tonic::Status;
@@ -157,7 +158,7 @@ async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
             td { @if it.is_protected { "never" } @else { (time(it.expires_at_ms)) } }
             td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
             td { (it.node) }
-            td class="end" { @if !it.paths.is_empty() { code { "volume export " (name) " --id " (id) } } @else if !is_of_postgres(&name) {
+            td class="end" { @if it.record.as_ref().is_some_and(|record| is_trash_name(&record.name)) { code { "volume export " (name) " --id " (id) } } @else if !is_of_postgres(&name) {
                 (button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
             } }
         } }

@@ -24,11 +24,11 @@ impl ClusterState {
             let listed = self.kept_layers(&instance.app).find(is_same).map(|(deleted, _)| deleted.clone());
             match listed {
                 // A volume has taken all of its data.
-                Some(deleted) if layer.files.paths.is_empty() => self.remove_from_trash(fx, &deleted),
+                Some(deleted) if layer.files.is_empty() => self.remove_from_trash(fx, &deleted),
                 Some(deleted) => {
                     self.insert_into_trash(fx, DeletedVolume { layer: Some(layer.clone()), ..deleted });
                 }
-                None if layer.files.paths.is_empty() => {}
+                None if layer.files.is_empty() => {}
                 None => self.add_layer(fx, instance, layer),
             }
         }
@@ -55,8 +55,11 @@ impl ClusterState {
             modified: fx.index,
             former_apps: Vec::new(),
         };
-        let deleted =
-            DeletedVolume { layer: Some(layer.clone()), ..DeletedVolume::new(record, id, self.now) };
+        let deleted = DeletedVolume {
+            layer: Some(layer.clone()),
+            is_protected: layer.files.was_paused,
+            ..DeletedVolume::new(record, id, self.now)
+        };
         entries.push(deleted.clone());
         self.insert_into_trash(fx, deleted);
 
@@ -65,6 +68,9 @@ impl ClusterState {
             self.remove_from_trash(fx, &entries[index]);
         }
 
+        if layer.files.paths.is_empty() {
+            return;
+        }
         let paths: Vec<&str> = layer.files.paths.iter().map(|it| it.path.as_str()).collect();
         let text = format!("files outside a volume went to the trash as {key}: {}", paths.join(", "));
         fx.event(EventKind::VolumeChanged, Some(app), instance.name(), text).node = Some(instance.node);

@@ -76,10 +76,10 @@ fn observed() -> impl Strategy<Value = Observed> {
 
 fn kept_layer() -> impl Strategy<Value = KeptLayer> {
     let path = (text(), of(text())).prop_map(|(path, directory)| DataPath { path, directory });
-    (at(), vec(path, 0..3), any::<(u64, bool)>())
-        .prop_map(|(kept_at, paths, (bytes, is_used))| KeptLayer {
+    (at(), vec(path, 0..3), any::<(u64, bool, u64, u64, bool)>())
+        .prop_map(|(kept_at, paths, (bytes, is_used, temporary_bytes, other_bytes, was_paused))| KeptLayer {
             kept_at,
-            files: LayerFiles { paths, bytes, is_used },
+            files: LayerFiles { paths, bytes, is_used, temporary_bytes, other_bytes, was_paused },
         })
         .boxed()
 }

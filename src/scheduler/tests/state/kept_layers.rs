@@ -4,12 +4,14 @@ use crate::testing::{World, key};
 use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::command::Action;
+use nodectl_model::cluster::features::LEVEL_7;
+use nodectl_model::command::{Action, Report};
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
 use nodectl_model::manifest;
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
+use std::time::Duration;
 
 /// Three nodes, of which the first is the emptiest.
 fn cluster() -> World {
@@ -22,7 +24,10 @@ fn cluster() -> World {
 
 fn layer(kept_at_ms: u64, paths: &[&str], is_used: bool) -> KeptLayer {
     let paths = paths.iter().map(|path| DataPath { path: (*path).to_owned(), directory: None }).collect();
-    KeptLayer { kept_at: Timestamp::from_unix_ms(kept_at_ms), files: LayerFiles { paths, bytes: 8, is_used } }
+    KeptLayer {
+        kept_at: Timestamp::from_unix_ms(kept_at_ms),
+        files: LayerFiles { paths, bytes: 8, is_used, ..LayerFiles::default() },
+    }
 }
 
 fn deploy(world: &mut World, processes: &str) {
@@ -99,6 +104,35 @@ fn trash_follows_the_reports_and_a_purged_layer_does_not_return() {
     assert!(refusal.to_string().contains("volume export shop/files@web.1"), "{refusal}");
     change(VolumeChange::PurgeDeleted(selection)).unwrap();
     assert_eq!(report(&mut world, vec![layer(1, &["/db"], true)]), [0; 0]);
+}
+
+#[test]
+fn layer_with_unnamed_files_is_listed_and_a_paused_one_does_not_expire() {
+    let mut world = cluster();
+    deploy(&mut world, "");
+    let (id, _) = web(&world, 1);
+    let mut layers = vec![layer(1, &["/db"], true), layer(2, &[], false)];
+    layers[0].files.was_paused = true;
+    layers[1].files.other_bytes = 8;
+    world.report(id, |seen| seen.kept_layers = layers);
+    assert_eq!(trash(&world), [1, 2]);
+
+    world.advance(Duration::from_hours(8 * 24));
+    world.act(Action::ChangeSettings(Vec::new()));
+    assert_eq!(trash(&world), [1]);
+}
+
+#[test]
+fn report_to_an_older_cluster_has_only_the_named_files() {
+    let report = |layer| {
+        let mut report = Report { instance: InstanceId(1), observed: Default::default() };
+        report.observed.kept_layers = vec![layer];
+        vec![report]
+    };
+    let old = layer(1, &["/db"], true);
+    let files = LayerFiles { temporary_bytes: 1, other_bytes: 1, was_paused: true, ..old.files.clone() };
+    let action = Action::observe(NodeId(1), report(KeptLayer { files, ..old.clone() }), LEVEL_7);
+    assert_eq!(action, Action::Observe { node: NodeId(1), reports: report(old) });
 }
 
 #[test]

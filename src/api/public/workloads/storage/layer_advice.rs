@@ -149,9 +149,16 @@ impl<'a> Advice<'a> {
 
             let is_advised = self.found.iter().any(|(instance, _)| instance.process == *process);
             let remedy = if is_advised { String::new() } else { self.remedy(process, &paths) };
-            let export = self.export(&format!("{key} --id {}", deleted.id));
+            let entry = format!("{key} --id {}", deleted.id);
+            let export = self.export(&entry);
+            let purge = match deleted.is_protected {
+                true => {
+                    format!(", and it stays until you run `{} volume rm {entry} --purge`", program(&key.app))
+                }
+                false => String::new(),
+            };
             warnings.entry(process).or_insert(format!(
-                "an earlier {process}.{} had {} outside a volume. That data is in the trash: {export} copies it{remedy}",
+                "an earlier {process}.{} had {} outside a volume. That data is in the trash: {export} copies it{purge}{remedy}",
                 key.slot,
                 list_paths(&paths)
             ));
