@@ -119,6 +119,8 @@ impl Host {
             (record.key.app == assignment.instance.app && is_trash_name(&record.key.name))
                 .then_some((record, layer))
         };
-        views.borrow().deleted_volumes().filter_map(with_layer).collect()
+        let view = views.borrow();
+        let orphaned: Vec<VolumeRecord> = view.orphaned_layers().collect();
+        view.deleted_volumes().filter(|record| !orphaned.contains(record)).filter_map(with_layer).collect()
     }
 }

@@ -38,6 +38,7 @@ fn view(incarnation: u64, live: &[&VolumeRecord], deleted: &[&VolumeRecord]) -> 
             was_missing: false,
             written_until: None,
             layer: None,
+            is_orphaned: false,
         };
         state.trash.insert(deleted.key(), Arc::new(deleted));
     }

@@ -168,6 +168,14 @@ impl ClusterState {
         &'a self,
         app: &'a AppKey,
     ) -> impl Iterator<Item = (&'a DeletedVolume, &'a KeptLayer)> {
+        self.layers_under_name(app).filter(|(deleted, _)| !deleted.is_orphaned)
+    }
+
+    /// As [`Self::kept_layers`], with those of removed apps of that name.
+    pub fn layers_under_name<'a>(
+        &'a self,
+        app: &'a AppKey,
+    ) -> impl Iterator<Item = (&'a DeletedVolume, &'a KeptLayer)> {
         let retained = self.trash_of(app).filter(|deleted| self.is_retained(deleted, self.now));
         retained.filter_map(|deleted| Some((deleted, deleted.layer.as_ref()?)))
     }

@@ -17,6 +17,8 @@ const DELETED_SUFFIX: &str = "~deleted";
 const PROTECTED_SUFFIX: &str = "~protected";
 /// Takes the place of [`DELETED_SUFFIX`] for a replaced volume.
 const REPLACED_SUFFIX: &str = "~replaced";
+/// Takes the place of the others for the layer of a removed app.
+const ORPHANED_SUFFIX: &str = "~orphaned";
 /// The start of the year 9999, for clients that expect every volume in the trash to have a date of expiry.
 const NEVER_MS: u64 = 253_370_764_800_000;
 
@@ -38,6 +40,8 @@ pub struct DeletedVolume {
     pub written_until: Option<Timestamp>,
     /// Set if it is the writable layer of a container, which can be exported but not undeleted.
     pub layer: Option<super::layer_files::KeptLayer>,
+    /// It is the layer of an app that was removed. A later app of that name must not get its files.
+    pub is_orphaned: bool,
 }
 
 impl DeletedVolume {
@@ -51,6 +55,7 @@ impl DeletedVolume {
             was_missing: false,
             written_until: None,
             layer: None,
+            is_orphaned: false,
         }
     }
 
@@ -85,6 +90,7 @@ impl DeletedVolume {
     pub(crate) fn marked_record(&self) -> VolumeRecord {
         let mut record = self.record.clone();
         record.key.name.push_str(match (self.is_protected, self.is_replaced) {
+            _ if self.is_orphaned => ORPHANED_SUFFIX,
             (true, _) => PROTECTED_SUFFIX,
             (false, true) => REPLACED_SUFFIX,
             (false, false) => DELETED_SUFFIX,
@@ -98,6 +104,12 @@ pub(crate) fn unmark(record: &VolumeRecord) -> Option<VolumeRecord> {
     without_suffix(record, DELETED_SUFFIX)
         .or_else(|| unmark_protected(record))
         .or_else(|| unmark_replaced(record))
+        .or_else(|| unmark_orphaned(record))
+}
+
+/// The original record, if `record` stands for the layer of a removed app.
+pub(crate) fn unmark_orphaned(record: &VolumeRecord) -> Option<VolumeRecord> {
+    without_suffix(record, ORPHANED_SUFFIX)
 }
 
 /// The original record, if `record` stands for a replaced volume that expires.

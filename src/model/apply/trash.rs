@@ -260,7 +260,7 @@ impl ClusterState {
         self.retain_trash(fx, |_, deleted| deleted.record.key.app.tenant != *tenant);
     }
 
-    pub(super) fn is_being_purged(&self, app: &AppKey) -> bool {
+    pub(crate) fn is_being_purged(&self, app: &AppKey) -> bool {
         self.setting(&purge_setting(app)).is_some()
     }
 

@@ -256,7 +256,7 @@ impl ClusterState {
             }
         }
 
-        self.forget_kept_layers(fx, &app.key);
+        self.orphan_layers(fx, &app.key);
         if app.discard {
             let disposal = self.take_disposal(&app.key);
             for record in self.volumes_going_with(app) {

@@ -73,6 +73,11 @@ impl Assignments {
         self.volumes.iter().filter_map(|record| trash::unmark_replaced(record))
     }
 
+    /// The layers in the trash whose app was removed.
+    pub fn orphaned_layers(&self) -> impl Iterator<Item = VolumeRecord> {
+        self.volumes.iter().filter_map(|record| trash::unmark_orphaned(record))
+    }
+
     pub fn is_nothing(&self) -> bool {
         self.instances.is_empty() && self.volumes.is_empty()
     }

@@ -16,6 +16,7 @@ impl From<&DeletedVolume> for v1::DeletedVolume {
             written_until_ms: deleted.written_until.map(ms),
             layer: deleted.layer.as_ref().map(Into::into),
             is_protected: deleted.is_protected,
+            is_orphaned: deleted.is_orphaned,
         }
     }
 }
@@ -33,6 +34,7 @@ impl TryFrom<v1::DeletedVolume> for DeletedVolume {
             written_until: deleted.written_until_ms.map(timestamp),
             layer: deleted.layer.map(Into::into),
             is_protected: deleted.is_protected,
+            is_orphaned: deleted.is_orphaned,
         })
     }
 }

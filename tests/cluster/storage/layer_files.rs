@@ -62,7 +62,19 @@ fn files_outside_a_volume_are_named_kept_in_the_trash_and_moved_to_a_new_volume(
         assert!(!output.contains("outside a volume"), "{output}");
         assert_eq!(shell(&node, "cat /shop/uploads/a; stat -c %u:%g /shop/uploads/a"), "later\n7:8\n");
 
-        node.ok(&["app", "rm", "shop", "--yes"]);
+        shell(&node, "mkdir /media; echo film >/media/a");
+        let output = output_of(&node, &["app", "rm", "shop", "--yes"]);
+        assert!(output.contains("has /media outside a volume. It goes to the trash"), "{output}");
+        let manifest = "app = 'shop'\nimage = 'shop:1'\n[process.work]\nvolumes = ['media:/media']\n";
+        std::fs::write(path("nodectl.toml"), manifest).expect("written");
+        node.ok(&["deploy", "-f", &path("nodectl.toml"), "--yes"]);
+        assert_eq!(shell(&node, "ls /media"), "");
+        node.ok(&["volume", "export", "shop/files@work.1", &path("last.tar")]);
+        let exported =
+            Command::new("tar").args(["-xOf", &path("last.tar"), "--wildcards", "*media/a"]).output();
+        assert_eq!(text(&exported.expect("tar runs").stdout), "film\n");
+
+        node.ok(&["volume", "rm", "shop/files@work", "--purge"]);
         wait_for("the layers to be deleted", SOON, || {
             let count = std::fs::read_dir(node.data.join("trash")).expect("a trash").count();
             if count == 0 { Ok(()) } else { Err(format!("{count} are left")) }

@@ -298,6 +298,7 @@ impl v1::apps_server::Apps for Api {
         crate::public::forge::check_removable(&view.state, &key)?;
 
         let volumes = request.get_ref().volumes;
+        let unsaved = self.removal_notes(&view.state, &key).await;
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
         if volumes {
             reply.get_mut().notes = super::storage::volume_warnings::deleted(
@@ -307,6 +308,7 @@ impl v1::apps_server::Apps for Api {
             );
         }
         reply.get_mut().notes.extend(super::storage::volume_warnings::kept_secrets(&view.state, &key));
+        reply.get_mut().notes.extend(unsaved);
 
         Ok(reply)
     }

@@ -4,6 +4,7 @@ use crate::app::layer_files::{KeptLayer, superseded, trash_name};
 use crate::app::trash::DeletedVolume;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
+use crate::cluster::features::LEVEL_8;
 use crate::event::EventKind;
 use crate::ids::AppKey;
 use crate::instance::Instance;
@@ -34,9 +35,16 @@ impl ClusterState {
         }
     }
 
-    /// A later app of the same name must not get the files.
-    pub(crate) fn forget_kept_layers(&mut self, fx: &mut Effects<'_>, app: &AppKey) {
-        self.retain_trash(fx, |_, deleted| deleted.layer.is_none() || deleted.record.key.app != *app);
+    /// Call when the app is deleted. Unless it is purged, its layers stay, but only for an export.
+    pub(crate) fn orphan_layers(&mut self, fx: &mut Effects<'_>, app: &AppKey) {
+        let own = self.trash_of(app).filter(|deleted| deleted.layer.is_some() && !deleted.is_orphaned);
+        let stays = self.feature_level >= LEVEL_8 && !self.is_being_purged(app);
+        for deleted in own.cloned().collect::<Vec<_>>() {
+            self.remove_from_trash(fx, &deleted);
+            if stays {
+                self.insert_into_trash(fx, DeletedVolume { is_orphaned: true, ..deleted });
+            }
+        }
     }
 
     fn add_layer(&mut self, fx: &mut Effects<'_>, instance: &Instance, layer: &KeptLayer) {

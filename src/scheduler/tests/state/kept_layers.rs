@@ -4,7 +4,7 @@ use crate::testing::{World, key};
 use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_7;
+use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::command::{Action, Report};
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
@@ -136,13 +136,31 @@ fn report_to_an_older_cluster_has_only_the_named_files() {
 }
 
 #[test]
-fn removed_app_leaves_no_layer() {
+fn removed_apps_layers_stay_in_the_trash_but_not_for_the_next_app() {
     let mut world = cluster();
-    deploy(&mut world, "");
-    deploy(&mut world, "memory = '64MB'");
-    assert_eq!(trash(&world).len(), 1);
-
-    world.act(Action::RemoveApp { app: key("shop"), volumes: false }).into_result().unwrap();
+    deploy(&mut world, "where = { node = 'node-3' }");
+    world.act(Action::RemoveApp { app: key("shop"), volumes: true }).into_result().unwrap();
     settle(&mut world);
-    assert_eq!(world.state.trash.len(), 0);
+
+    deploy(&mut world, "volumes = ['uploads:/uploads']");
+    assert_eq!((web(&world, 1).1, trash(&world).len()), (NodeId(1), 0));
+    assert_eq!(world.state.layers_under_name(&key("shop")).count(), 1);
+}
+
+#[test]
+fn app_leaves_no_layer_if_it_is_purged_or_in_older_logs() {
+    let purge = Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::PurgeApp(key("shop"))));
+    for (level, removal) in
+        [(LEVEL_8, purge), (LEVEL_7, Action::RemoveApp { app: key("shop"), volumes: false })]
+    {
+        let mut world = cluster();
+        world.state.feature_level = level;
+        deploy(&mut world, "");
+        deploy(&mut world, "memory = '64MB'");
+        assert_eq!(trash(&world).len(), 1);
+
+        world.act(removal).into_result().unwrap();
+        settle(&mut world);
+        assert_eq!(world.state.trash.len(), 0);
+    }
 }

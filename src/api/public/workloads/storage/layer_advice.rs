@@ -45,19 +45,28 @@ impl<'a> Advice<'a> {
 
     pub fn for_replacement(&self) -> Vec<String> {
         let describe = |(process, loss): (&ProcessName, Loss<'_>)| {
-            let mut text = format!(
-                "warning: {}, and a new container starts without that data",
-                self.subject(process, &loss)
-            );
-            if let Some(slot) = loss.slots.first() {
-                let export = self.export(&format!("{}/{}.{slot}", self.app.key, trash_name(process)));
-                text.push_str(&format!(
-                    ". It goes to the trash for a week, space permitting: {export} copies it"
-                ));
-            }
-            text + &self.remedy(process, &loss.paths)
+            format!(
+                "warning: {}, and a new container starts without that data{}{}",
+                self.subject(process, &loss),
+                self.trash_note(process, &loss),
+                self.remedy(process, &loss.paths)
+            )
         };
         self.new_volume_notes().into_iter().chain(self.losses().into_iter().map(describe)).collect()
+    }
+
+    pub fn for_removal(&self) -> Vec<String> {
+        let describe = |(process, loss): (&ProcessName, Loss<'_>)| {
+            format!("warning: {}{}", self.subject(process, &loss), self.trash_note(process, &loss))
+        };
+        self.losses().into_iter().map(describe).collect()
+    }
+
+    /// A sentence, after a full stop.
+    fn trash_note(&self, process: &ProcessName, loss: &Loss<'_>) -> String {
+        let Some(slot) = loss.slots.first() else { return String::new() };
+        let export = self.export(&format!("{}/{}.{slot}", self.app.key, trash_name(process)));
+        format!(". It goes to the trash for a week, space permitting: {export} copies it")
     }
 
     fn losses(&self) -> BTreeMap<&'a ProcessName, Loss<'a>> {

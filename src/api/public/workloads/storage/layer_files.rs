@@ -11,6 +11,7 @@ use nodectl_model::app::layer_files::{LayerFiles, most_wanted};
 use nodectl_model::app::trash::DeletedVolume;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::{App, AppSpec};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName, TenantName};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -40,6 +41,22 @@ impl Api {
             let Some(spec) = next.or_else(|| current_spec(state, app)) else { return Vec::new() };
             let found = self.scan_layers(state, key, is_selected).await;
             Advice { state, app, spec, found: &found }.for_replacement()
+        })
+    }
+
+    /// For `app rm`.
+    pub(crate) fn removal_notes<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        key: &'a AppKey,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let Some(app) = state.app(key).filter(|_| state.feature_level >= LEVEL_8) else {
+                return Vec::new();
+            };
+            let Some(spec) = current_spec(state, app) else { return Vec::new() };
+            let found = self.scan_layers(state, key, &|_| true).await;
+            Advice { state, app, spec, found: &found }.for_removal()
         })
     }
 
@@ -121,7 +138,10 @@ pub(super) fn find_kept(
             && wanted.slot.is_none_or(|slot| slot == key.slot)
             && id.is_none_or(|id| id == deleted.id)
     };
-    let found: Vec<_> = state.kept_layers(&app).filter(|(deleted, _)| is_wanted(deleted)).collect();
+    let mut found: Vec<_> = state.layers_under_name(&app).filter(|(deleted, _)| is_wanted(deleted)).collect();
+    if found.iter().any(|(deleted, _)| !deleted.is_orphaned) {
+        found.retain(|(deleted, _)| !deleted.is_orphaned);
+    }
 
     let name = format!("{app}/{}", wanted.name);
     let Some(index) = most_wanted(&found.iter().map(|(_, layer)| &layer.files).collect::<Vec<_>>()) else {
