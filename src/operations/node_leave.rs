@@ -192,6 +192,14 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     }
     let left = state.instances_on(node.id).count();
     if left == 0 {
+        for deleted in state.named_layers_on(node.id) {
+            attempt.operation.note(format!(
+                "warning: {} is lost with {}: an instance had {} outside a volume",
+                deleted.record.key,
+                node.name,
+                deleted.listed_paths()
+            ));
+        }
         return Ok(Progress::Done);
     }
 

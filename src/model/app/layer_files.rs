@@ -9,7 +9,8 @@ use super::trash::DeletedVolume;
 use super::volume::{Mount, SHARED_SLOT};
 use super::{AppSpec, ProcessSpec};
 use crate::app::placement::Extent;
-use crate::ids::{AppKey, ProcessName};
+use crate::cluster::features::LEVEL_8;
+use crate::ids::{AppKey, NodeId, ProcessName};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -162,7 +163,38 @@ fn takes_files(process: &ProcessSpec, mount: &Mount) -> bool {
     !process.container.files.iter().any(|file| file.sync && file.path == mount.path)
 }
 
+impl DeletedVolume {
+    /// The named paths of a layer, for a message; empty for a volume.
+    pub fn listed_paths(&self) -> String {
+        let paths = self.layer.iter().flat_map(|layer| &layer.files.paths);
+        paths.map(|it| it.path.as_str()).collect::<Vec<_>>().join(", ")
+    }
+
+    fn has_named_files(&self) -> bool {
+        self.layer.as_ref().is_some_and(|layer| !layer.files.paths.is_empty())
+    }
+}
+
 impl ClusterState {
+    /// The layers in a node's trash that have data to warn of.
+    pub fn named_layers_on(&self, node: NodeId) -> impl Iterator<Item = &DeletedVolume> {
+        let all = self.deleted_volumes(self.now).map(|deleted| &**deleted);
+        all.filter(move |deleted| deleted.record.node == node && deleted.has_named_files())
+    }
+
+    /// The app's layers whose nodes have left the cluster within the last week.
+    pub fn lost_layers<'a>(&'a self, app: &'a AppKey) -> impl Iterator<Item = &'a DeletedVolume> {
+        self.trash_of(app).filter(|deleted| self.is_lost_layer(deleted))
+    }
+
+    pub(crate) fn is_lost_layer(&self, deleted: &DeletedVolume) -> bool {
+        self.feature_level >= LEVEL_8
+            && deleted.has_named_files()
+            && !deleted.is_orphaned
+            && self.now < deleted.expires_at()
+            && !self.nodes.contains_key(&deleted.record.node)
+    }
+
     /// The app's layers in the trash, by process and slot, and then oldest first.
     pub fn kept_layers<'a>(
         &'a self,

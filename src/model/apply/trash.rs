@@ -68,7 +68,8 @@ impl ClusterState {
         let is_selected = |deleted: &&Arc<DeletedVolume>| {
             selection.contains(&deleted.record.key) && selection.id.is_none_or(|id| id == deleted.id)
         };
-        let found: Vec<_> = self.deleted_volumes(now).filter(is_selected).cloned().collect();
+        let lost = self.trash.values().filter(|deleted| self.is_lost_layer(deleted));
+        let found: Vec<_> = self.deleted_volumes(now).chain(lost).filter(is_selected).cloned().collect();
         if found.is_empty() {
             let id = selection.id.map(|id| format!(" with id {id}")).unwrap_or_default();
             return Err(Rejection::NotFound(format!(
@@ -248,7 +249,9 @@ impl ClusterState {
         }
 
         // Nodes expire the data by themselves; this only bounds the size of the state.
-        self.retain_trash(fx, |state, deleted| state.is_retained(deleted, state.now));
+        self.retain_trash(fx, |state, deleted| {
+            state.is_retained(deleted, state.now) || state.is_lost_layer(deleted)
+        });
 
         fx.touched.nodes.insert(deleted.record.node);
         self.trash.insert(deleted.key(), Arc::new(deleted));

@@ -255,3 +255,24 @@ fn files_that_do_not_look_like_data_go_to_the_trash_without_a_warning() {
         assert_contains(&server.ok("volume ls --deleted 2>&1"), "volume export");
     });
 }
+
+#[test]
+fn files_on_a_node_that_leaves_are_reported_as_lost() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let mut worker = lab.boot(2);
+        worker.start(&format!("join 10.77.0.1 --token {} --zone z1", server.token("worker")));
+        server.wait_for("node ls", "m2 up");
+        server.ok("node cordon m1");
+        server.deploy("shop", "");
+        server.ok("node uncordon m1");
+        server.ok("exec shop/web -- sh -c 'sleep .1; mkdir /uploads; echo pixels >/uploads/photo'");
+
+        assert_contains(&server.ok("node leave --node m2 2>&1"), "shop/files@web.1 is lost with m2");
+        assert_contains(&server.ok("status shop 2>&1"), "had /uploads outside a volume. That data is lost");
+        assert_contains(&server.fails("volume export shop/files@web.1 files.tar"), "its node has left");
+
+        server.ok("volume rm shop/files@web.1 --purge");
+        assert!(!server.ok("status shop 2>&1").contains("/uploads"));
+    });
+}

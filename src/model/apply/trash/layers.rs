@@ -5,6 +5,7 @@ use crate::app::trash::DeletedVolume;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::cluster::features::LEVEL_8;
+use crate::cluster::node::Node;
 use crate::event::EventKind;
 use crate::ids::AppKey;
 use crate::instance::Instance;
@@ -47,6 +48,28 @@ impl ClusterState {
         }
     }
 
+    /// Call before the node is deleted. The entries of its layers stay for a week, to report the loss.
+    pub(crate) fn lose_layers(&mut self, fx: &mut Effects<'_>, node: &Node) {
+        if self.feature_level < LEVEL_8 {
+            return;
+        }
+
+        for deleted in self.named_layers_on(node.id).cloned().collect::<Vec<_>>() {
+            let key = &deleted.record.key;
+            let text = format!(
+                "files outside a volume were lost with node {}: {}",
+                node.name,
+                deleted.listed_paths()
+            );
+            fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), text).node = Some(node.id);
+            fx.touch(&key.app);
+            self.insert_into_trash(
+                fx,
+                DeletedVolume { deleted_at: self.now, is_protected: false, ..deleted },
+            );
+        }
+    }
+
     fn add_layer(&mut self, fx: &mut Effects<'_>, instance: &Instance, layer: &KeptLayer) {
         let app = &instance.app;
         let key = VolumeKey { app: app.clone(), name: trash_name(&instance.process), slot: instance.slot };
@@ -68,6 +91,7 @@ impl ClusterState {
             is_protected: layer.files.was_paused,
             ..DeletedVolume::new(record, id, self.now)
         };
+        let paths = deleted.listed_paths();
         entries.push(deleted.clone());
         self.insert_into_trash(fx, deleted);
 
@@ -79,8 +103,7 @@ impl ClusterState {
         if layer.files.paths.is_empty() {
             return;
         }
-        let paths: Vec<&str> = layer.files.paths.iter().map(|it| it.path.as_str()).collect();
-        let text = format!("files outside a volume went to the trash as {key}: {}", paths.join(", "));
+        let text = format!("files outside a volume went to the trash as {key}: {paths}");
         fx.event(EventKind::VolumeChanged, Some(app), instance.name(), text).node = Some(instance.node);
     }
 }

@@ -522,6 +522,7 @@ impl ClusterState {
         for instance in self.instances_on(node.id).cloned().collect::<Vec<_>>() {
             fx.touch(&instance.app);
         }
+        self.lose_layers(fx, node);
         self.nodes.remove(&node.id);
         self.forget_holder(node.id);
         self.settings.remove(&crate::ingress::serving::leaving_key(node.id));

@@ -5,6 +5,7 @@ use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Report};
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
@@ -162,5 +163,23 @@ fn app_leaves_no_layer_if_it_is_purged_or_in_older_logs() {
         world.act(removal).into_result().unwrap();
         settle(&mut world);
         assert_eq!(world.state.trash.len(), 0);
+    }
+}
+
+#[test]
+fn layer_of_a_removed_node_is_reported_as_lost_for_a_week() {
+    let mut world = cluster();
+    deploy(&mut world, "where = { node = 'node-3' }");
+    deploy(&mut world, "where = { node = 'node-2' }");
+    world.advance(Duration::from_hours(6 * 24));
+    world.act(Action::SetNodeStatus { node: NodeId(3), status: NodeStatus::Down });
+    world.act(Action::RemoveNode { node: NodeId(3), leaving: false }).into_result().unwrap();
+    assert_eq!(trash(&world), [0; 0]);
+
+    for (days, expected) in [(6, &["/uploads"][..]), (1, &[])] {
+        world.advance(Duration::from_hours(days * 24));
+        deploy(&mut world, &format!("memory = '{}MB'", 64 + days));
+        let lost: Vec<String> = world.state.lost_layers(&key("shop")).map(|it| it.listed_paths()).collect();
+        assert_eq!(lost, expected);
     }
 }

@@ -40,7 +40,12 @@ impl<'a> Advice<'a> {
                 self.subject(process, &loss)
             )
         };
-        self.losses().into_iter().map(describe).chain(self.trash_warnings()).collect()
+        self.losses()
+            .into_iter()
+            .map(describe)
+            .chain(self.trash_warnings())
+            .chain(self.lost_warnings())
+            .collect()
     }
 
     pub fn for_replacement(&self) -> Vec<String> {
@@ -171,6 +176,29 @@ impl<'a> Advice<'a> {
                 key.slot,
                 list_paths(&paths)
             ));
+        }
+        warnings.into_values().collect()
+    }
+
+    /// One for each process whose data has left the cluster with a node.
+    fn lost_warnings(&self) -> Vec<String> {
+        let mut warnings = BTreeMap::new();
+        for deleted in self.state.lost_layers(&self.app.key) {
+            let process = &deleted.record.process;
+            let used = deleted.layer.iter().filter(|layer| layer.files.is_used);
+            let paths: Vec<_> = used
+                .flat_map(|layer| &layer.files.paths)
+                .filter(|it| !self.is_disposable(process, it))
+                .collect();
+            if !paths.is_empty() {
+                warnings.entry(process).or_insert(format!(
+                    "an earlier {process}.{} had {} outside a volume. That data is lost, because its node has left \
+                     the cluster{}",
+                    deleted.record.key.slot,
+                    list_paths(&paths),
+                    self.remedy(process, &paths)
+                ));
+            }
         }
         warnings.into_values().collect()
     }

@@ -144,6 +144,9 @@ pub(super) fn find_kept(
     }
 
     let name = format!("{app}/{}", wanted.name);
+    if found.is_empty() && state.lost_layers(&app).any(is_wanted) {
+        return Err(Fault::NotFound(format!("{name} is lost, because its node has left the cluster")));
+    }
     let Some(index) = most_wanted(&found.iter().map(|(_, layer)| &layer.files).collect::<Vec<_>>()) else {
         return Err(Fault::NotFound(format!(
             "the trash has no such entry of {name}: see `nodectl volume ls --deleted`; an instance's files arrive there \
