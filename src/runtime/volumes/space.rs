@@ -64,10 +64,10 @@ impl Volumes {
         self.may_empty_trash.store(is_allowed, Ordering::Relaxed);
     }
 
-    /// Whether the file system that holds the volumes is under pressure.
+    /// Whether the file system that holds the volumes, or will hold the first one, is under pressure.
     pub fn is_low_on_space(&self, was_low: bool) -> bool {
-        DiskSpace::of(&self.root).is_ok_and(|space| space.is_low(was_low))
-            || super::is_low_on_inodes(&self.root, was_low)
+        let path = if self.root.exists() { self.root.as_path() } else { self.data_dir() };
+        DiskSpace::of(path).is_ok_and(|space| space.is_low(was_low)) || super::is_low_on_inodes(path, was_low)
     }
 }
 

@@ -65,6 +65,17 @@ fn node_with_a_full_disk_drops_out_and_catches_up_later() {
 }
 
 #[test]
+fn disk_is_under_pressure_even_before_its_first_volume() {
+    crate::harness::on_own_network(|| {
+        let disk = Disk::of_bytes(1 << 20);
+        let volumes = nodectl_runtime::volumes::Volumes::new(disk.path(), nodectl_model::ids::NodeId(1));
+        assert!(!volumes.is_low_on_space(false));
+        disk.fill();
+        assert!(volumes.is_low_on_space(false));
+    });
+}
+
+#[test]
 fn node_starts_on_a_full_disk_so_that_space_can_be_freed() {
     let disk = |data: &std::path::Path| Disk::at(&data.join("nodes/node-1"), 256 << 20);
     with_nodes_on(1, &[], disk, |stage, disk| {
