@@ -232,7 +232,7 @@ fn removed_app_keeps_its_secret_for_its_volume_and_no_preview_gets_it() {
         );
 
         server.deploy("db", "");
-        assert_contains(&server.fails("preview add try -f app.toml"), "has left secrets");
+        assert_contains(&server.fails("preview add try -a db --image shop:1"), "has left secrets");
 
         server.ok("volume undelete db-try/data");
         server.deploy("db-try", volume);
