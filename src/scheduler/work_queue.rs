@@ -3,6 +3,7 @@
 
 use super::plan::Plan;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Touched;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::planted::{Bug, is_planted};
@@ -57,6 +58,12 @@ impl WorkQueue {
         // Capacity or a node may have become available. A change to an app alone can end a reservation.
         if !is_planted(Bug::ForgetsWhatWaits) {
             self.dirty.extend(self.waiting.iter().cloned());
+        }
+
+        // During an outage, capacity that another app takes changes how many instances a rollout goes without.
+        if !touched.nodes.is_empty() && state.nodes.values().any(|node| node.status == NodeStatus::Down) {
+            let is_deploying = |key: &&AppKey| state.app(key).is_some_and(|app| app.deployment.is_some());
+            self.dirty.extend(self.wakes.keys().filter(is_deploying).cloned());
         }
 
         for id in &touched.nodes {
