@@ -111,9 +111,14 @@ pub(super) fn check_step(world: &mut World) {
         }
         _ => false,
     };
+
+    // An evicted instance is replaced by the next plan.
+    let has_eviction = planned.changes.iter().any(|change| matches!(change.kind, ChangeKind::Evict { .. }));
+    let replaces = |change: &Change| has_eviction && matches!(change.kind, ChangeKind::Place { .. });
     if !planned.changes.iter().any(is_end) {
         let next = world.plan();
-        let is_rest = next.changes.iter().all(|change| is_end(change) || makes_up(change));
+        let is_rest =
+            next.changes.iter().all(|change| is_end(change) || makes_up(change) || replaces(change));
         assert!(is_rest, "{planned:#?}\nwas not all: {next:#?}");
     }
 }
