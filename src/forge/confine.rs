@@ -355,7 +355,9 @@ fn lower_cap(one: Option<u64>, other: Option<u64>) -> Option<u64> {
 /// A volume is keyed by its app, so a preview's starts empty. It reserves no disk space.
 fn own_mount(mount: &Mount, omitted: &mut BTreeSet<String>) -> Option<Mount> {
     let source = match &mount.source {
-        Source::Volume { name, .. } => Source::Volume { name: name.clone(), size_bytes: None },
+        Source::Volume { name, is_separate, .. } => {
+            Source::Volume { name: name.clone(), size_bytes: None, is_separate: *is_separate }
+        }
         Source::Shared { name, .. } => Source::Shared { name: name.clone(), owner: None },
         Source::Tmpfs { .. } => mount.source.clone(),
         Source::Host { path } => {

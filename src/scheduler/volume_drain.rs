@@ -230,7 +230,7 @@ mod tests {
 
         let mut process = ProcessSpec { count: 1, ..ProcessSpec::default() };
         for name in ["data", "media"] {
-            let source = Source::Volume { name: name.into(), size_bytes: None };
+            let source = Source::Volume { name: name.into(), size_bytes: None, is_separate: false };
             process.mounts.push(Mount { path: format!("/{name}"), read_only: false, source });
         }
         let processes = [(ProcessName::new("main").unwrap(), process)].into();

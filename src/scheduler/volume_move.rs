@@ -225,7 +225,7 @@ mod tests {
 
         let web = ProcessSpec { count: 1, ..ProcessSpec::default() };
         let (mut db, mut logs) = (web.clone(), web.clone());
-        let source = Source::Volume { name: "data".into(), size_bytes: None };
+        let source = Source::Volume { name: "data".into(), size_bytes: None, is_separate: false };
         db.mounts.push(Mount { path: "/data".into(), read_only: false, source });
         logs.placement.extent = Extent::Everywhere;
         for (app, process) in [("web", web), ("db", db), ("logs", logs)] {

@@ -130,7 +130,16 @@ fn a_new_image_keeps_the_apps_volume_and_environment() {
 
         nodectl("deploy --image shop:2 --name shop -e C=3");
         assert_eq!(shell(&node, "echo $IMAGE $A $B $C $(cat /data/file)"), "2 1 two words 3 kept\n");
-        assert_contains(&nodectl("scale web=2 -a shop"), "separate data");
+        assert_contains(&run(&node, &["scale", "web=2", "-a", "shop"]).unwrap_err(), "shared = true");
+        node.ok(&[
+            "app",
+            "set",
+            "-a",
+            "shop",
+            "web.volumes=[{ name = 'data', path = '/data', shared = true }]",
+        ]);
+        assert_contains(&nodectl("scale web=2 -a shop"), "depend on the one machine");
+        wait_for("web.2 to have the file", 60, || run(&node, &["exec", "shop/web.2", "cat", "/data/file"]));
         assert_contains(&nodectl("ps -a shop"), "web.1");
         assert_contains(&nodectl("volume ls -a shop"), "data.1");
         assert_contains(&nodectl("volume show data.1 -a shop"), "/data");

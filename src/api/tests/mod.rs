@@ -19,6 +19,7 @@ mod releases;
 mod retries;
 mod roles;
 mod secrets;
+mod separate_volumes;
 mod server;
 mod unreadable;
 
@@ -29,7 +30,7 @@ use nodectl_base::background::Tasks;
 use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
 use nodectl_model::ids::*;
-use nodectl_model::instance::{Instance, Observed, Phase};
+use nodectl_model::instance::{Desired, Instance, Observed, Phase};
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
@@ -214,6 +215,13 @@ impl World {
     pub fn settle(&self) {
         for _ in 0..20 {
             self.plan();
+            // The successor of an instance with a volume waits for it to stop.
+            let state = self.store.state();
+            for instance in state.instances().filter(|it| it.desired == Desired::Stop) {
+                if state.spec_of(instance).is_some_and(|process| process.has_volumes()) {
+                    self.report(instance, Phase::Stopped, false, "");
+                }
+            }
             self.all_ready();
         }
         let state = self.store.state();

@@ -60,7 +60,7 @@ fn serving() -> World {
         add_node(&mut world, name);
     }
 
-    let source = Source::Volume { name: VOLUME.into(), size_bytes: None };
+    let source = Source::Volume { name: VOLUME.into(), size_bytes: None, is_separate: false };
     let mounts = vec![Mount { path: "/data".into(), read_only: false, source }];
     let mut process = ProcessSpec { count: 3, port: Some(5432), mounts, ..ProcessSpec::default() };
     process.placement.max_per.insert(nodectl_model::app::placement::Attribute::Node, 1);

@@ -283,9 +283,10 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     for mount in &process.mounts {
         let access = if mount.read_only { ", read only" } else { "" };
         let source = match &mount.source {
-            Source::Volume { name, size_bytes: None } => format!("volume {name}{access}"),
-            Source::Volume { name, size_bytes: Some(size) } => {
-                format!("volume {name}, {}{access}", Bytes(*size))
+            Source::Volume { name, size_bytes, is_separate } => {
+                let size = size_bytes.map(|size| format!(", {}", Bytes(size))).unwrap_or_default();
+                let sharing = if *is_separate { ", not shared" } else { "" };
+                format!("volume {name}{size}{sharing}{access}")
             }
             Source::Shared { name, owner: None } => format!("volume {name}, shared{access}"),
             Source::Shared { name, owner: Some(owner) } => format!("volume {owner}/{name}, shared{access}"),

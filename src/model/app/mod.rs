@@ -23,6 +23,7 @@ pub mod prepare;
 pub mod restart;
 mod scheduling;
 pub mod secret;
+pub(crate) mod separate_volumes;
 mod shared_volumes;
 pub mod standby;
 pub mod trash;

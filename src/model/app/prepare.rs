@@ -86,6 +86,10 @@ pub fn notes(state: &ClusterState, app: &AppKey, spec: &AppSpec, resets_scale: b
     notes.extend(joins_project(state, app, spec));
     notes.extend(excluded_nodes(state, spec));
     notes.extend(kept_scale(state, app, resets_scale));
+    for (name, process) in &spec.processes {
+        let scale = state.app(app).filter(|_| !resets_scale).and_then(|app| app.scale.get(name));
+        notes.extend(state.one_machine_note(name, process, scale.copied()));
+    }
     notes
 }
 

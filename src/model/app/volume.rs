@@ -26,6 +26,8 @@ pub enum Source {
         name: String,
         /// The disk space reserved on the node; `None` reserves nothing.
         size_bytes: Option<u64>,
+        /// The manifest has `shared = false`, which allows several instances behind an HTTP route.
+        is_separate: bool,
     },
     /// A persistent directory that all slots, and all processes that ask for it, mount together.
     Shared {

@@ -224,7 +224,7 @@ fn network(database: &Database) -> NetworkSpec {
 }
 
 fn volume(path: &str) -> Mount {
-    let source = Source::Volume { name: VOLUME.to_owned(), size_bytes: None };
+    let source = Source::Volume { name: VOLUME.to_owned(), size_bytes: None, is_separate: false };
     Mount { path: path.to_owned(), read_only: false, source }
 }
 

@@ -106,7 +106,7 @@ impl ClusterState {
         for (process, spec) in self.current_releases(app).flat_map(|release| &release.spec.processes) {
             for mount in &spec.mounts {
                 let (name, slots_max, size_bytes) = match &mount.source {
-                    Source::Volume { name, size_bytes } => (name, u32::MAX, size_bytes.unwrap_or(0)),
+                    Source::Volume { name, size_bytes, .. } => (name, u32::MAX, size_bytes.unwrap_or(0)),
                     Source::Shared { name, owner } if owner.as_ref().is_none_or(|it| *it == app.key.app) => {
                         (name, SHARED_SLOT, 0)
                     }

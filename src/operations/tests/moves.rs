@@ -17,7 +17,7 @@ fn leaving_world(force: bool) -> World {
     let capacity = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 64 << 30 };
     let node = world.add_node("node-1", "a", capacity);
 
-    let source = Source::Volume { name: "data".into(), size_bytes: None };
+    let source = Source::Volume { name: "data".into(), size_bytes: None, is_separate: false };
     let mounts = vec![Mount { path: "/data".into(), read_only: false, source }];
     let process = ProcessSpec { count: 1, mounts, ..ProcessSpec::default() };
     let processes = [(ProcessName::new("main").unwrap(), process)].into();

@@ -120,6 +120,9 @@ impl Service<'_> {
                 volume[key] = true.into();
             }
         }
+        if store.is_separate {
+            volume["shared"] = false.into();
+        }
         self.push("volumes", volume);
 
         // Sharing a subdirectory must not let two releases of a service write at once.

@@ -23,6 +23,8 @@ pub struct Store {
     /// The source is uploaded with every release, and the volume gets its changes.
     pub is_synced: bool,
     pub is_shared: bool,
+    /// It is an anonymous volume of a service with replicas, each of which has its own.
+    pub is_separate: bool,
     /// The services that mount it.
     pub users: BTreeSet<String>,
     /// The service whose app has it to itself so far.
@@ -243,12 +245,12 @@ impl Decider<'_> {
             self.source.root.is_some() && mounts.iter().any(|(_, mount)| mount["is_on_node"] == true);
         let inspect = || if is_hidden { Content::Missing } else { directory::inspect(Path::new(origin)) };
         let content = (is_hidden || first["type"] == "bind").then(inspect);
-        let has_replicas = |(service, _): &(&str, &Value)| {
+        let has_replicas = mounts.iter().any(|(service, _)| {
             let service = self.source.service(service);
             let counts = [&service["scale"], &service["deploy"]["replicas"]];
             counts.iter().any(|count| count.as_str().is_some_and(|count| !matches!(count, "0" | "1")))
-        };
-        let has_several_users = mounts.len() > 1 || (!origin.is_empty() && mounts.iter().any(has_replicas));
+        });
+        let has_several_users = mounts.len() > 1 || (!origin.is_empty() && has_replicas);
 
         // `project convert` has always named a directory's volume after its mount point.
         let by_target =
@@ -284,7 +286,8 @@ impl Decider<'_> {
             _ => None,
         };
         let is_shared = has_several_users || volume.as_deref().is_some_and(is_elsewhere);
-        Store { content, volume, is_synced, is_shared, users, holder }
+        let is_separate = has_replicas && !is_shared;
+        Store { content, volume, is_synced, is_shared, is_separate, users, holder }
     }
 
     /// Whether uploaded files need a volume for what containers write. One that exists stays.

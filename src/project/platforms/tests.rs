@@ -107,6 +107,15 @@ allowed_public_ports = []";
 }
 
 #[test]
+fn each_of_several_machines_keeps_its_own_volume() {
+    let text = "[http_service]\nmin_machines_running = 2\n[mounts]\nsource = 'data'\ndestination = '/data'";
+    assert_eq!(
+        *accept(&[("fly.toml", text)]).apps[0].get("process.web.volumes"),
+        json!([{ "name": "data", "path": "/data", "shared": false }])
+    );
+}
+
+#[test]
 fn a_port_is_not_published_without_its_tls_or_for_a_database() {
     let with = |internal: u16, entry: &str| {
         let text = format!("[[services]]\ninternal_port = {internal}\nports = [{{ {entry} }}]");

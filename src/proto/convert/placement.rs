@@ -157,9 +157,11 @@ impl From<&Mount> for v1::Mount {
     fn from(mount: &Mount) -> Self {
         use v1::mount::Source as Wire;
         let source = match &mount.source {
-            Source::Volume { name, size_bytes } => {
-                Wire::Volume(v1::NamedVolume { name: name.clone(), size_bytes: *size_bytes })
-            }
+            Source::Volume { name, size_bytes, is_separate } => Wire::Volume(v1::NamedVolume {
+                name: name.clone(),
+                size_bytes: *size_bytes,
+                is_separate: *is_separate,
+            }),
             Source::Shared { name, owner } => Wire::Shared(v1::SharedVolume {
                 name: name.clone(),
                 owner: owner.as_ref().map(ToString::to_string),
@@ -176,7 +178,9 @@ impl TryFrom<v1::Mount> for Mount {
     fn try_from(mount: v1::Mount) -> Result<Self, Error> {
         use v1::mount::Source as Wire;
         let source = match mount.source.ok_or_else(|| Error::unknown("source", "is of an unknown kind"))? {
-            Wire::Volume(v) => Source::Volume { name: v.name, size_bytes: v.size_bytes },
+            Wire::Volume(v) => {
+                Source::Volume { name: v.name, size_bytes: v.size_bytes, is_separate: v.is_separate }
+            }
             Wire::Shared(shared) => Source::Shared {
                 name: shared.name,
                 owner: shared.owner.map(|owner| name(AppName::new(&owner), "owner")).transpose()?,

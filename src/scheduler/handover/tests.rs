@@ -56,7 +56,7 @@ fn nodes_of(world: &World, app: &str) -> Vec<u128> {
 }
 
 fn with_volume() -> ProcessSpec {
-    let source = Source::Volume { name: "data".into(), size_bytes: None };
+    let source = Source::Volume { name: "data".into(), size_bytes: None, is_separate: false };
     ProcessSpec {
         mounts: vec![Mount { path: "/data".into(), read_only: false, source }],
         ..ProcessSpec::default()

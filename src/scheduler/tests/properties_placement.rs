@@ -100,7 +100,7 @@ fn specs() -> impl Strategy<Value = Box<ProcessSpec>> {
     )
         .prop_map(|(placement, count, volume, version, memory_bytes)| {
             let volume = volume && !matches!(placement.extent, Extent::PerZone(_));
-            let source = Source::Volume { name: "data".into(), size_bytes: None };
+            let source = Source::Volume { name: "data".into(), size_bytes: None, is_separate: false };
             let mount = Mount { path: "/data".into(), read_only: false, source };
             Box::new(ProcessSpec {
                 count: if placement.exclusive { count.min(1) } else { count },

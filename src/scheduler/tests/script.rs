@@ -522,7 +522,7 @@ fn mounts(process: &str, volumes: &[&str]) -> Vec<Mount> {
     let mount = |(_, name): (&str, &str)| {
         let source = match name.strip_prefix('+') {
             Some(name) => Source::Shared { name: name.to_owned(), owner: None },
-            None => Source::Volume { name: name.to_owned(), size_bytes: None },
+            None => Source::Volume { name: name.to_owned(), size_bytes: None, is_separate: false },
         };
         Mount { path: format!("/{name}"), read_only: false, source }
     };

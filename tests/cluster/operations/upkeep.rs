@@ -20,7 +20,7 @@ fn rebalancing_evens_out_stateless_instances_and_fails_no_request() {
         let server = lab.init("");
         server.ok("cluster rebalance --auto off --delay 1s");
         server.deploy("shop", "count = 4");
-        server.deploy("db", &format!("count = 2\n{VOLUME}"));
+        server.deploy("db", "count = 2\nvolumes = [{ name = 'data', path = '/www', shared = false }]");
         server.deploy("single", "[deploy]\nmax_unavailable = 1");
         let _second = lab.join(2, &server, "--worker");
         server.wait_for("cluster rebalance --dry-run", "3 would move");

@@ -63,7 +63,7 @@ impl World {
         for (volume, chance) in VOLUMES.into_iter().zip([900, 400, 150]) {
             let owner = process(names[rng.below(names.len() as u64) as usize]);
             if let Some(owner) = processes.get_mut(&owner).filter(|_| rng.chance(chance)) {
-                let source = Source::Volume { name: volume.into(), size_bytes: None };
+                let source = Source::Volume { name: volume.into(), size_bytes: None, is_separate: false };
                 owner.mounts.push(Mount { path: format!("/{volume}"), read_only: false, source });
             }
         }

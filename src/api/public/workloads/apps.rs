@@ -1,7 +1,6 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
 use super::rollout::{capacity, privileges, redeploy};
-use super::status::show;
 use super::status::watch::{Progress, Query, StatusWatch};
 use super::target;
 use crate::stream::Reply;
@@ -192,9 +191,14 @@ impl v1::apps_server::Apps for Api {
             let release = app.target.and_then(|number| view.state.release(&app.key, number));
             let mut notes = Vec::new();
             for (name, count) in &counts {
-                if let Some(process) = release.and_then(|release| release.spec.processes.get(name)) {
+                if let Some(release) = release
+                    && let Some(process) = release.spec.processes.get(name)
+                {
                     capacity::check_count(&view.state, &app.key, name, process, *count)?;
-                    notes.extend(show::separate_data(name, process, *count));
+                    view.state.check_split_in_scale(app, release, name, *count)?;
+                    if *count > 1 {
+                        notes.extend(view.state.one_machine_note(name, process, Some(*count)));
+                    }
                     if process.autoscale.is_some() {
                         notes.push(format!(
                             "{name}: autoscaling is suspended until `nodectl scale {name}=auto`"

@@ -188,9 +188,10 @@ pub fn volumes_with(process: &ProcessSpec, added: &[String]) -> String {
 fn mount(mount: &Mount, process: &ProcessSpec) -> Table {
     let mut table = Table::default();
     match &mount.source {
-        Source::Volume { name, size_bytes } => {
+        Source::Volume { name, size_bytes, is_separate } => {
             table.put("name", name.as_str());
             table.put_some("size", size_bytes.map(Value::size));
+            table.put_some("shared", is_separate.then_some(false));
         }
         Source::Shared { name, .. } => {
             table.put("name", name.as_str());

@@ -76,7 +76,7 @@ fn add_volume(spec: &mut AppSpec, text: &str) -> Result<(), String> {
         process.mounts.iter_mut().find(|old| old.path == mount.path && old.volume() == mount.volume())
     {
         if mount.volume().is_some() {
-            mount.source = old.source.clone(); // keeps the reserved size
+            mount.source = old.source.clone(); // keeps `size` and `shared`
         }
         *old = mount;
         return Ok(());

@@ -78,7 +78,7 @@ pub(super) fn parse_short(text: &str) -> Result<Mount, String> {
         host_path(source).map_err(|problem| format!("the host path {problem}"))?
     } else {
         check_name(source).map_err(|problem| format!("the volume {problem}"))?;
-        Source::Volume { name: source.to_owned(), size_bytes: None }
+        Source::Volume { name: source.to_owned(), size_bytes: None, is_separate: false }
     };
     Ok(Mount { path: path.trim_end_matches('/').to_owned(), read_only, source })
 }
@@ -151,7 +151,8 @@ fn one(section: &Section<'_>) -> Option<Mount> {
 fn volume(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
     let name = field.string("a name", "\"data\"")?;
     check_name(name).map_err(|problem| field.fail(problem)).ok()?;
-    if section.get("shared").and_then(|field| field.boolean()) == Some(true) {
+    let shared = section.get("shared").and_then(|field| field.boolean());
+    if shared == Some(true) {
         if let Some(size) = section.get("size") {
             size.fail(
                 "cannot be combined with \"shared\", since it is reserved for each instance: remove it",
@@ -164,7 +165,7 @@ fn volume(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
         Some(field) => Some(size_of(&field)?),
         None => None,
     };
-    Some(Source::Volume { name: name.to_owned(), size_bytes })
+    Some(Source::Volume { name: name.to_owned(), size_bytes, is_separate: shared == Some(false) })
 }
 
 pub(super) fn size_of(field: &Field<'_>) -> Option<u64> {

@@ -498,7 +498,7 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
 
     let db = &spec.processes[&name("db")];
     assert_eq!(db.placement.group_by, Some(Attribute::Label("rack".into())));
-    let volume = Source::Volume { name: "data".into(), size_bytes: Some(1_000_000_000) };
+    let volume = Source::Volume { name: "data".into(), size_bytes: Some(1_000_000_000), is_separate: false };
     let tmpfs = Source::Tmpfs { size_bytes: 64_000_000 };
     assert_eq!(
         db.mounts,

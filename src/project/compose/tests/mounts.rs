@@ -103,6 +103,13 @@ fn an_absolute_path_becomes_a_volume_only_if_the_node_is_known_to_lack_it() {
 }
 
 #[test]
+fn replicas_share_a_named_volume_and_each_has_its_own_anonymous_one() {
+    let project = Fixture::of("services: {a: {image: a, scale: 2, volumes: ['v:/srv', '/own']}}").deploy();
+    let volumes = &project.table("a")["volumes"];
+    assert_eq!([&volumes[0]["shared"], &volumes[1]["shared"]], [&json!(true), &json!(false)]);
+}
+
+#[test]
 fn volumes_of_the_image_are_kept_unless_a_mount_covers_them() {
     let mut project = Fixture::of("services: {a: {image: a, volumes: ['v:/srv']}}").deploy();
     project.apps[0].keep_image_volumes(["/srv/data", "/var/lib/db/", "/run"].into_iter());

@@ -23,7 +23,11 @@ pub(super) fn mounts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
             // Each machine has its own volume, even if the names are equal.
             let name = if index == 0 { name.clone() } else { format!("{name}-{}", group.process) };
             volume["name"] = app_label(&name).into();
-            app.push(&group.key("volumes"), volume.clone(), &mount);
+            let mut own = volume.clone();
+            if !app.get(&group.key("count")).is_null() {
+                own["shared"] = false.into();
+            }
+            app.push(&group.key("volumes"), own, &mount);
         }
 
         mount.get("source").change("the volume starts empty; copy its data with `nodectl volume import`");

@@ -118,7 +118,8 @@ pub(super) fn placement() -> impl Strategy<Value = Placement> {
 
 fn mount() -> impl Strategy<Value = Mount> {
     let source = prop_oneof![
-        (text(), of(any::<u64>())).prop_map(|(name, size_bytes)| Source::Volume { name, size_bytes }),
+        (text(), of(any::<u64>()), any::<bool>())
+            .prop_map(|(name, size_bytes, is_separate)| Source::Volume { name, size_bytes, is_separate }),
         text().prop_map(|path| Source::Host { path }),
         any::<u64>().prop_map(|size_bytes| Source::Tmpfs { size_bytes }),
     ];

@@ -27,7 +27,7 @@ const APPS: [&str; 2] = ["db", "web"];
 
 fn spec(has_volume: bool) -> AppSpec {
     let mut process = ProcessSpec { count: 1, memory_bytes: 1 << 30, ..ProcessSpec::default() };
-    let source = Source::Volume { name: "data".into(), size_bytes: None };
+    let source = Source::Volume { name: "data".into(), size_bytes: None, is_separate: false };
     process.mounts.extend(has_volume.then(|| Mount { path: "/data".into(), read_only: false, source }));
     AppSpec { processes: [(ProcessName::new("main").unwrap(), process)].into(), ..AppSpec::default() }
 }
@@ -228,7 +228,7 @@ fn deploy_finishes_on_a_draining_node_that_has_the_volumes() {
 fn release_that_adds_a_volume_or_drops_instances_finishes_on_a_draining_node() {
     let main = ProcessName::new("main").unwrap();
     let mut two_volumes = spec(true);
-    let source = Source::Volume { name: "media".into(), size_bytes: None };
+    let source = Source::Volume { name: "media".into(), size_bytes: None, is_separate: false };
     let media = Mount { path: "/media".into(), read_only: false, source };
     two_volumes.processes.get_mut(&main).unwrap().mounts.push(media);
     let mut two_processes = spec(true);

@@ -266,6 +266,7 @@ impl Api {
             &resolved.spec,
             &request.deployed_first,
         )?);
+        state.check_split_in_deploy(&app, &mut resolved.spec, &image_name, request.reset_scale)?;
         state.resolve_shared_volumes(&app, &mut resolved.spec)?;
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(
@@ -372,9 +373,6 @@ fn spec_notes(
     resets_scale: bool,
 ) -> Vec<String> {
     let mut notes = prepare::notes(state, app, spec, resets_scale);
-    notes.extend(
-        spec.processes.iter().filter_map(|(name, process)| show::separate_data(name, process, process.count)),
-    );
     notes.extend(
         manifest::volume_warnings(spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
     );

@@ -81,14 +81,6 @@ pub(crate) fn instance(state: &ClusterState, instance: &Instance) -> v1::Instanc
     shown
 }
 
-/// A note for a process that runs several instances with a volume.
-pub(crate) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u32) -> Option<String> {
-    let volume = process.volumes().next().filter(|_| count > 1)?;
-    Some(format!(
-        "{name}: each of the {count} instances has separate data; volume {volume} is not shared or replicated"
-    ))
-}
-
 /// Collects a listing. If it would exceed gRPC's default message size, release specs are left out,
 /// since their environments dominate it; the status of a single app always has its spec.
 pub(crate) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::AppStatus> {
