@@ -14,6 +14,7 @@
 mod archive;
 pub mod buildpack;
 pub mod cache;
+pub mod code;
 pub mod dockerfile;
 mod elf;
 pub mod executor;

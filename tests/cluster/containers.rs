@@ -117,10 +117,8 @@ fn a_new_image_keeps_the_apps_volume_and_environment() {
         load(&node, "shop:1", json!({"Volumes": {"/data/": {}}}));
         load(&node, "shop:2", json!({"Env": ["PATH=/bin", "IMAGE=2"]}));
         let nodectl = |line: &str| run(&node, &line.split(' ').collect::<Vec<_>>()).unwrap();
-        for line in ["plan --image shop:1", "deploy --image shop:1", "status -a shop"] {
-            assert_contains(&nodectl(line), "[\"data:/data\"]");
-        }
-        assert!(!nodectl("deploy --image shop:1 -v data:/data -e A=1").contains("stores data"));
+        assert_contains(&nodectl("plan --image shop:1"), "volume anon-data at /data");
+        assert!(!nodectl("deploy --image shop:1 -v data:/data -e A=1").contains("anon-data"));
         shell(&node, "echo kept >/data/file");
 
         let file = write(&node, ".env", "PORT=3000\r\nexport B=two words\r\n");
@@ -144,6 +142,22 @@ fn a_new_image_keeps_the_apps_volume_and_environment() {
         assert_contains(&nodectl("volume ls -a shop"), "data.1");
         assert_contains(&nodectl("volume show data.1 -a shop"), "/data");
         nodectl("app rm -a shop");
+    });
+}
+
+#[test]
+fn files_in_the_images_volume_outlast_a_variable_and_a_deploy() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "shop:1", json!({"Volumes": {"/www": {}}, "WorkingDir": "/www"}));
+        assert_contains(&deploy(&node, &web("")).unwrap_err(), "would hide the code");
+
+        load(&node, "shop:1", json!({"Volumes": {"/srv/pages": {}, "/tmp": {}}, "WorkingDir": "/srv/pages"}));
+        deploy(&node, &web("")).unwrap();
+        shell(&node, "echo welcome >/srv/pages/home; touch /tmp/scratch");
+        node.ok(&["config", "set", "TITLE=Notes", "-a", "shop"]);
+        deploy(&node, &web("memory = '64MB'")).unwrap();
+        assert_eq!(shell(&node, "cat /srv/pages/home; ls /tmp"), "welcome\n");
     });
 }
 

@@ -38,6 +38,8 @@ pub struct TestHost {
     pub awaited_routes: Mutex<Vec<u64>>,
     /// The node that this host is, once it has been told of its removal.
     pub removed: Mutex<Option<NodeId>>,
+    /// The data in the writable layer of every instance.
+    pub layer: Mutex<LayerFiles>,
 }
 
 impl TestHost {
@@ -55,6 +57,14 @@ impl TestHost {
     /// An image that sets one variable, given as `NAME=value`.
     pub fn add_image_with_variable(&self, variable: &str) -> Digest {
         self.add(Image { platform: "linux/amd64".into(), env: vec![variable.into()], ..Image::default() })
+    }
+
+    /// A web server whose image declares one `VOLUME`.
+    pub fn add_image_with_volume(&self, path: &str) -> Digest {
+        let config_json =
+            serde_json::json!({ "config": { "Volumes": { path: {} } } }).to_string().into_bytes();
+        let command = vec!["/server".into()];
+        self.add(Image { platform: "linux/amd64".into(), command, config_json, ..Image::default() })
     }
 
     fn add(&self, image: Image) -> Digest {
@@ -331,7 +341,7 @@ impl Host for TestHost {
     }
 
     async fn scan_layer(&self, _: InstanceId) -> Result<LayerFiles, HostError> {
-        Ok(LayerFiles::default())
+        Ok(self.layer.lock().expect("no panic").clone())
     }
 
     async fn run_uptests(&self, _: InstanceId) -> Result<Vec<UptestResult>, HostError> {

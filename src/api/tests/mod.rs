@@ -11,6 +11,7 @@ mod edits;
 mod events;
 mod floor;
 mod host;
+mod image_volumes;
 mod images;
 mod instances;
 pub(crate) mod memory;
@@ -215,10 +216,12 @@ impl World {
     pub fn settle(&self) {
         for _ in 0..20 {
             self.plan();
-            // The successor of an instance with a volume waits for it to stop.
+            // A successor with a volume waits for its predecessor to stop.
             let state = self.store.state();
             for instance in state.instances().filter(|it| it.desired == Desired::Stop) {
-                if state.spec_of(instance).is_some_and(|process| process.has_volumes()) {
+                let next = state.app(&instance.app).and_then(|app| state.base_release(app));
+                let successor = next.and_then(|release| release.spec.processes.get(&instance.process));
+                if state.spec_of(instance).into_iter().chain(successor).any(|it| it.has_volumes()) {
                     self.report(instance, Phase::Stopped, false, "");
                 }
             }

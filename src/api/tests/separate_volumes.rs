@@ -60,6 +60,7 @@ async fn deploy_is_refused_only_behind_an_http_route_and_without_a_choice() {
         (web(&format!("count = 2\n{SHARED}")), false),
         (web(&format!("count = 2\n{UPLOADS}\n[[tcp]]")), false),
         (web(&format!("[process.worker]\ncount = 2\n{UPLOADS}")), false),
+        (web("count = 2\nvolumes = ['anon-tmp:/tmp']"), false),
         (web("count = 2\nvolumes = [{ tmpfs = '1MB', path = '/up' }]"), false),
     ] {
         let refusal = world_at(LEVEL_8).await.deploy(&manifest).await.err();

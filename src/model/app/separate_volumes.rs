@@ -12,6 +12,7 @@ use crate::app::copies::program;
 use crate::cluster::features::LEVEL_8;
 use crate::command::Rejection;
 use crate::ids::{AppKey, ProcessName};
+use crate::manifest::image_volumes::{anonymous_name, holds_data};
 use crate::manifest::volumes_with;
 use crate::project::public_process;
 
@@ -142,7 +143,11 @@ impl ClusterState {
             })
         };
         let is_new_split = |mount: &&Mount| match &mount.source {
-            Source::Volume { name, is_separate: false, .. } => !is_split_already(name),
+            Source::Volume { name, is_separate: false, .. } => {
+                // Compose gives a volume even to `VOLUME /tmp`.
+                let is_temporary = !holds_data(&mount.path) && *name == anonymous_name(&mount.path);
+                !is_temporary && !is_split_already(name)
+            }
             _ => false,
         };
         process.mounts.iter().filter(is_new_split).collect()

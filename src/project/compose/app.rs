@@ -1,7 +1,8 @@
 //! A translated service: its manifest, and what a deploy must do besides sending that.
 
 use super::yaml::{entries, items, take};
-use super::{Error, names};
+use super::Error;
+use nodectl_model::manifest::image_volumes::anonymous_name;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -162,7 +163,7 @@ impl App {
                 continue;
             }
 
-            let volume = json!({ "name": names::label(&format!("anon{path}")), "path": path });
+            let volume = json!({ "name": anonymous_name(path), "path": path });
             push(self.process(), "volumes", volume);
         }
     }

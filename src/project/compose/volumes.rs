@@ -7,6 +7,7 @@ use super::storage::is_system_path;
 use super::yaml::{entries_mut, is_true, items, strings, take, text};
 use super::{Deployed, Source, Target, names, relative};
 use crate::label::label_from;
+use nodectl_model::manifest::image_volumes::anonymous_name;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -81,7 +82,7 @@ pub fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Pat
         !mount["written"].as_str().unwrap_or_default().starts_with('/') || Path::new(origin).starts_with(dir);
     let (id, name, spelling) = match mount["type"].as_str() {
         Some("volume") if origin.is_empty() => {
-            (format!("{service}:{target}"), names::label(&format!("anon{target}")), target.to_owned())
+            (format!("{service}:{target}"), anonymous_name(target), target.to_owned())
         }
         Some("volume") => {
             (origin.to_owned(), label_from(origin).unwrap_or_else(|| names::hash(origin)), origin.to_owned())

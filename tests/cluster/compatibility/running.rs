@@ -234,7 +234,13 @@ fn nodes_of_0_7_start_with_their_kept_layer_disk_hold_and_secret_variable() {
 
         assert_keeps_json_output(&server);
         assert_template_keeps_its_values(&server, directory.path());
-        assert_exports_change_nothing(&server, &["db", "shop", "media", "wiki", "jobs"]);
+        assert_exports_change_nothing(&server, &["db", "shop", "wiki", "jobs"]);
+
+        // `media` has run on as it was, but its next deploy must choose.
+        let manifest = directory.path().join("media.toml");
+        fs::write(&manifest, server.ok(&["app", "export", "media"])).unwrap();
+        let refusal = crate::harness::text(&server.run(&["deploy", "-f", manifest.to_str().unwrap()]).stderr);
+        assert!(refusal.contains("media/web has written data to /var/lib/media"), "{refusal}");
     });
 }
 

@@ -31,7 +31,7 @@ fn every_manifest_in_the_readme_deploys() {
                 node.ok(&["db", "add", "postgres", used.database.as_str(), "--image", postgres_image::TAG]);
             }
             let output = deploy(&node, block).unwrap();
-            assert!(!output.contains("stores data in"), "{block}{output}");
+            assert!(!output.contains("the image's VOLUME"), "{block}{output}");
 
             // As in "db.internal:5432" in a comment.
             for address in block

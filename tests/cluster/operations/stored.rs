@@ -130,7 +130,8 @@ fn password_change_waits_for_a_job_and_a_revocation_skips_the_canary() {
         create(&node, &image);
         let manifest = node.data.with_file_name("shop.toml");
         let shop = "app = 'shop'\nimage = 'postgres:test'\ndatabases = ['main']\n\
-                    [process.web]\nport = 8080\nmemory = '32MB'\ncommand = 'trap exit TERM; httpd -f -p 8080 & wait'\n\
+                    [process.web]\nport = 8080\nmemory = '32MB'\ndisposable = true\n\
+                    command = 'trap exit TERM; httpd -f -p 8080 & wait'\n\
                     [[job]]\nname = 'bills'\nschedule = '@yearly'\n\
                     command = 'echo billing; until psql $DATABASE_URL -c \"TABLE paid\"; do sleep 0.5; done'\n";
         std::fs::write(&manifest, shop).unwrap();

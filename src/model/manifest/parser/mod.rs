@@ -20,6 +20,7 @@ pub(super) mod databases;
 mod environment;
 mod files;
 pub(super) mod health;
+pub mod image_volumes;
 pub(super) mod job;
 mod key_list;
 pub(super) mod networking;
@@ -45,8 +46,7 @@ pub use environment::{Environments, environments, flatten, merge as merge_tables
 pub use overrides::Overrides;
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
-pub use resolve::{ImageFacts, Resolved, from_image};
-pub use resolve::{volume_warnings, with_new_image};
+pub use resolve::{ImageFacts, Resolved, from_image, with_new_image};
 pub use rollout::pipeline::{Destination, parse_pipeline};
 pub use shell::command_line_words;
 pub(crate) use shell::shell_words;

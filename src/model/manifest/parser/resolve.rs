@@ -1,11 +1,10 @@
-//! Completes a spec from its image: port, command, HEALTHCHECK and VOLUME.
+//! Completes a spec from its image: port, command and HEALTHCHECK. `image_volumes` has its VOLUME.
 
 use super::reader::ManifestError;
 use super::{Manifest, note_defaults};
 use crate::app::{AppSpec, Check, Health, ProcessSpec};
 use crate::ids::ProcessName;
 use crate::project::main_process;
-use std::collections::BTreeSet;
 
 /// The image properties needed to complete a spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -148,30 +147,6 @@ pub fn with_new_image(current: &AppSpec, image: &ImageFacts, port: Option<u16>) 
 
     notes.extend(advice(&spec, image));
     Ok(Resolved { spec, notes })
-}
-
-/// One warning for each VOLUME of the image at which no process mounts anything.
-pub fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
-    let Some(process) = primary_process(spec) else { return Vec::new() };
-    let mounts = || spec.processes.values().flat_map(|process| &process.mounts);
-    let taken: BTreeSet<&str> = mounts().filter_map(|mount| mount.volume_name()).collect();
-    let names = (1..).map(|n| if n == 1 { "data".to_owned() } else { format!("data{n}") });
-    let paths = || {
-        mounts()
-            .map(|mount| &mount.path)
-            .chain(spec.file_mounts().filter(|it| it.read_only).map(|it| &it.path))
-    };
-    let unmounted =
-        declared.iter().filter(|path| !paths().any(|mounted| super::volumes::overlap(mounted, path)));
-
-    let warning = |(path, name): (&String, String)| {
-        let path = path.escape_debug();
-        format!(
-            "the image stores data in {path}, which is lost at every restart and deploy: add \
-             volumes = [\"{name}:{path}\"] to [process.{process}], or deploy with --volume {name}:{path}"
-        )
-    };
-    unmounted.zip(names.filter(|name| !taken.contains(name.as_str()))).map(warning).collect()
 }
 
 /// The process that command-line flags apply to: the one that serves, else the first.

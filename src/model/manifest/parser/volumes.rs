@@ -14,7 +14,7 @@ pub(crate) const VOLUME_KEYS: Keys = Keys {
     later: &["owner"],
     elsewhere: &[],
 };
-const VOLUMES_MAX: usize = 32;
+pub(super) const VOLUMES_MAX: usize = 32;
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 /// Returns the mounts, and the backup settings by volume name.

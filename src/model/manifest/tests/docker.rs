@@ -70,13 +70,6 @@ fn a_database_port_suggests_a_tcp_service() {
 }
 
 #[test]
-fn only_unmounted_image_volumes_are_reported() {
-    let spec = read(&web("volumes = ['data:/var/lib']")).spec;
-    let warnings = volume_warnings(&spec, &["/var/lib/db".into(), "/var/library".into()]);
-    assert!(matches!(&warnings[..], [one] if one.contains("[\"data2:/var/library\"]")), "{warnings:?}");
-}
-
-#[test]
 fn repeating_a_volume_flag_changes_nothing() {
     let before = read(&web("volumes = [{ name = 'data', path = '/data', size = '1GB' }]")).spec;
     let apply = |volume: &str| {

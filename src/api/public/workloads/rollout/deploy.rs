@@ -6,6 +6,7 @@ pub use nodectl_proto::hash::content_hash;
 
 use super::capacity;
 use super::deploy_source::{By, DeploySource};
+use super::image_volumes::{Deployed, ImageVolumes};
 use super::patch;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::status::show;
@@ -22,7 +23,7 @@ use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::instance::Instance;
 use nodectl_model::manifest::edit::merge;
-use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides};
+use nodectl_model::manifest::{Manifest, Overrides};
 use nodectl_model::operation::Aspect;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
@@ -228,6 +229,9 @@ impl Api {
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
         let (from, source) = (deploy_source.from, deploy_source.to_record(&request));
+        let declared = (&record.digest, &facts.volumes[..]);
+        let image_volumes =
+            ImageVolumes::keep(&state, &app, &mut resolved.spec, declared, template.as_ref(), from, &request);
         let described = merge::Image { facts: &facts, labels: &image.labels };
         let mut kept =
             keep::in_deploy(self, &state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
@@ -245,6 +249,12 @@ impl Api {
         kept.settle(&app, &resolved.spec, from);
         if from == SpecFrom::Release {
             kept.add_image(self, &state, &app, (&image_name, &record.digest));
+        }
+        // A preview has the volumes of its original.
+        if preview.is_none() {
+            let is_built = source.image.is_empty();
+            let deployed = Deployed { name: &image_name, digest: &record.digest, image: &image, is_built };
+            resolved.notes.extend(image_volumes.complete(self, &mut resolved.spec, deployed).await?);
         }
         state.check_trial_deploy(&resolved.spec, facts.is_static_site)?;
         resolved.spec.images = record.by_platform();
@@ -303,7 +313,7 @@ impl Api {
         let authenticators = state.authenticator_problems(&app, &spec, &request.deployed_first);
         notes.extend(authenticators.iter().map(|text| format!("warning: {text}")));
         notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
-        notes.extend(spec_notes(&state, &app, &spec, &facts, request.reset_scale));
+        notes.extend(spec_notes(&state, &app, &spec, request.reset_scale));
         notes.extend(kept.notes);
 
         let keeps_stopped = patched.is_some_and(|(given, _)| given.keeps_stopped);
@@ -365,17 +375,8 @@ pub(crate) fn app_of_request(request: &v1::DeployRequest) -> Result<AppName, Fau
 }
 
 /// [`prepare::notes`], and those on volumes.
-fn spec_notes(
-    state: &ClusterState,
-    app: &AppKey,
-    spec: &AppSpec,
-    facts: &ImageFacts,
-    resets_scale: bool,
-) -> Vec<String> {
+fn spec_notes(state: &ClusterState, app: &AppKey, spec: &AppSpec, resets_scale: bool) -> Vec<String> {
     let mut notes = prepare::notes(state, app, spec, resets_scale);
-    notes.extend(
-        manifest::volume_warnings(spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
-    );
     notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(state, app, spec));
     notes.extend(crate::public::workloads::storage::volume_warnings::opened_by_tasks(state, app));
     notes

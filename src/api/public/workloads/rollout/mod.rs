@@ -8,6 +8,7 @@ pub(super) mod command_output;
 pub(crate) mod deploy;
 pub(super) mod deploy_source;
 pub(super) mod identical;
+mod image_volumes;
 pub(super) mod kills;
 pub(super) mod patch;
 pub mod plan;

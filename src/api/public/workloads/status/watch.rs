@@ -9,7 +9,6 @@ use crate::stream::stopped;
 use crate::{Api, Fault, View, Watch, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
-use nodectl_model::manifest::volume_warnings;
 use nodectl_model::syntax::target::Target;
 use nodectl_proto::{difference, v1};
 use std::collections::BTreeSet;
@@ -52,7 +51,6 @@ impl Query {
             && let Some(status) = reply.apps.first_mut()
             && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
         {
-            status.warnings = volume_warnings(&release.spec, &image.facts().volumes);
             status.warnings.extend(super::exposure::warning(host, release, image.working_dir).await);
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {

@@ -84,7 +84,7 @@ impl Api {
     }
 
     /// The instances with data, by process and slot.
-    async fn scan_layers<'a>(
+    pub(crate) async fn scan_layers<'a>(
         &self,
         state: &'a ClusterState,
         app: &'a AppKey,
