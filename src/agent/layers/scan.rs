@@ -4,6 +4,7 @@
 
 use super::rules::{self, Directory, SQLITE_HEADER};
 use nodectl_model::app::layer_files::{DataPath, LayerFiles, is_within};
+use nodectl_model::manifest::image_volumes::holds_data;
 use nodectl_runtime::layers::Origin;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,7 +59,7 @@ impl Scan<'_> {
                 if metadata.is_file() {
                     found.extend(self.examine(path, &metadata, kind));
                 } else if metadata.is_dir() {
-                    match kind.child(&path, &self.origin.working_dir) {
+                    match self.classify(&path, kind) {
                         Directory::Ignored => {}
                         child @ (Directory::Ordinary | Directory::Uploads) => likely.push_back((path, child)),
                         child => unlikely.push_back((path, child)),
@@ -67,6 +68,13 @@ impl Scan<'_> {
             }
         }
         found
+    }
+
+    /// An image's `VOLUME` is for data whatever its name, such as `/etc/gitea` or `/root/.ollama`.
+    fn classify(&self, path: &Path, parent: Directory) -> Directory {
+        let child = parent.child(path, &self.origin.working_dir);
+        let is_declared = self.origin.image_volumes.iter().any(|it| Path::new(it) == path && holds_data(it));
+        if is_declared && child != Directory::Uploads { Directory::Ordinary } else { child }
     }
 
     fn examine(&self, path: PathBuf, metadata: &Metadata, directory: Directory) -> Option<DataFile> {
@@ -259,6 +267,16 @@ mod tests {
                       mkdir out output; echo x >out/1; echo x >output/1";
         let origin = Origin { disposable: vec!["/app/out".into()], ..Origin::default() };
         assert_eq!(scan_after(script, origin), ["/app/output /app/output"]);
+    }
+
+    #[test]
+    fn volume_of_the_image_holds_data_whatever_its_name() {
+        let script = "mkdir .state .other cache; for name in .state .other cache; do echo x >$name/1; done";
+        let image_volumes = vec!["/app/.state/".into(), "/app/cache".into()];
+        assert_eq!(
+            scan_after(script, Origin { image_volumes, ..Origin::default() }),
+            ["/app/.state /app/.state"]
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A translated service: its manifest, and what a deploy must do besides sending that.
 
-use super::yaml::{entries, items, take};
 use super::Error;
+use super::yaml::{entries, items, take};
 use nodectl_model::manifest::image_volumes::anonymous_name;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -44,6 +44,9 @@ pub struct Origin {
     pub image_layers: Vec<PathBuf>,
     /// The process's `disposable` paths.
     pub disposable: Vec<String>,
+    /// The paths of the image's `VOLUME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_volumes: Vec<String>,
 }
 
 impl Origin {
@@ -58,21 +61,27 @@ impl Origin {
     /// Disk I/O fails.
     pub fn record(container: &Container, ready_at: Timestamp, disposable: &[String]) -> io::Result<()> {
         let layer = container.writable_layer();
-        if !layer.exists() || Self::of(&layer).is_some() {
+        let config = container.config();
+        // The records of version 0.7 lack the image's volumes.
+        let recorded = Self::of(&layer);
+        if !layer.exists() || recorded.as_ref().is_some_and(|it| it.image_volumes == config.volumes) {
             return Ok(());
         }
 
-        let config = container.config();
         let origin = Self {
             instance: config.instance,
             attempt: config.attempt,
-            ready_at,
+            ready_at: recorded.map_or(ready_at, |it| it.ready_at),
             id_base: config.id_base,
             working_dir: PathBuf::from(&config.cwd),
             image_layers: config.layers.clone(),
             disposable: disposable.to_vec(),
+            image_volumes: config.volumes.clone(),
         };
-        fs::write(layer.with_file_name(ORIGIN), serde_json::to_vec(&origin)?)
+        let path = layer.with_file_name(ORIGIN);
+        let temporary = path.with_extension("new");
+        fs::write(&temporary, serde_json::to_vec(&origin)?)?;
+        fs::rename(temporary, path)
     }
 }
 
