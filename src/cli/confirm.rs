@@ -1,4 +1,5 @@
-//! Questions before a command deletes or abandons data. A script is never asked; it gets the warnings.
+//! Questions before a command deletes or abandons data. A script is never asked: a command that exists to remove or
+//! restore goes ahead, and one that would leave a volume behind as a side effect is refused.
 
 use super::commands::deployments::deploy_plan::prompt_yes_no;
 use super::failure::Failure;
@@ -19,6 +20,15 @@ pub fn require(prompt: &str) -> anyhow::Result<()> {
         true => Ok(()),
         false => Err(Failure::new("nothing was changed").into()),
     }
+}
+
+/// The refusal of a deploy that nobody could be asked about. `advice` says how to consent, if not with `--yes`.
+pub fn refuse_to_leave(volumes: &[String], advice: Option<&str>) -> Failure {
+    let volumes = plain(&volumes.join(", "));
+    Failure::new(format!("not deployed: this leaves the data of volume {volumes} behind")).hint(format!(
+        "nothing was changed; mount the volume under its present name.\nto deploy without its data, {}",
+        advice.unwrap_or("add --yes")
+    ))
 }
 
 /// Prints warnings to standard error, also when the output is JSON.

@@ -1,6 +1,7 @@
 //! Rewords the API's advice about CLI flags for the forms that have a control for the same thing.
 
-const PHRASES: [(&str, &str); 9] = [
+const PHRASES: [(&str, &str); 10] = [
+    ("use --yes (nodectl 0.8 or later; leave_volumes in the API)", "tick the box that leaves it behind"),
     ("or add --allow-http", "or tick the box that allows plain http"),
     ("add --token-stdin", "connect the repository again with an access token"),
     ("connect it again with --previews", "connect it again, and tick the box for previews"),

@@ -10,6 +10,7 @@ use crate::git::{self, DeployOptions, Fetched, LinkPolicy, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
+use nodectl_model::app::copies::program;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
@@ -238,6 +239,13 @@ impl Follower {
         let environment = Some(&connection.environment).filter(|name| !name.is_empty());
         let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
         arguments.extend(environment.map(|name| format!("--environment={name}")));
+        let advice = format!(
+            "give the deploy --yes: {} git repo set --leave-volumes {:.12} -a {}",
+            program(app),
+            attempt.commit,
+            app.app
+        );
+        arguments.push(git::consent_argument(connection.may_leave_volumes(&attempt.commit), &advice));
         let options =
             DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false };
         let result = self.roll_out(Target::Branch, app, fetched, options, attempt).await?;
@@ -284,7 +292,8 @@ impl Follower {
         let policy = LinkPolicy::of_app(&self.state(), parent).for_pull_request(branch);
         fetched.fetch_linked(&connection.directory, &policy).await?;
 
-        let arguments = vec!["--force".to_owned()];
+        // A preview's volumes start empty, and are deleted with it.
+        let arguments = vec!["--force".to_owned(), "--yes".to_owned()];
         let options =
             DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: true };
         self.roll_out(target, &app, fetched, options, attempt).await

@@ -77,6 +77,9 @@ pub struct Connection {
     pub refuses_webhook: bool,
     /// The webhook has no origin of its own.
     pub follows_dashboard: bool,
+    /// The first digits of the one commit whose deploy may leave volumes behind.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leave_volumes_commit: Option<String>,
 }
 
 /// The deployer who made a connection. It works only while that member may deploy.
@@ -97,6 +100,10 @@ impl Connection {
             (connection.url, connection.api) = (renamed.url, Some(renamed.api));
         }
         Some(connection)
+    }
+
+    pub fn may_leave_volumes(&self, commit: &str) -> bool {
+        self.leave_volumes_commit.as_deref().is_some_and(|digits| commit.starts_with(digits))
     }
 
     pub fn is_active(&self, state: &ClusterState, app: &AppKey, now: Timestamp) -> bool {

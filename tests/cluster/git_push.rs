@@ -128,6 +128,30 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
 }
 
 #[test]
+fn a_push_leaves_a_volume_behind_only_with_the_command_that_its_refusal_prints() {
+    if !has_tools(&["git", "ssh"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let ada = Workstation::new(node.data.join("api.sock"));
+        ada.sh("nodectl git key add ~/key.pub; nodectl git remote").unwrap();
+        wait_for_port("127.0.0.1:7422");
+        let push = "git commit -qam change; git push -o ci.skip nodectl main";
+        ada.sh(&format!("echo 'volumes = [\"data:/data\"]' >> nodectl.toml; {push}")).unwrap();
+
+        let refusal =
+            ada.sh(&format!("sed -i s/data:/new:/ nodectl.toml; echo two > page; {push}")).unwrap_err();
+        assert!(refusal.contains("data of volume shop/data.1"), "{refusal}");
+        wait_for_page("shop", "one");
+
+        let command = refusal.lines().find_map(|line| line.split_once("--yes: ")).expect(&refusal).1;
+        ada.sh(&command.replace("REMOTE", "nodectl")).unwrap();
+        wait_for_page("shop", "two");
+    });
+}
+
+#[test]
 fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
     if !has_tools(&["git", "ssh"]) {
         return;

@@ -1,6 +1,7 @@
 """Performs each step with the commands that a user would type. `Driver` has one method for each verb in `steps.py`."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -54,6 +55,12 @@ class Driver:
         fails = self.prediction.fails
         return self.node.run("nodectl", *arguments, stdin=stdin, fails=fails)
 
+    def consent(self, name: str, *options: str) -> list[str]:
+        """The options, if the step takes a volume away from the app."""
+        before = self.prediction.before.mounts(name)
+        is_leaving = any(volume not in self.after.mounts(name) for volume in before)
+        return list(options) if is_leaving else []
+
     # ---- Deploys ----
 
     def source(self, name: str, of: str = "") -> Path:
@@ -65,16 +72,17 @@ class Driver:
         return write_source(Path("sources", name, name), name, commit)
 
     def deploy(self, name: str, _change: str) -> None:
-        self.nodectl("deploy", self.source(name))
+        self.nodectl("deploy", self.source(name), *self.consent(name, "--yes"))
 
     def apply(self, name: str, _change: str) -> None:
-        self.nodectl("apply", self.source(name).parent)
+        self.nodectl("apply", self.source(name).parent, *self.consent(name, "--yes"))
 
     def push(self, name: str, _change: str) -> None:
         directory, remote = self.source(name), f"ssh://git@127.0.0.1:7422/{name}.git"
         commit_all(directory)
         fails = self.prediction.fails
-        self.node.run("git", "-C", directory, "push", remote, "main", fails=fails)
+        arguments = [*self.consent(name, "-o", "yes"), remote, "main"]
+        self.node.run("git", "-C", directory, "push", *arguments, fails=fails)
 
     def export(self, name: str) -> None:
         directory = self.source(name)
@@ -83,7 +91,8 @@ class Driver:
         self.nodectl("deploy", directory)
 
     def discard_edits(self, name: str) -> None:
-        self.nodectl("deploy", self.source(name), "--discard-edits")
+        options = ["--discard-edits", *self.consent(name, "--yes")]
+        self.nodectl("deploy", self.source(name), *options)
 
     def fail(self, name: str, defect: str) -> None:
         commit = Commit(self.step.value("page"), self.after.apps[name].source.manifest)
@@ -112,7 +121,7 @@ class Driver:
 
     def mount(self, name: str, _volume: str) -> None:
         change = f"web.volumes={mounts(self.after.mounts(name))}"
-        self.nodectl("app", "set", change, "-a", name)
+        self.nodectl("app", "set", change, "-a", name, *self.consent(name, "--yes"))
 
     unmount = mount
 
@@ -211,7 +220,9 @@ class Driver:
     # ---- Repositories and previews ----
 
     @contextmanager
-    def commit_status(self, name: str, context: str = "") -> Iterator[Repository]:
+    def commit_status(
+        self, name: str, context: str = "", has_consent: bool = False
+    ) -> Iterator[Repository]:
         """Waits for the deploy that the block causes. Its commit status takes the place of an exit code."""
         repository = self.repositories[name]
         known = len(repository.statuses)
@@ -226,8 +237,19 @@ class Driver:
         wait_for(result)
         status = result() or {}
         self.node.output += json.dumps(repository.statuses[known:])
-        if status.get("state") != "success":
+        if not context and not has_consent and self.consent(name, "--leave-volumes"):
+            self.consent_to_commit(name, status)
+        elif status.get("state") != "success":
             raise Violation(Rule.SUCCEEDS, f"the commit's last status is {status}")
+
+    def consent_to_commit(self, name: str, status: dict[str, str]) -> None:
+        """Runs the command that the refused deploy has printed."""
+        listed = self.nodectl("git", "repo", "ls", "-a", name)
+        printed = re.search(r"nodectl (git repo set --leave-volumes .*)", listed)
+        if status.get("state") != "failure" or not printed:
+            raise Violation(Rule.KEPT, f"a commit left a volume unasked: {status}")
+        with self.commit_status(name, has_consent=True):
+            self.nodectl(*printed[1].split())
 
     def connect(self, name: str, _grant: str) -> None:
         repository = self.forge.create(self.step.value("repository"))

@@ -14,6 +14,7 @@ mod host;
 mod image_volumes;
 mod images;
 mod instances;
+mod left_volumes;
 pub(crate) mod memory;
 mod projects;
 mod releases;

@@ -1,6 +1,6 @@
 //! Plans and deploys an image, a repository or a manifest, and rolls back.
 
-use super::dialogs::{checkbox, dialog};
+use super::dialogs::{checkbox, dialog, leave_volumes_checkbox};
 use super::{Outcome, is_checked, number, repository, with_warnings};
 use crate::Repository;
 use crate::pages::Context;
@@ -41,6 +41,7 @@ async fn plan_dialog(context: &Context) -> Result<(String, Markup), Status> {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
         input type="hidden" name="shown" value=(plan.notes.join("\n"));
+        @if !plan.left_volumes.is_empty() { (leave_volumes_checkbox()) }
         @if plan.compared_with.is_some() { (checkbox("force", "Supersede a rollout in progress (--force)", false)) }
     };
     let title = format!("Plan for {} v{}", plan.app, plan.release);
@@ -136,7 +137,11 @@ pub(super) async fn deploy(context: &Context) -> Result<Outcome, Status> {
     let encoded = BASE64URL_NOPAD.decode(context.field("request").as_bytes()).ok();
     let request = encoded.and_then(|bytes| v1::DeployRequest::decode(bytes.as_slice()).ok());
     let request = request.ok_or_else(|| Status::invalid_argument("the plan is damaged: create it again"))?;
-    let request = v1::DeployRequest { force: is_checked(context, "force"), ..request };
+    let request = v1::DeployRequest {
+        force: is_checked(context, "force"),
+        leave_volumes: is_checked(context, "leave_volumes"),
+        ..request
+    };
     Ok(started(context, context.client.write(rpc::apps::DEPLOY, request).await?).await)
 }
 

@@ -207,6 +207,11 @@ pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
     } }
 }
 
+/// The consent to a release that does not mount one of the app's volumes.
+pub(super) fn leave_volumes_checkbox() -> Markup {
+    checkbox("leave_volumes", "Leave behind the volumes that are no longer mounted (--yes)", false)
+}
+
 pub(super) fn secret_value_field() -> Markup {
     html! {
         label {

@@ -160,7 +160,8 @@ fn manifest(app: &str, reply: &v1::ExportReply) -> Markup {
 
 pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
     let app = context.field("app").to_owned();
-    let options = Some(v1::EditOptions { wait_ms: ROLLOUT_WAIT_MS, ..Default::default() });
+    let leave_volumes = is_checked(context, "leave_volumes");
+    let options = Some(v1::EditOptions { wait_ms: ROLLOUT_WAIT_MS, leave_volumes, ..Default::default() });
     let reply: v1::EditReply = match action {
         "settings" => return preview(context).await,
         "app-secret" => return set_secret(context).await,
@@ -239,6 +240,9 @@ async fn preview(context: &Context) -> Result<Outcome, Status> {
         div class="dim" { (widgets::list(&notes)) }
         @if !request.set.is_empty() && !request.unset.is_empty() {
             p class="dim" { "In the CLI, the defaults return with " code { "nodectl app unset" } "." }
+        }
+        @if warnings.iter().any(|it| it.starts_with(nodectl_proto::UNMOUNT_WARNING)) {
+            (super::dialogs::leave_volumes_checkbox())
         }
         input type="hidden" name="set" value=(request.set.join("\n"));
         input type="hidden" name="unset" value=(request.unset.join(" "));

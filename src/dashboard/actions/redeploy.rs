@@ -70,6 +70,7 @@ fn repository_fields(source: &v1::AppSource) -> Markup {
         input type="hidden" name="ref" value=(source.reference);
         input type="hidden" name="directory" value=(source.directory);
         (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
+        (super::dialogs::leave_volumes_checkbox())
         pre class="output" role="log" tabindex="0" aria-label="Output" {}
     }
 }

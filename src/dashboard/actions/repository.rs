@@ -36,6 +36,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
         directory: field("directory"),
         token: field("token"),
         allow_http: is_checked(context, "allow_http"),
+        leave_volumes: is_checked(context, "leave_volumes"),
         port: deploy::port(context)?,
         env: deploy::variables(context.field("env"))?,
     };

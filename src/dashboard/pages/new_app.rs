@@ -127,6 +127,10 @@ fn repository(context: &Context, last: &Fields) -> Markup {
             input type="checkbox" name="replace" checked[is_retry || !last.get("replace").is_empty() || !context.field("app").is_empty()];
             "If the app exists, replace its release" @if is_local { " (with a token)" }
         }
+        label class="check" {
+            input type="checkbox" name="leave_volumes";
+            "Leave behind the volumes that it no longer mounts" @if is_local { " (with a token)" }
+        }
     };
 
     if is_local {

@@ -4,7 +4,7 @@
 use super::checkout::Checkout;
 use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
-use super::{Error, Selection};
+use super::{Error, Selection, consent_argument};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
@@ -58,7 +58,7 @@ fn run() -> Result<bool, Error> {
 
     let mut deploy = Command::new("/proc/self/exe");
     deploy
-        .args(["deploy", "--yes", "--remove-deleted-services", "--revision", &commit])
+        .args(["deploy", "--remove-deleted-services", "--revision", &commit])
         .current_dir(&root)
         .stdin(Stdio::null());
     deploy.arg(format!("--commit-subject={:.200}", subject_of(&commit)?));
@@ -74,9 +74,10 @@ fn run() -> Result<bool, Error> {
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
     deploy.args(warnings.iter().map(|warning| format!("--source-warning={warning}")));
 
-    if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
-        deploy.args(serde_json::from_str::<Vec<String>>(&arguments).map_err(io::Error::other)?);
-    }
+    match std::env::var(ARGUMENTS_VARIABLE) {
+        Ok(json) => deploy.args(serde_json::from_str::<Vec<String>>(&json).map_err(io::Error::other)?),
+        Err(_) => deploy.arg(consent_of_push(&commit)),
+    };
 
     if root.join(MANIFEST).symlink_metadata().is_ok() && !matches!(selection, Selection::Project(_)) {
         let environments = adapt_manifest(&root, &app)?;
@@ -88,6 +89,14 @@ fn run() -> Result<bool, Error> {
     deploy.args(["--name", &app]);
 
     Ok(deploy.status()?.success())
+}
+
+/// The argument of `deploy` for the options of `git push -o`. Others than `yes` may be meant for a forge.
+fn consent_of_push(commit: &str) -> String {
+    let mut options = (0..).map_while(|index| std::env::var_os(format!("GIT_PUSH_OPTION_{index}")));
+    let has_consent = options.any(|option| option == "yes" || option == "--yes");
+    let advice = format!("give the deploy --yes: git push -o yes REMOTE {commit:.12}:main");
+    consent_argument(has_consent, &advice)
 }
 
 /// Picks the object to deploy from git's `OLD NEW REF` lines. Tags and other branches may come along.

@@ -91,6 +91,11 @@ pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<Stri
     ]
 }
 
+/// The argument of `nodectl deploy` that lets it leave volumes behind, or else has it print `advice` on how to consent.
+pub fn consent_argument(has_consent: bool, advice: &str) -> String {
+    if has_consent { "--yes".to_owned() } else { format!("--consent-advice={advice}") }
+}
+
 /// The part of a repository to deploy. A path that ends in a file settles whether that is an app or a project.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Selection<'a> {

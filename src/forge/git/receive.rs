@@ -19,7 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 
-pub(super) const CONFIG: [&str; 13] = [
+pub(super) const CONFIG: [&str; 14] = [
+    "receive.advertisePushOptions=true",
     "receive.maxInputSize=512m",
     "receive.fsckObjects=true",
     // Harmless, and present in the history of many long-lived projects.

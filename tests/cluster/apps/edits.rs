@@ -138,7 +138,7 @@ fn a_domain_and_a_volume_outlast_deploys_and_rollbacks_until_discarded() {
         assert_eq!((inside("echo $VERSION; cat /up/file").as_str(), status()), ("one\nphoto\n", 200));
         assert!(node.ok(&["status", "shop"]).contains("route.kept.localhost/ (added)"));
 
-        node.ok(&["deploy", "-f", &second, "--discard-edits"]);
+        node.ok(&["deploy", "-f", &second, "--discard-edits", "--yes"]);
         assert_eq!(status(), 404);
     });
 }

@@ -188,7 +188,8 @@ fn volume_rm_waits_for_a_stop_but_not_for_a_restart() {
         server.wait_for("ps db", "stopping");
         assert_contains(&server.fails("volume rm db/data.1 --purge"), "in use by db/web.1");
 
-        server.deploy("db", command);
+        server.shell("sed -i /^volumes/d app.toml");
+        server.ok("deploy -f app.toml --yes");
         server.ok("volume rm db/data.1 --purge");
         assert_eq!((count("volume ls"), count("volume ls --deleted")), (0, 0));
 

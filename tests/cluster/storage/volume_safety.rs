@@ -120,7 +120,19 @@ fn deploy_and_rollback_name_the_volume_that_they_unmount() {
         let dir = tempfile::tempdir().expect("a folder");
         let node = node_with_data(dir.path());
 
-        let deploy = stderr_of_success(node.run(&["deploy", "-f", &manifest(dir.path(), "renamed")]));
+        let renamed = manifest(dir.path(), "renamed");
+        let directory = dir.path().to_str().expect("UTF-8");
+        for command in [
+            &["deploy", "-f", &renamed][..],
+            &["apply", directory],
+            &["app", "set", "db.volumes=renamed:/data", "-a", "db"],
+        ] {
+            let refusal = stderr_of_failure(node.run(command));
+            assert!(refusal.contains("data of volume db/data.1") && refusal.contains("--yes"), "{refusal}");
+        }
+        assert_eq!(files(&node), "rows");
+
+        let deploy = stderr_of_success(node.run(&["deploy", "-f", &renamed, "--yes"]));
         assert!(deploy.contains("does not mount volume db/data.1"), "{deploy}");
 
         let rollback = stderr_of_success(node.run(&["rollback", "-a", "db"]));
@@ -129,6 +141,31 @@ fn deploy_and_rollback_name_the_volume_that_they_unmount() {
             "{rollback}"
         );
         assert_eq!(files(&node), "rows");
+    });
+}
+
+#[test]
+fn script_needs_yes_to_rename_the_volume_of_a_service() {
+    on_own_network(|| {
+        let (node, dir) = (Node::start(), tempfile::tempdir().expect("a folder"));
+        node.ok(&["image", "load", &image_in(dir.path())]);
+        let file = dir.path().join("compose.yaml");
+        let deploy = |service: &str, volume: &str, flag: &str| {
+            let service =
+                format!("{service}: {{ image: 'db:1', restart: always, volumes: ['{volume}:/data'] }}");
+            std::fs::write(&file, format!("name: site\nservices: {{ {service} }}")).expect("written");
+            node.run(&["deploy", "-f", file.to_str().expect("UTF-8"), flag])
+        };
+        stderr_of_success(deploy("db", "rows", "--remove-orphans"));
+
+        for service in ["db", "store"] {
+            let refusal = stderr_of_failure(deploy(service, "renamed", "--remove-orphans"));
+            assert!(
+                refusal.contains("data of volume site-db/rows") && refusal.contains("--yes"),
+                "{refusal}"
+            );
+        }
+        stderr_of_success(deploy("db", "renamed", "--yes"));
     });
 }
 

@@ -4,6 +4,7 @@ use super::domains::{self, NewDomains};
 use super::{base_release, keep};
 use crate::public::workloads::rollout::capacity;
 use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
+use crate::public::workloads::rollout::left_volumes;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
 use crate::public::workloads::status::show;
 use crate::{Api, Fault, StoreError};
@@ -97,6 +98,7 @@ impl Api {
             .plan_edit(transaction.state().clone(), key, change, options.force || options.dry_run)
             .await?;
         let Plan { prepared, mut reply, base, is_stopped } = plan;
+        left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
         let Prepared { action, spec, image, urls, state, .. } = prepared;
         if is_busy && !options.force && !options.dry_run {
             // A caller that waits plans again afterwards, in case the rollout fails.

@@ -50,7 +50,7 @@ impl Api {
             transaction.add(action)?;
         }
         let change = Change::UnsetVariables(names, action.map(Box::new));
-        let options = v1::EditOptions { dry_run: true, force: roll.force, wait_ms: 0 };
+        let options = v1::EditOptions { dry_run: true, force: roll.force, ..Default::default() };
         let mut reply = self.edit_app(key, &change, options).await?.reply;
 
         let mut own = None;

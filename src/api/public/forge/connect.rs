@@ -37,6 +37,7 @@ impl Api {
         let state = self.view(false).await?.state;
         state.check_outside_effect("use forges")?;
         check_connectable(&state, &app)?;
+        let leave_volumes_commit = options::leave_volumes_commit(&state, &request)?;
 
         // Credentials that cannot be read must not take the options with them.
         let mut previous = self.forge().access(&state, &app).ok().or_else(|| {
@@ -48,9 +49,10 @@ impl Api {
             Some(Access { app: app.clone(), connection: Connection::of(&state, &app)?, credentials })
         });
         if let Some(access) =
-            previous.as_ref().filter(|it| it.connection.is_active(&state, &app, self.store.now()))
+            previous.as_mut().filter(|it| it.connection.is_active(&state, &app, self.store.now()))
             && options::changes_nothing(&request)
         {
+            access.connection.leave_volumes_commit = leave_volumes_commit;
             // A repeated deploy keeps the connection with the member who made it.
             self.store_connection(&state, access).await?;
             let repository = Some(view(&self.store.view().state, &app, &access.connection));
@@ -67,6 +69,7 @@ impl Api {
 
         let (request, notes) = options::with_kept_options(request, previous.as_ref())?;
         let (mut access, remote) = read_request(&app, &request, previous.as_ref())?;
+        access.connection.leave_volumes_commit = leave_volumes_commit;
         let mut reply = v1::ConnectRepositoryReply { notes, ..Default::default() };
         try_repository(&state, &mut access, &request, &mut reply).await?;
         find_api(&state, &mut access, &remote, &request, &mut reply.notes).await?;

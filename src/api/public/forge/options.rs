@@ -6,6 +6,8 @@ use crate::Fault;
 use crate::public::forge::webhook;
 use nodectl_forge::access::Access;
 use nodectl_forge::records::Connection;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_proto::v1;
 
 #[rustfmt::skip]
@@ -41,7 +43,31 @@ pub(super) fn with_kept_options(
 pub(super) fn changes_nothing(request: &v1::ConnectRepositoryRequest) -> bool {
     let (tenant, app) = (request.tenant.clone(), request.app.clone());
     let preview_options = request.preview_options.as_ref().map(|_| v1::PreviewOptions::default());
-    *request == v1::ConnectRepositoryRequest { tenant, app, preview_options, ..Default::default() }
+    let leave_volumes_commit = request.leave_volumes_commit.clone();
+    *request
+        == v1::ConnectRepositoryRequest {
+            tenant,
+            app,
+            preview_options,
+            leave_volumes_commit,
+            ..Default::default()
+        }
+}
+
+/// The commit whose deploy may leave volumes behind. Unlike an option, it is not kept by a later request.
+pub(super) fn leave_volumes_commit(
+    state: &ClusterState,
+    request: &v1::ConnectRepositoryRequest,
+) -> Result<Option<String>, Fault> {
+    let digits = &request.leave_volumes_commit;
+    if digits.is_empty() {
+        return Ok(None);
+    }
+    if !(7..=64).contains(&digits.len()) || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err(Fault::Invalid("--leave-volumes takes a commit id of at least 7 digits".into()));
+    }
+    state.require_level(LEVEL_8, "--leave-volumes")?;
+    Ok(Some(digits.to_ascii_lowercase()))
 }
 
 fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_token: bool) -> Vec<String> {

@@ -80,6 +80,8 @@ impl PushGate {
         let mut arguments = git::source_arguments(&remote.url, &request.reference, &subdirectory);
         arguments.extend(request.port.iter().map(|port| format!("--port={port}")));
         arguments.extend(request.env.iter().map(|(name, value)| format!("--env={name}={value}")));
+        let advice = "tick the box that leaves volumes behind (--yes; leave_volumes in the API)";
+        arguments.push(git::consent_argument(request.leave_volumes, advice));
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
         let destinations =

@@ -46,7 +46,7 @@ pub struct SetArguments {
     /// Such as web.memory=512MB
     #[arg(value_name = "KEY=VALUE", required = true)]
     pairs: Vec<String>,
-    /// Do not ask before a volume is unmounted
+    /// Change it even if the app stops mounting a volume
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub struct UnsetArguments {
     /// Such as web.cpu_max
     #[arg(value_name = "KEY", required = true)]
     keys: Vec<String>,
-    /// Do not ask before a volume is unmounted
+    /// Change it even if the app stops mounting a volume
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -120,14 +120,8 @@ async fn change(
     client: &Client,
 ) -> anyhow::Result<ExitCode> {
     let (out, app) = args.begin()?;
-    let message = EditRequest {
-        tenant: String::new(),
-        app,
-        set,
-        unset,
-        options: Some(args.options()),
-        redeploy: false,
-    };
+    let mut message = EditRequest { app, set, unset, ..EditRequest::default() };
+    let mut leave_volumes = is_confirmed;
     let mut edits = client.edits().await?;
 
     if !is_confirmed && !args.dry_run && confirm::is_interactive(&out) {
@@ -139,9 +133,11 @@ async fn change(
         if !warnings.is_empty() {
             confirm::warn(&warnings);
             confirm::require("change it anyway?")?;
+            leave_volumes = true;
         }
     }
 
+    message.options = Some(EditOptions { leave_volumes, ..args.options() });
     args.finish(&out, client, edits.set(request_within(message, DEPLOY_WITHIN))).await
 }
 
@@ -155,7 +151,7 @@ impl EditArguments {
     }
 
     pub fn options(&self) -> EditOptions {
-        EditOptions { dry_run: self.dry_run, force: self.force, wait_ms: WAIT_MS }
+        EditOptions { dry_run: self.dry_run, force: self.force, wait_ms: WAIT_MS, leave_volumes: false }
     }
 
     /// Awaits the edit, shows it, and follows its rollout.

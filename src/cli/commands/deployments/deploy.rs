@@ -100,6 +100,9 @@ pub struct DeployArguments {
     // A push passes it. Unlike the flag above, it spares the apps that joined the project with a manifest.
     #[arg(long, hide = true)]
     pub remove_deleted_services: bool,
+    // A server passes it in place of `--yes` when it deploys a commit. It says how a person consents to leaving a volume.
+    #[arg(long, hide = true)]
+    pub consent_advice: Option<String>,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
@@ -121,6 +124,16 @@ impl DeployArguments {
     pub fn of_dir(dir: PathBuf) -> Self {
         let what = SourceArguments { dir: Some(dir), ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
+    }
+
+    /// Returns if the deploy may proceed. That of a commit waits for capacity, since its author passes no flags.
+    pub(crate) fn confirm(&self, out: &Out, plan: &v1::PlanReply) -> anyhow::Result<()> {
+        match self.consent_advice.as_deref() {
+            _ if self.yes => Ok(()),
+            None => deploy_plan::confirm(out, plan),
+            Some(_) if plan.left_volumes.is_empty() => Ok(()),
+            advice => Err(crate::confirm::refuse_to_leave(&plan.left_volumes, advice).into()),
+        }
     }
 
     fn check_project_flags(&self) -> anyhow::Result<()> {
@@ -204,9 +217,8 @@ async fn deploy_app(
 
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(out, &plan, &notes)?;
-    if !args.yes {
-        deploy_plan::confirm(out, &plan)?;
-    }
+    args.confirm(out, &plan)?;
+    let message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
 
     let reply = client
         .apps()

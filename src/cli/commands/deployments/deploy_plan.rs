@@ -1,6 +1,6 @@
 //! Previews a deploy's changes and asks for confirmation when needed.
 
-use crate::confirm::is_interactive;
+use crate::confirm::{is_interactive, refuse_to_leave};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, plain, say};
 use crate::views::{DeployLine, Plan};
@@ -21,13 +21,16 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
 }
 
 /// Returns if the deploy may proceed. On a terminal, asks for confirmation only for likely mistakes: a
-/// removed process, route or volume, an undone edit, or instances that cannot be placed. A script may remove things without
-/// confirmation, but needs `--yes` for unplaced instances, since that rollout would wait and fail at its
-/// deadline.
+/// removed process, route or volume, an undone edit, or instances that cannot be placed. A script needs `--yes` to
+/// leave a volume behind, and for unplaced instances, since that rollout would wait and fail at its deadline.
 ///
 /// # Errors
 /// The deploy was declined or refused; nothing was changed.
 pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
+    if !is_interactive(out) && !plan.left_volumes.is_empty() {
+        return Err(refuse_to_leave(&plan.left_volumes, None).into());
+    }
+
     let gone = taken_away(plan);
     let undoes_edits = plan.notes.iter().any(|note| note.starts_with(UNDO_WARNING));
     if gone.is_empty() && plan.unplaced.is_empty() && !undoes_edits {

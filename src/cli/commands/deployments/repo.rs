@@ -109,6 +109,9 @@ struct ConnectionArguments {
     /// Wait for this check, and ignore those that are not named (repeatable)
     #[arg(long, value_name = "NAME")]
     wait_for_check: Vec<String>,
+    /// Deploy this one commit even if the app stops mounting a volume
+    #[arg(long, value_name = "COMMIT")]
+    leave_volumes: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 
@@ -252,6 +255,7 @@ async fn connect(
         environment: args.environment.unwrap_or_default(),
         wait_for_ci: args.wait_for_ci,
         required_checks: args.wait_for_check,
+        leave_volumes_commit: args.leave_volumes.unwrap_or_default(),
         host_key: args.host_key.unwrap_or_default(),
         allow_http: args.allow_http,
         forge: args.forge.unwrap_or_default(),

@@ -8,8 +8,10 @@ use crate::commands::images::build::SharedBuild;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
+use nodectl_proto::UNMOUNT_WARNING;
 use nodectl_proto::v1::{self, mount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,6 +115,9 @@ pub async fn run(
     let planned = planned.map_err(|error| with_advice_on_orphans(error, &project.orphans));
     planned.context("could not plan the project, so nothing was deployed")?;
 
+    if cluster.feature_level >= LEVEL_8 {
+        add_replaced_volumes(&mut steps, &removed, &deployed);
+    }
     steps.iter_mut().for_each(|step| step.expect_secrets(&secrets));
     values::check_gaps(source.gaps(), &steps, apps)?;
     if let Some(latest) = &latest {
@@ -161,6 +166,24 @@ fn limit_to_patches(
         }
     }
     Ok(patches)
+}
+
+/// Adds to the plan of a new service each volume that a `removed` app has at the same path, and that no service mounts.
+/// The service and its volume were then both renamed, which the server cannot see in the deploy of one app.
+fn add_replaced_volumes(steps: &mut [Step], removed: &[String], deployed: &Deployed) {
+    let mounted: Vec<String> = steps.iter().flat_map(|step| step.app.volumes()).collect();
+    for (app, name, path) in &deployed.mounts {
+        if !removed.contains(app) || mounted.iter().any(|mount| mount.starts_with(&format!("{name}:"))) {
+            continue;
+        }
+
+        let has_path = |step: &Step| step.app.volumes().iter().any(|it| it.ends_with(&format!(":{path}")));
+        let successor = steps.iter_mut().find(|step| step.plan.compared_with.is_none() && has_path(step));
+        if let Some(Step { plan, .. }) = successor {
+            plan.notes.push(format!("{UNMOUNT_WARNING}{app}/{name}: its data stays on disk, unused"));
+            plan.left_volumes.push(format!("{app}/{name}"));
+        }
+    }
 }
 
 /// Takes the apps with config, secrets or edits of their own out of `removed`, and returns a warning for each.

@@ -9,7 +9,6 @@ use super::{fallback, manage, operation, record};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
-use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::unused::Report;
 use crate::confirm;
 use crate::failure::Failure;
@@ -63,8 +62,12 @@ pub async fn run(
     for app in &checked.removed {
         out.note(format!("{app}: will be removed, because the files no longer have its service"));
     }
-    for step in checked.steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
-        deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
+    let leaves_volumes = stored.as_ref().is_some_and(|stored| stored.leaves_volumes);
+    for step in checked.steps.iter_mut().filter(|step| step.action == Action::Deploy) {
+        if leaves_volumes {
+            step.plan.left_volumes.clear();
+        }
+        args.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
     let code = Box::pin(carry_out(&mut checked, stored.as_ref(), &args, &client, &out)).await?;

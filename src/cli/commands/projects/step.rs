@@ -66,6 +66,8 @@ pub async fn plan_all(
             .cloned()
             .ok_or_else(|| Failure::new(format!("the server returned no plan for {}", step.app.name)))?;
         step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
+        // The plans are confirmed as a whole. In another order, any service could be the last to leave a shared volume.
+        step.request.leave_volumes = true;
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);
         step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));

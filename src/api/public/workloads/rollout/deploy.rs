@@ -73,6 +73,7 @@ impl Api {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
+            super::left_volumes::check(&prepared, request.leave_volumes)?;
             // An old image stays evictable until the deploy is committed.
             let _pin = self.pin_if_local(&prepared.image).await;
             Box::pin(capacity::check_before_release_command(

@@ -10,6 +10,7 @@ pub(super) mod deploy_source;
 pub(super) mod identical;
 mod image_volumes;
 pub(super) mod kills;
+pub(crate) mod left_volumes;
 pub(super) mod patch;
 pub mod plan;
 pub(crate) mod privileges;

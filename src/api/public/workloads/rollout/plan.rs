@@ -142,6 +142,7 @@ impl Api {
         values: bool,
         is_deployed: bool,
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
+        let left_volumes = super::left_volumes::find(&prepared);
         let Prepared { app: key, action, spec, hash, image, mut notes, state, .. } = prepared;
         let app = state.app(&key);
         let current = app.and_then(|app| app.serving.or(app.target));
@@ -201,6 +202,7 @@ impl Api {
             notes,
             supports_overrides: true,
             refuses_unplaced,
+            left_volumes,
             settles: !simulation.unsettled,
             ..v1::PlanReply::default()
         };

@@ -12,9 +12,26 @@ use nodectl_scheduler::standby::{groups, last_copies_on};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// For deploying `spec`: the volumes that the app mounts now and would no longer. A new app is compared with
-/// the volumes that an earlier app of its name left.
+/// For deploying `spec`: one for each of [`unmounted_volumes`], and for each withdrawn standby.
 pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+    let warning = |record: Arc<VolumeRecord>| {
+        let key = &record.key;
+        format!(
+            "{UNMOUNT_WARNING}{key}: its data stays on disk, unused, until a release mounts {:?} again or you run `nodectl volume rm {key}`",
+            key.name
+        )
+    };
+    let warnings = unmounted_volumes(state, app, spec).into_iter().map(warning);
+    warnings.chain(withdrawn_standbys(state, app, spec)).collect()
+}
+
+/// The volumes that the app mounts now and would not with `spec`. A new app is compared with the volumes that an
+/// earlier app of its name left.
+pub(crate) fn unmounted_volumes(
+    state: &ClusterState,
+    app: &AppKey,
+    spec: &AppSpec,
+) -> Vec<Arc<VolumeRecord>> {
     let current: Vec<_> = state.app(app).into_iter().flat_map(|app| state.current_releases(app)).collect();
     let is_unmounted = |record: &&Arc<VolumeRecord>| {
         let was_mounted =
@@ -24,17 +41,9 @@ pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> V
             && state.sharers_of(&record.key).iter().all(|it| it.key == *app)
     };
 
-    let warning = |record: &Arc<VolumeRecord>| {
-        let key = &record.key;
-        format!(
-            "{UNMOUNT_WARNING}{key}: its data stays on disk, unused, until a release mounts {:?} again or you run `nodectl volume rm {key}`",
-            key.name
-        )
-    };
     let shared: BTreeSet<_> = current.iter().flat_map(|release| release.spec.shared_volumes(app)).collect();
     let of_others = shared.iter().filter(|key| key.app != *app).filter_map(|key| state.volumes.get(key));
-    let warnings = state.volumes_of(app).chain(of_others).filter(is_unmounted).map(warning);
-    warnings.chain(withdrawn_standbys(state, app, spec)).collect()
+    state.volumes_of(app).chain(of_others).filter(is_unmounted).cloned().collect()
 }
 
 /// For deploying `spec`: the volumes that would lose their standby.
@@ -66,7 +75,7 @@ pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<String>
     state.tasks_with_volumes(app).into_iter().map(warning).collect()
 }
 
-fn mounts(app: &AppKey, spec: &AppSpec, record: &VolumeRecord) -> bool {
+pub(crate) fn mounts(app: &AppKey, spec: &AppSpec, record: &VolumeRecord) -> bool {
     spec.processes.values().any(|process| process.mounts_volume(app, record.key.slot, &record.key))
 }
 

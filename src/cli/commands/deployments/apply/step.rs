@@ -153,7 +153,7 @@ impl Step {
             began_at_index: earlier.start.index,
             deployment: status.and_then(|status| status.deployment.as_ref()).map_or(0, |it| it.id),
         });
-        let request = DeployRequest { force: args.force, condition, ..request };
+        let request = DeployRequest { force: args.force, leave_volumes: args.yes, condition, ..request };
         let file = file.clone();
         Ok(Self { file, request, plan: PlanReply::default(), action: Action::Keep, is_stopped: false, notes })
     }
@@ -169,6 +169,8 @@ impl Step {
             self.notes.push(format!("{} takes over routes from {giver}", plan.app));
         }
         self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
+        // This plan is confirmed before the deploy. The server refuses a loss that only a later one has.
+        self.request.leave_volumes |= !plan.left_volumes.is_empty();
         self.plan = plan;
         self.decide(app)
     }

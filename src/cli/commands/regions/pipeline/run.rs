@@ -16,6 +16,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, units};
 use nodectl_project::pipeline::tags::IMAGE_PREFIX;
 use nodectl_project::pipeline::{Progress, Step};
+use nodectl_proto::v1::PlanReply;
 use serde::Serialize;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -156,7 +157,7 @@ impl Run<'_> {
                 if !self.args.yes {
                     deploy_plan::confirm(out, &plan)?;
                 }
-                target.while_reachable(timeout, self.roll_out(target)).await?
+                target.while_reachable(timeout, self.roll_out(target, &plan)).await?
             }
         };
 
@@ -198,9 +199,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn roll_out(&self, target: &Target) -> anyhow::Result<ExitCode> {
-        let message =
-            request_within(target.deploy_request(&self.image.digest, self.args.force), DEPLOY_WITHIN);
+    async fn roll_out(&self, target: &Target, confirmed: &PlanReply) -> anyhow::Result<ExitCode> {
+        let mut message = target.deploy_request(&self.image.digest, self.args.force);
+        message.leave_volumes = self.args.yes || !confirmed.left_volumes.is_empty();
+        let message = request_within(message, DEPLOY_WITHIN);
         let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
         // A handler for Ctrl-C would stay installed for the later steps, so the signal keeps its default.
         follow_started(&self.out, &target.client, reply, &[], "deploying", false, false).await
