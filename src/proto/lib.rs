@@ -6,6 +6,7 @@ pub mod convert; // model values <-> messages
 pub mod difference;
 pub mod hash;
 pub mod levels;
+mod planned;
 pub mod policy;
 pub mod raw;
 pub mod rpc;

@@ -137,7 +137,7 @@ fn project_update_asks_the_registry_and_any_new_image_is_backed_up_first() {
 }
 
 #[test]
-fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
+fn deploy_pulls_a_missing_image_and_follows_its_tag() {
     if !has_programs(&["docker-registry", "skopeo"]) {
         return;
     }
@@ -150,9 +150,8 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
 
         let second = registry.push("library/shop:1", "second", "oci");
         node.ok(&["deploy", "--image", name]);
-        assert!(node.ok(&["image", "show", name]).contains(&first));
-        node.ok(&["deploy", "--image", name, "--pull"]);
         wait_for_page("second");
+        assert!(node.ok(&["deploy", "--image", name, "--pull"]).contains("no changes"));
         assert!(node.ok(&["image", "pull", &format!("{name}@{first}")]).contains(&format!("  {first}")));
         assert_fails(
             node.run(&["deploy", "--image", &format!("{name}0")]),
@@ -175,6 +174,89 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
             &format!("docker-archive:{saved}"),
             &format!("dir:{}", registry.path("copy").display()),
         ]);
+    });
+}
+
+/// A directory with the apps `shop` and `db`, which run the same tag. Only `db` has a volume.
+fn write_apps(dir: &Path, shop_keys: &str) -> String {
+    for (app, keys) in [("shop", shop_keys), ("db", "volumes = ['data:/data']")] {
+        let manifest =
+            format!("app = '{app}'\nimage = '127.0.0.1:5000/box'\n[process.web]\nport = 8080\n{keys}");
+        std::fs::write(dir.join(format!("{app}.toml")), manifest).unwrap();
+    }
+    dir.display().to_string()
+}
+
+fn page_of(node: &Node, app: &str) -> String {
+    node.ok(&["exec", "-a", app, "--", "cat", "/www/index.html"])
+}
+
+#[test]
+fn apply_and_compose_move_the_tag_of_an_app_with_a_volume_only_with_pull() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let registry = Registry::start([127, 0, 0, 1].into(), false);
+        let dir = tempfile::tempdir().unwrap();
+        let apps = write_apps(dir.path(), "");
+        let compose = registry.path("compose.yaml").display().to_string();
+        let services = "name: site\nservices:
+          web: { image: 127.0.0.1:5000/box, expose: [8080] }
+          db: { image: 127.0.0.1:5000/box, expose: [8080], volumes: ['rows:/data'] }";
+        std::fs::write(&compose, services).unwrap();
+
+        for (command, stateless, stateful) in
+            [(&["apply", &apps][..], "shop", "db"), (&["deploy", "-f", &compose], "site-web", "site-db")]
+        {
+            let pages = || [page_of(&node, stateless), page_of(&node, stateful)];
+            registry.push("box:latest", "first", "oci");
+            node.ok(command);
+            registry.push("box:latest", "second", "oci");
+
+            // The second time, the cluster's name stands for the new image.
+            for _ in 0..2 {
+                let output = node.run(command);
+                let warning = format!("has moved, but {stateful} keeps its image");
+                assert!(output.status.success() && text(&output.stderr).contains(&warning), "{output:?}");
+                assert_eq!(pages(), ["second", "first"]);
+            }
+            node.ok(&[command, &["--pull"]].concat());
+            assert_eq!(pages(), ["second", "second"]);
+        }
+    });
+}
+
+#[test]
+fn registry_that_is_down_fails_only_an_app_without_another_change() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let registry = Registry::start([127, 0, 0, 1].into(), false);
+        let dir = tempfile::tempdir().unwrap();
+        let apps = write_apps(dir.path(), "");
+        let digest = registry.push("box:latest", "first", "oci");
+        node.ok(&["apply", &apps]);
+
+        registry.push("box:latest", "second", "oci");
+        for command in ["config set A=1 -a shop", "app set web.memory=64MB -a shop", "restart shop"] {
+            node.ok(&command.split(' ').collect::<Vec<_>>());
+        }
+        assert!(node.ok(&["image", "show", "127.0.0.1:5000/box"]).contains(&digest));
+        drop(registry);
+
+        assert_fails(node.run(&["deploy", "-f", &format!("{apps}/shop.toml")]), "shop has no other change");
+        let db = std::fs::read_to_string(dir.path().join("db.toml")).unwrap();
+        std::fs::write(dir.path().join("db.toml"), format!("{db}\nenv.B = '2'")).unwrap();
+        assert_fails(node.run(&["apply", &apps]), "shop has no other change");
+        assert_eq!(node.ok(&["exec", "-a", "db", "--", "sh", "-c", "echo $B"]), "2\n");
+
+        node.ok(&["apply", &write_apps(dir.path(), "env.C = '3'")]);
+        node.ok(&["deploy", "--image", &format!("127.0.0.1:5000/box@{digest}"), "--name", "shop"]);
+        assert_eq!(page_of(&node, "shop"), "first");
     });
 }
 

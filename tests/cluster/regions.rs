@@ -217,3 +217,50 @@ fn a_pipeline_resumes_after_a_cluster_was_lost_during_its_rollout() {
         assert_eq!(column(&us.json("releases store")["releases"], "release"), json!([1]));
     });
 }
+
+#[test]
+fn a_pipeline_follows_a_tag_but_keeps_the_reviewed_digest_and_the_volumes() {
+    if !crate::pull::has_programs(&["docker-registry", "skopeo", "curl"]) {
+        return;
+    }
+    with_lab(|lab| {
+        let host = lab.init("");
+        host.ok(&format!("login 10.77.0.1 --context eu --token {}", host.token("operator")));
+        host.shell(
+            "echo '{version: 0.1, storage: {filesystem: {rootdirectory: registry}}, http: {addr: \"127.0.0.1:5000\"}}' >registry.yml
+             docker-registry serve registry.yml >registry.log 2>&1 &
+             curl -s --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:5000/",
+        );
+        let push = |page: &str| {
+            let archive = crate::pull::web_image(&lab.path(""), "source:1", page);
+            let to = "docker://127.0.0.1:5000/store:latest";
+            host.shell(&format!(
+                "skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:{archive} {to}"
+            ));
+        };
+        let write_manifest = |volume: &str| {
+            let manifest = format!(
+                "app = 'store'\nimage = '127.0.0.1:5000/store'\nenvironment.staging.app = 'store-staging'
+                 process.web = {{ port = 8080, memory = '32MB', volumes = ['{volume}:/data'] }}
+                 pipeline = [{{ name = 'staging', context = 'eu', environment = 'staging' }},
+                   {{ name = 'review', approval = true }}, {{ context = 'eu' }}]"
+            );
+            fs::create_dir_all(lab.path("store")).unwrap();
+            fs::write(lab.path("store/nodectl.toml"), manifest).unwrap();
+        };
+        let pages = || [host.page("store-staging", "/"), host.page("store", "/")];
+
+        write_manifest("data");
+        push("first");
+        Run::expect(&host, "store", 3);
+        push("second");
+        Run::expect(&host, "store --approve review", 0);
+        assert_eq!(pages(), ["first", "first"]);
+        Run::expect(&host, "store", 3);
+        assert_eq!(pages(), ["second", "first"]);
+
+        write_manifest("renamed");
+        assert_contains(&Run::expect(&host, "store", 1).errors, "data of volume store-staging/data.1");
+        Run::expect(&host, "store --yes", 3);
+    });
+}

@@ -34,9 +34,14 @@ async fn plan_dialog(context: &Context) -> Result<(String, Markup), Status> {
     let (mut request, mut command) = source(context).await?;
     command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
     request.env = env;
+    request.set_tag_policy(v1::TagPolicy::Follow);
 
     let plan =
         context.client.write(rpc::apps::PLAN, v1::DeployRequest { values: true, ..request.clone() }).await?;
+    if !plan.tag_refusal.is_empty() {
+        return Err(Status::failed_precondition(plan.tag_refusal));
+    }
+    request.use_planned_image(&plan);
     let body = html! {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));

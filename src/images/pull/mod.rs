@@ -156,6 +156,21 @@ impl Store {
     }
 }
 
+/// The digest of the manifest or index that `name` refers to now. It takes one HEAD request, unless the registry
+/// refuses that.
+pub fn current_digest(
+    name: &ImageName,
+    endpoint: Endpoint,
+    other_registries: EndpointLookup,
+    cancel: CancellationToken,
+) -> Result<Digest, Error> {
+    let repository = Repository::connect(endpoint, name, Some(other_registries), cancel)?;
+    match repository.digest_of(name)? {
+        Some(digest) => Ok(digest),
+        None => Ok(digest_bytes(&repository.resolve(name)?)),
+    }
+}
+
 /// Checks that the registry accepts the endpoint's login.
 pub fn verify_login(endpoint: Endpoint, cancel: CancellationToken) -> Result<(), Error> {
     let client = Client::connect(endpoint, None, None, cancel)?;

@@ -34,6 +34,7 @@ pub struct App {
     /// The text of `dockerfile_inline`. The manifest expects it in [`Self::dockerfile_path`].
     pub dockerfile: Option<String>,
     pub always_pulls: bool,
+    pub never_pulls: bool,
     pub skips_cache: bool,
     pub(super) process_name: &'static str,
     pub(super) manifest: Value,

@@ -136,6 +136,7 @@ impl Service<'_> {
         match key {
             "image" if self.is_built => {}
             "image" => self.manifest["image"] = text(value)?.into(),
+            "pull_policy" if value == "never" => self.app.never_pulls = true,
             "pull_policy" => self.app.always_pulls |= value == "always",
             "environment" => self.set_environment(assignments(value)?),
             "command" | "entrypoint" => return self.set_command(key, value),

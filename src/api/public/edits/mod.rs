@@ -42,7 +42,11 @@ impl v1::edits_server::Edits for Api {
         let v1::EditRequest { tenant, app, set, unset, options, redeploy } = request.into_inner();
         let key = app_key(&tenant, &app)?;
         let change = match set.len() + unset.len() {
-            0 if redeploy => Change::Redeploy,
+            0 if redeploy => {
+                return Ok(Response::new(
+                    Box::pin(self.redeploy_app(&key, options.unwrap_or_default())).await?,
+                ));
+            }
             _ if redeploy => return Err(Fault::Invalid("a redeploy changes no keys".into()).into()),
             count => {
                 check_count(count, "a key, such as web.memory=512MB")?;

@@ -55,6 +55,28 @@ struct Plan {
 }
 
 impl Api {
+    /// Deploys the app's image again, and follows its tag as `deploy --image` does.
+    pub(super) async fn redeploy_app(
+        &self,
+        key: &AppKey,
+        options: v1::EditOptions,
+    ) -> Result<v1::EditReply, Fault> {
+        let state = self.view(false).await?.state;
+        let base = base_release(&state, key)?;
+        let mut warning = None;
+        if let Some(image) = deployed_name(&state, &base) {
+            let source = v1::ImageSource { image: image.to_owned(), app: key.app.to_string(), port: None };
+            let source = Some(v1::deploy_request::Source::Image(source));
+            let mut request =
+                v1::DeployRequest { tenant: key.tenant.to_string(), source, ..Default::default() };
+            warning = self.follow_tag(&mut request).await?.warning;
+        }
+
+        let mut reply = self.edit_app(key, &Change::Redeploy, options).await?.reply;
+        reply.notes.extend(warning);
+        Ok(reply)
+    }
+
     pub(super) fn edit_app<'a>(
         &'a self,
         key: &'a AppKey,
@@ -164,9 +186,7 @@ impl Api {
         let manifest = draft.parse()?;
         let is_redeploy = matches!(change, Change::Redeploy);
         let source = base.spec.metadata.source.clone();
-        let named = source.as_ref().map(|it| it.image.as_str()).filter(|name| {
-            is_redeploy && !name.is_empty() && !state.edits_of(&base).iter().any(Edit::is_image)
-        });
+        let named = deployed_name(&state, &base).filter(|_| is_redeploy);
         let image = match named.or(manifest.image.as_deref().filter(|_| draft.has_new_image())) {
             Some(reference) => self.image_to_deploy(&key.tenant, reference).await?,
             None => self.image_of_release(&base).await?,
@@ -298,6 +318,12 @@ impl Api {
             state = view.ok_or_else(crate::stream::stopped)?.state;
         }
     }
+}
+
+/// The name by which the release's image was deployed. `None` if it was built, or chosen by an edit.
+fn deployed_name<'a>(state: &ClusterState, release: &'a Release) -> Option<&'a str> {
+    let name = release.spec.metadata.source.as_ref()?.image.as_str();
+    (!name.is_empty() && !state.edits_of(release).iter().any(Edit::is_image)).then_some(name)
 }
 
 /// A stopped app gets its release without a rollout, so without a release command and a way back.

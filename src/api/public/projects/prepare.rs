@@ -72,6 +72,7 @@ impl Api {
             is_backup_optional: !message.update,
             keeps_stopped: wanted.is_empty() && !is_update,
             keeps_digests: !is_update && !message.pull,
+            moves_all_tags: message.update,
             leaves_volumes: message.leave_volumes,
         };
 

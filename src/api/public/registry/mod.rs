@@ -4,6 +4,7 @@ mod logins;
 mod pull;
 mod resolve;
 mod save;
+mod tags;
 pub(super) mod upstreams;
 
 pub(crate) use nodectl_registry::blocking;

@@ -34,7 +34,7 @@ pub struct SourceArguments {
     /// Apply the overrides in the manifest's [environment.NAME] table
     #[arg(long, value_name = "NAME", conflicts_with = "image", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub environment: Option<String>,
-    /// Deploy an image without a manifest; it is pulled if the cluster lacks it
+    /// Deploy an image without a manifest; it is pulled if the cluster lacks it or its tag has moved
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
     /// App name [default: the manifest's app, else the directory or image name]
@@ -213,12 +213,14 @@ async fn deploy_app(
     let message = DeployRequest { force: args.force, ..message };
 
     // Planning rejects an invalid request before anything changes.
-    let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
+    let plan = deploy_plan::fetch(&client, out, message.clone()).await?;
+    deploy_plan::check_tag(&plan.tag_refusal)?;
 
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(out, &plan, &notes)?;
     args.confirm(out, &plan)?;
-    let message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
+    let mut message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
+    message.use_planned_image(&plan);
 
     let reply = client
         .apps()

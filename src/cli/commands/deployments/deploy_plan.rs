@@ -1,13 +1,41 @@
 //! Previews a deploy's changes and asks for confirmation when needed.
 
+use super::deploy::DEPLOY_WITHIN;
+use crate::client::{Client, request_within};
 use crate::confirm::{is_interactive, refuse_to_leave};
-use crate::failure::Failure;
+use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, plain, say};
 use crate::views::{DeployLine, Plan};
-use nodectl_proto::v1::{PlanDifference, PlanReply};
+use nodectl_proto::v1::{DeployRequest, PlanDifference, PlanReply};
 use nodectl_proto::{UNDO_WARNING, UNMOUNT_WARNING};
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::time::Duration;
+
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// Has the server plan a deploy. That takes minutes if it pulls a large image whose tag has moved.
+pub async fn fetch(client: &Client, out: &Out, message: DeployRequest) -> anyhow::Result<PlanReply> {
+    let mut apps = client.apps().await?;
+    let mut call = std::pin::pin!(apps.plan(request_within(message, DEPLOY_WITHIN)));
+    let reply = tokio::select! {
+        reply = &mut call => reply,
+        () = tokio::time::sleep(SILENCE_MAX), if is_interactive(out) => {
+            out.note("waiting for the plan, which includes pulling an image whose tag has moved");
+            call.await
+        }
+    };
+    Ok(reply.map_err(from_status)?.into_inner())
+}
+
+/// Fails if the registry did not answer for an app that has no other change.
+pub fn check_tag(refusal: &str) -> anyhow::Result<()> {
+    if refusal.is_empty() {
+        return Ok(());
+    }
+    let (cause, hint) = refusal.rsplit_once('\n').unwrap_or((refusal, ""));
+    Err(Failure::new(plain(cause)).hint(plain(hint)).into())
+}
 
 /// Prints the plan and the notes collected while preparing it.
 pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()> {

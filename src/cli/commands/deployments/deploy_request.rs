@@ -14,7 +14,7 @@ use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
 use nodectl_project::label::some_of;
-use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
+use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource, TagPolicy};
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
 
@@ -111,6 +111,7 @@ async fn prepare(
         volumes: args.volume.clone(),
         ..DeployRequest::default()
     };
+    message.set_tag_policy(if args.build.pull { TagPolicy::Stored } else { TagPolicy::Follow });
     let mut options = args.build.clone();
     options.env = message.env.clone();
 

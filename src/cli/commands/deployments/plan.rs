@@ -106,7 +106,7 @@ async fn plan_app(what: &SourceArguments, values: bool, client: &Client, out: &O
     let message = request_with_report(what, client, out, &mut notes, &mut unused).await;
     unused.show(out);
     let message = DeployRequest { values, ..message? };
-    let reply = client.apps().await?.plan(request(message)).await.map_err(from_status)?.into_inner();
+    let reply = super::deploy_plan::fetch(client, out, message).await?;
     notes.extend(reply.notes.iter().cloned());
     if out.is_json() {
         let mut plan = views::Plan::new(&reply);

@@ -111,7 +111,8 @@ pub async fn run(
         crate::confirm::warn(&keep_configured(&mut removed, &deployed, &recorded));
     }
 
-    let planned = step::plan_all(&mut steps, &secrets.new, &removed, &input.base.assumed, apps, client).await;
+    let planned =
+        step::plan_all(&mut steps, &secrets.new, &removed, &input.base.assumed, apps, client, out).await;
     let planned = planned.map_err(|error| with_advice_on_orphans(error, &project.orphans));
     planned.context("could not plan the project, so nothing was deployed")?;
 

@@ -9,9 +9,10 @@ use super::{fallback, manage, operation, record};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
+use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::unused::Report;
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
 use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Deployed, Project, Source, Target};
@@ -70,8 +71,13 @@ pub async fn run(
         args.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
-    let code = Box::pin(carry_out(&mut checked, stored.as_ref(), &args, &client, &out)).await?;
+    let tag_refusals: Vec<String> =
+        checked.steps.iter().filter_map(Step::tag_refusal).map(str::to_owned).collect();
+    let mut code = Box::pin(carry_out(&mut checked, stored.as_ref(), &args, &client, &out)).await?;
     unused.show(&out);
+    for error in tag_refusals.iter().filter_map(|refusal| deploy_plan::check_tag(refusal).err()) {
+        code = failure::report(&error);
+    }
     Ok(code)
 }
 
@@ -105,6 +111,10 @@ pub(super) async fn carry_out(
     let code = Box::pin(execute(checked, stored, args, client, out)).await?;
     let Checked { project, steps, removed, .. } = checked;
     project.orphans.retain(|app| code != ExitCode::SUCCESS || !removed.contains(app));
+
+    for step in steps.iter_mut().filter(|step| step.tag_refusal().is_some()) {
+        step.state = State::Failed;
+    }
 
     // An app that was left alone has no reply with its URLs.
     let apps = manage::list_apps(client).await.map(|reply| reply.apps).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! A project as a part of `nodectl apply`, which plans everything first and then deploys exactly that plan.
 
 use super::check::{self, Checked, Input, Removal};
-use super::step::State;
+use super::step::{State, Step};
 use super::{deploy, operation};
 use crate::client::Client;
 use crate::commands::deployments::deploy::DeployArguments;
@@ -54,6 +54,11 @@ impl Planned {
             checked,
             flags,
         })
+    }
+
+    /// The errors of the unchanged services whose registries did not answer.
+    pub fn tag_refusals(&self) -> Vec<String> {
+        self.checked.steps.iter().filter_map(Step::tag_refusal).map(str::to_owned).collect()
     }
 
     /// Fails if a service is left out because a later command has changed it.

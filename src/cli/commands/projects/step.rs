@@ -18,7 +18,7 @@ use nodectl_model::ids::AppName;
 use nodectl_model::operation::project_rollout::Service;
 use nodectl_project::compose::App;
 use nodectl_project::compose::template::Patch;
-use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
+use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, TagPolicy, deploy_request};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
@@ -49,16 +49,15 @@ pub async fn plan_all(
     assumed: &[v1::AssumedChange],
     apps: &[v1::AppStatus],
     client: &Client,
+    out: &Out,
 ) -> anyhow::Result<()> {
-    let mut batch = Vec::new();
     for step in &mut *steps {
         step.request.takes_routes_from = removed.to_vec();
-        batch.push(step.plan_request(new_secrets)?);
     }
-
-    let first = batch.first().cloned().unwrap_or_default();
-    let message = request_within(DeployRequest { batch, assumed: assumed.to_vec(), ..first }, DEPLOY_WITHIN);
-    let plans = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch;
+    let mut plans = plan_batch(steps, new_secrets, assumed, client, out).await?;
+    if keep_volumes_of_new_images(steps, &plans, client).await? {
+        plans = plan_batch(steps, new_secrets, assumed, client, out).await?;
+    }
 
     for step in steps {
         let plan = plans.iter().find(|plan| plan.app == step.app.name);
@@ -66,6 +65,7 @@ pub async fn plan_all(
             .cloned()
             .ok_or_else(|| Failure::new(format!("the server returned no plan for {}", step.app.name)))?;
         step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
+        step.request.use_planned_image(&step.plan);
         // The plans are confirmed as a whole. In another order, any service could be the last to leave a shared volume.
         step.request.leave_volumes = true;
 
@@ -98,6 +98,42 @@ pub async fn plan_all(
     }
 
     Ok(())
+}
+
+async fn plan_batch(
+    steps: &[Step],
+    new_secrets: &BTreeSet<String>,
+    assumed: &[v1::AssumedChange],
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Vec<PlanReply>> {
+    let batch =
+        steps.iter().map(|step| step.plan_request(new_secrets)).collect::<anyhow::Result<Vec<_>>>()?;
+    let first = batch.first().cloned().unwrap_or_default();
+    let message = DeployRequest { batch, assumed: assumed.to_vec(), ..first };
+    Ok(deploy_plan::fetch(client, out, message).await?.batch)
+}
+
+/// A plan may have pulled a moved tag, whose image declares another `VOLUME`. Returns whether one does.
+async fn keep_volumes_of_new_images(
+    steps: &mut [Step],
+    plans: &[PlanReply],
+    client: &Client,
+) -> anyhow::Result<bool> {
+    let mut has_changed = false;
+    for step in steps.iter_mut().filter(|step| step.request.tag_policy() != TagPolicy::Stored) {
+        let plan = plans.iter().find(|plan| plan.app == step.app.name);
+        let has_new_image = plan.is_some_and(|plan| plan.differences.iter().any(|it| it.key == "image"));
+        let Some(image) = step.app.image().filter(|_| has_new_image && !step.is_patch()) else { continue };
+
+        let paths = image_volumes(image.to_owned(), client).await?;
+        if paths != step.image_volumes {
+            step.app.keep_image_volumes(paths.iter().map(String::as_str));
+            step.image_volumes = paths;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
 }
 
 pub fn has_served(app: &str, apps: &[v1::AppStatus]) -> bool {
@@ -143,6 +179,13 @@ impl Step {
             step.app.keep_image_volumes(step.image_volumes.iter().map(String::as_str));
         }
 
+        let is_pulled = input.what.build.pull
+            || step.app.always_pulls
+            || input.stored.is_some_and(|stored| stored.moves_all_tags);
+        step.request.set_tag_policy(match is_pulled || step.app.never_pulls {
+            true => TagPolicy::Stored,
+            false => TagPolicy::FollowWithoutVolumes,
+        });
         step.request.patch = patch.map(|patch| v1::ManifestPatch {
             baselines: patch.baselines.clone(),
             secrets: patch.secrets.iter().cloned().collect(),
@@ -251,6 +294,11 @@ impl Step {
                 ..Default::default()
             });
         }
+    }
+
+    /// The error of a service that is left as it is although its registry did not answer.
+    pub fn tag_refusal(&self) -> Option<&str> {
+        Some(self.plan.tag_refusal.as_str()).filter(|it| self.state == State::Unchanged && !it.is_empty())
     }
 
     pub fn is_patch(&self) -> bool {

@@ -146,6 +146,9 @@ pub struct Request {
     /// A service keeps the image that it runs, even if its tag has moved.
     #[serde(default)]
     pub keeps_digests: bool,
+    /// The command is `project update`, which also moves the tags of services with volumes.
+    #[serde(default)]
+    pub moves_all_tags: bool,
     /// The caller has consented to a service that stops mounting a volume.
     #[serde(default)]
     pub leaves_volumes: bool,

@@ -4,6 +4,7 @@
 //! the others, which may free the quota, port, host or capacity that it needs.
 
 use super::deploy::Prepared;
+use super::moved_tags::TagReport;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
@@ -23,6 +24,7 @@ struct Entry {
     request: v1::DeployRequest,
     /// The entries that hand a route over to this one.
     givers: Vec<AppKey>,
+    tag: TagReport,
 }
 
 impl Api {
@@ -36,6 +38,12 @@ impl Api {
         requests: Vec<v1::DeployRequest>,
     ) -> Result<Vec<v1::PlanReply>, Fault> {
         let mut waiting = read_entries(requests)?;
+        let mut requests: Vec<_> = waiting.iter().map(|entry| entry.request.clone()).collect();
+        let tags = Box::pin(self.follow_tags(&mut requests, true)).await?;
+        for ((entry, request), tag) in waiting.iter_mut().zip(requests).zip(tags) {
+            entry.request = request;
+            entry.tag = tag;
+        }
         find_givers(&state, &mut waiting);
 
         let mut plans = Vec::new();
@@ -87,7 +95,9 @@ impl Api {
 
         let prepared = self.prepare_deploy_in(request, Some(state)).await?;
         let is_deployed = needs_deploy(&prepared, entry.request.reset_scale);
-        let (plan, after) = self.plan_prepared(prepared, entry.request.values, is_deployed).await?;
+        let refusal = entry.tag.refusal(&prepared, entry.request.reset_scale);
+        let (mut plan, after) = self.plan_prepared(prepared, entry.request.values, is_deployed).await?;
+        entry.tag.add_to(&mut plan, refusal);
         Ok((v1::PlanReply { takes_routes_from, ..plan }, after))
     }
 }
@@ -114,7 +124,13 @@ fn read_entries(requests: Vec<v1::DeployRequest>) -> Result<Vec<Entry>, Fault> {
         if entries.iter().any(|entry| entry.key == key) {
             return Err(Fault::Invalid(format!("app {key} is in the batch twice")));
         }
-        entries.push(Entry { key, spec: manifest.spec, request, givers: Vec::new() });
+        entries.push(Entry {
+            key,
+            spec: manifest.spec,
+            request,
+            givers: Vec::new(),
+            tag: TagReport::default(),
+        });
     }
 
     Ok(entries)
@@ -151,7 +167,7 @@ fn candidates(waiting: &[Entry]) -> Vec<usize> {
 }
 
 /// False for an app that is stopped, or that already serves this release at the requested scale.
-fn needs_deploy(prepared: &Prepared, resets_scale: bool) -> bool {
+pub(super) fn needs_deploy(prepared: &Prepared, resets_scale: bool) -> bool {
     let Some(app) = prepared.state.app(&prepared.app) else { return true };
     let serving = app.serving.and_then(|number| prepared.state.release(&app.key, number));
     let is_current = serving.is_some_and(|release| release.hash == prepared.hash)

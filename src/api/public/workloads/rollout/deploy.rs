@@ -7,6 +7,7 @@ pub use nodectl_proto::hash::content_hash;
 use super::capacity;
 use super::deploy_source::{By, DeploySource};
 use super::image_volumes::{Deployed, ImageVolumes};
+use super::moved_tags::{self, TagReport};
 use super::patch;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::status::show;
@@ -33,13 +34,15 @@ use std::sync::Arc;
 pub(crate) const MERGE_TRIES: u32 = 5;
 
 impl Api {
-    pub(crate) async fn deploy_app(&self, request: v1::DeployRequest) -> Result<v1::DeployReply, Fault> {
+    pub(crate) async fn deploy_app(&self, mut request: v1::DeployRequest) -> Result<v1::DeployReply, Fault> {
+        let tag = self.follow_tag(&mut request).await?;
         // Until a release references an unnamed image, only this lock protects it from garbage collection.
         let _naming = self.naming.read().await;
 
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
         let build_secrets = crate::public::workloads::configuration::build_secrets::named_by(&request);
-        let (mut prepared, reply) = self.propose_deploy(request, build_secrets.as_ref()).await?;
+        let (mut prepared, reply) = self.propose_deploy(request, build_secrets.as_ref(), &tag).await?;
+        prepared.notes.extend(tag.warning);
         prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets.as_ref()).await);
         let Prepared { app, spec, notes, urls, .. } = prepared;
         match reply {
@@ -69,11 +72,15 @@ impl Api {
         &self,
         request: v1::DeployRequest,
         build_secrets: Option<&BTreeSet<String>>,
+        tag: &TagReport,
     ) -> Result<(Prepared, Reply), Fault> {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
             super::left_volumes::check(&prepared, request.leave_volumes)?;
+            if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {
+                return Err(Fault::Conflict(refusal));
+            }
             // An old image stays evictable until the deploy is committed.
             let _pin = self.pin_if_local(&prepared.image).await;
             Box::pin(capacity::check_before_release_command(
@@ -163,21 +170,19 @@ impl Api {
         }
 
         let mut image = named_image.expect("only a patch names no image");
+        let kept = moved_tags::release_named(&state, &key, &image.0).filter(|_| request.keeps_digest);
+        let digest = kept.map_or(&image.1.digest, |release| &release.image).clone();
         if matches!(deploy_source.by, By::Image { .. }) {
             let has_release = state.app(&key).and_then(|app| target::base_of(&state, app)).is_some();
             deploy_source.from = if has_release { SpecFrom::Release } else { deploy_source.from };
         } else if request.image_override.is_none()
             && !request.discard_edits
-            && let Some(edited) = keep::release_replacing(self, &state, &key, &image.1.digest)
+            && let Some(edited) = keep::release_replacing(self, &state, &key, &digest)
         {
             image = self.image_of_release(&edited).await?;
             deploy_source.from = SpecFrom::Manifest { keeps_image: true };
-        } else if request.keeps_digest
-            && let Some(serving) = state.app(&key).and_then(|app| state.release(&key, app.serving?))
-            && serving.image_name == image.0
-            && serving.image != image.1.digest
-        {
-            image = self.image_of_release(serving).await?;
+        } else if let Some(kept) = kept.filter(|release| release.image != image.1.digest) {
+            image = self.image_of_release(kept).await?;
         }
         let image = (image.0, with_own_provenance(&state, &tenant, &deploy_source.app, image.1));
         Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await

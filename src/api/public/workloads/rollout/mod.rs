@@ -11,6 +11,7 @@ pub(super) mod identical;
 mod image_volumes;
 pub(super) mod kills;
 pub(crate) mod left_volumes;
+pub(crate) mod moved_tags;
 pub(super) mod patch;
 pub mod plan;
 pub(crate) mod privileges;

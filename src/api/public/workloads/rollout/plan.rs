@@ -117,7 +117,7 @@ fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -
 }
 
 impl Api {
-    pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
+    pub(crate) async fn plan_deploy(&self, mut request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
         if !request.batch.is_empty() || !request.assumed.is_empty() {
             let mut state = self.view(false).await?.state;
             let assumed = self.assume_all(&mut state, request.assumed).await?;
@@ -130,9 +130,13 @@ impl Api {
             });
         }
 
-        let values = request.values;
+        let tag = self.follow_tag(&mut request).await?;
+        let v1::DeployRequest { values, reset_scale, .. } = request;
         let prepared = self.prepare_deploy(request).await?;
-        Ok(self.plan_prepared(prepared, values, true).await?.0)
+        let refusal = tag.refusal(&prepared, reset_scale);
+        let (mut plan, _) = self.plan_prepared(prepared, values, true).await?;
+        tag.add_to(&mut plan, refusal);
+        Ok(plan)
     }
 
     /// Returns the plan and the state after it. Without `is_deployed`, it only compares the releases.

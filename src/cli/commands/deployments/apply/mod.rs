@@ -58,7 +58,7 @@ pub struct ApplyArguments {
     /// Change nothing; exit with 3 if there are changes to apply, and with 4 for other differences
     #[arg(long)]
     check: bool,
-    /// Pull images again, and build apps whose source is unchanged
+    /// Pull images again, also for apps with volumes, and build apps whose source is unchanged
     #[arg(long)]
     pull: bool,
     /// Reset counts set by `scale` to those in the manifests
@@ -202,6 +202,7 @@ async fn perform(
     for (change, entry) in first {
         entry.result = run.part(&entry.name, guard.perform(change, client, out).boxed_local()).await;
     }
+    let tag_refusals: Vec<_> = plan.projects.iter().map(|project| project.planned.tag_refusals()).collect();
     for (project, entry) in plan.projects.into_iter().zip(&mut summary.projects) {
         if entry.result == "pending" {
             deployed.extend(project.planned.changed.iter().map(|plan| plan.app.clone()));
@@ -229,6 +230,18 @@ async fn perform(
     guard.expire();
     for (change, entry) in last {
         entry.result = run.part(&entry.name, guard.perform(change, client, out).boxed_local()).await;
+    }
+
+    // A registry that does not answer holds back no other change, so these failures come last.
+    for (refusals, entry) in tag_refusals.iter().zip(&mut summary.projects) {
+        for refusal in refusals {
+            run.check_tag(refusal, &mut entry.result);
+        }
+    }
+    for (step, entry) in plan.steps.iter().zip(&mut summary.apps) {
+        if step.action == Action::Keep {
+            run.check_tag(&step.tag_refusal, &mut entry.result);
+        }
     }
     run.code
 }
@@ -260,6 +273,15 @@ struct Run {
 }
 
 impl Run {
+    fn check_tag(&mut self, refusal: &str, result: &mut &'static str) {
+        let Err(error) = deploy_plan::check_tag(refusal) else { return };
+        let code = failure::report(&error);
+        if self.code == ExitCode::SUCCESS {
+            self.code = code;
+        }
+        *result = "failed";
+    }
+
     /// Performs one part unless an earlier one has failed, and returns its result for the summary.
     async fn part(&mut self, name: &str, work: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> &'static str {
         if self.code != ExitCode::SUCCESS {

@@ -17,7 +17,7 @@ use nodectl_proto::v1::assumed_change::Kind;
 use nodectl_proto::v1::deploy_request::Source;
 use nodectl_proto::v1::{
     App, AppStatus, AssumedChange, DeployCondition, DeployRequest, ListAppsReply, PlanDifference, PlanReply,
-    StatusRequest,
+    StatusRequest, TagPolicy,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -41,6 +41,8 @@ pub(super) struct Step {
     pub plan: PlanReply,
     pub action: Action,
     pub is_stopped: bool,
+    /// From the first plan, since no later one asks the registry.
+    pub tag_refusal: String,
     notes: Vec<String>,
 }
 
@@ -75,7 +77,7 @@ pub(super) async fn plan_all(
         waiting.push(prepared.with_context(|| failed(file.app()))?);
     }
 
-    let plans = plan_batch(&waiting, earlier, client).await.with_context(|| failed("the apps"))?;
+    let plans = plan_batch(&waiting, earlier, client, out).await.with_context(|| failed("the apps"))?;
     let mut plans = plans.into_iter().filter(|plan| files.iter().any(|file| file.app() == plan.app));
     // The builds may have taken minutes.
     let mut apps = statuses(client).await?;
@@ -99,13 +101,17 @@ async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>
 }
 
 /// Returns a plan for each deploy, in the order in which to perform them.
-async fn plan_batch(steps: &[Step], earlier: &Earlier, client: &Client) -> anyhow::Result<Vec<PlanReply>> {
+async fn plan_batch(
+    steps: &[Step],
+    earlier: &Earlier,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Vec<PlanReply>> {
     let batch: Vec<DeployRequest> =
         earlier.deploys.iter().cloned().chain(steps.iter().map(Step::plan_request)).collect();
     let Some(first) = batch.first().cloned() else { return Ok(Vec::new()) };
-    let message =
-        request_within(DeployRequest { batch, assumed: earlier.changes.clone(), ..first }, DEPLOY_WITHIN);
-    Ok(client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch)
+    let message = DeployRequest { batch, assumed: earlier.changes.clone(), ..first };
+    Ok(deploy_plan::fetch(client, out, message).await?.batch)
 }
 
 impl Step {
@@ -140,7 +146,10 @@ impl Step {
         }
 
         let mut notes = Vec::new();
-        let request = request_of(&source, client, out, &mut notes).await?;
+        let mut request = request_of(&source, client, out, &mut notes).await?;
+        if !args.pull {
+            request.set_tag_policy(TagPolicy::FollowWithoutVolumes);
+        }
         let directory = file.path.with_file_name(".");
         if args.check
             && request.is_built
@@ -155,7 +164,15 @@ impl Step {
         });
         let request = DeployRequest { force: args.force, leave_volumes: args.yes, condition, ..request };
         let file = file.clone();
-        Ok(Self { file, request, plan: PlanReply::default(), action: Action::Keep, is_stopped: false, notes })
+        Ok(Self {
+            file,
+            request,
+            plan: PlanReply::default(),
+            action: Action::Keep,
+            is_stopped: false,
+            tag_refusal: String::new(),
+            notes,
+        })
     }
 
     /// Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
@@ -171,6 +188,8 @@ impl Step {
         self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
         // This plan is confirmed before the deploy. The server refuses a loss that only a later one has.
         self.request.leave_volumes |= !plan.left_volumes.is_empty();
+        self.request.use_planned_image(&plan);
+        self.tag_refusal.clone_from(&plan.tag_refusal);
         self.plan = plan;
         self.decide(app)
     }

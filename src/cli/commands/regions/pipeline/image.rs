@@ -2,6 +2,7 @@
 
 use super::Pipeline;
 use crate::commands::deployments::deploy_method::site_dir;
+use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::build_site;
 use crate::commands::deployments::site::Folder;
 use crate::commands::images::build::{self, Project};
@@ -20,6 +21,8 @@ use std::path::PathBuf;
 pub struct Image {
     pub digest: String,
     pub tag: String,
+    /// The error of a run that deploys nothing, if the registry of a named image did not answer.
+    pub tag_refusal: String,
 }
 
 /// The origin of the image.
@@ -84,7 +87,17 @@ impl Source {
             (Source::Named(name), _) => {
                 let deploy = v1::DeployRequest { image_override: Some(name.clone()), ..Default::default() };
                 notes = pull_for_deploy(&deploy, pipeline.build.pull, client, out).await?;
-                self.find(pipeline).await?.ok_or_else(|| Failure::new(format!("there is no image {name}")))?
+                let mut plan = v1::PlanReply::default();
+                if !pipeline.build.pull && first.is_pulled_image(name).await? {
+                    // A plan follows the tag.
+                    let mut message = first.deploy_request(name, true);
+                    message.set_tag_policy(v1::TagPolicy::Follow);
+                    plan = deploy_plan::fetch(client, out, message).await?;
+                    notes.extend(Some(plan.tag_warning).filter(|warning| !warning.is_empty()));
+                }
+                let image = self.find(pipeline).await?;
+                let image = image.ok_or_else(|| Failure::new(format!("there is no image {name}")))?;
+                Image { tag_refusal: plan.tag_refusal, ..image }
             }
             (_, Some(image)) => {
                 out.note("these files were built before; to build them again, add --rebuild");
@@ -111,6 +124,6 @@ impl Source {
             Source::Named(_) => format!("{IMAGE_PREFIX}{}", short_digest(&digest)),
             Source::Site { tag, .. } | Source::Code { tag, .. } => tag.clone(),
         };
-        Image { digest, tag }
+        Image { digest, tag, tag_refusal: String::new() }
     }
 }

@@ -20,6 +20,7 @@ use nodectl_proto::v1::PlanReply;
 use serde::Serialize;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The exit status of a pipeline that waits for an approval.
 pub(super) const NEEDS_APPROVAL: u8 = 3;
@@ -39,7 +40,7 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
     check(pipeline, &args.approve)?;
     let out = Out::new(args.output).surviving_reader();
     let image = choose_image(pipeline, args, &out).await?;
-    let run = Run { pipeline, args, out, image };
+    let run = Run { pipeline, args, out, image, has_changes: AtomicBool::new(false) };
     run.report(&Line::Image { digest: &run.image.digest }, format!("image {}", run.image.digest))?;
 
     for (position, step) in pipeline.steps.iter().enumerate() {
@@ -59,6 +60,9 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
         }
     }
 
+    if !run.has_changes.load(Ordering::Relaxed) {
+        deploy_plan::check_tag(&run.image.tag_refusal)?;
+    }
     if !run.out.is_json() {
         let done = run.out.paint.paint(Tone::Good, "pipeline done");
         run.out.line(format!("{done}: every step runs {}", short_digest(&run.image.digest)))?;
@@ -119,6 +123,8 @@ struct Run<'a> {
     args: &'a RunArguments,
     out: Out,
     image: Image,
+    /// Some step was not current.
+    has_changes: AtomicBool,
 }
 
 impl Run<'_> {
@@ -161,6 +167,7 @@ impl Run<'_> {
             }
         };
 
+        self.has_changes.store(true, Ordering::Relaxed);
         // With JSON output, the rollout's own result line has the reason.
         anyhow::ensure!(code == ExitCode::SUCCESS, "the rollout did not succeed");
         let pruned = target.prune_tags(IMAGE_PREFIX, &self.image.tag, OLD_TAGS_KEPT);
@@ -172,7 +179,7 @@ impl Run<'_> {
     }
 
     async fn provide_image(&self, target: &Target) -> anyhow::Result<()> {
-        let Image { digest, tag } = &self.image;
+        let Image { digest, tag, .. } = &self.image;
         if target.find_image(&target.image_name(tag)).await?.as_ref() == Some(digest) {
             return Ok(());
         }

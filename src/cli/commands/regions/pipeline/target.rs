@@ -112,10 +112,18 @@ impl Target {
 
     /// The digest of an image by name or digest; `None` if the tenant lacks it.
     pub async fn find_image(&self, reference: &str) -> anyhow::Result<Option<String>> {
+        Ok(self.inspect_image(reference).await?.map(|image| image.digest))
+    }
+
+    pub async fn is_pulled_image(&self, reference: &str) -> anyhow::Result<bool> {
+        Ok(self.inspect_image(reference).await?.is_some_and(|image| image.is_pulled))
+    }
+
+    async fn inspect_image(&self, reference: &str) -> anyhow::Result<Option<v1::ImageRecord>> {
         let message = v1::ImageRequest { image: reference.to_owned(), ..v1::ImageRequest::default() };
         match self.client.images().await?.inspect(request(message)).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),
-            reply => Ok(reply.map_err(from_status)?.into_inner().image.map(|image| image.digest)),
+            reply => Ok(reply.map_err(from_status)?.into_inner().image),
         }
     }
 
