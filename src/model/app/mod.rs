@@ -21,6 +21,7 @@ pub mod network;
 pub mod precedence;
 pub mod prepare;
 pub mod restart;
+pub mod rollback;
 mod scheduling;
 pub mod secret;
 pub(crate) mod separate_volumes;

@@ -7,6 +7,7 @@ use crate::app::secret::{SecretId, SecretRef};
 use crate::app::{AppSpec, Release};
 use crate::cluster::features::LEVEL_4;
 use crate::command::{Rejection, Reply};
+use crate::database::rollback::config_of_manifest;
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, AppName, SecretName};
 use crate::state::ClusterState;
@@ -105,7 +106,7 @@ impl ClusterState {
 
     /// The spec that a rollback restores the config from. A variable that has become a secret since stays one:
     /// its plain value would otherwise be readable again.
-    pub(super) fn with_later_secrets(&self, release: &Release) -> AppSpec {
+    pub(crate) fn with_later_secrets(&self, release: &Release) -> AppSpec {
         let mut spec = AppSpec::clone(&release.spec);
         if self.feature_level < LEVEL_4 {
             return spec;
@@ -119,7 +120,8 @@ impl ClusterState {
 
         for (variable, secret) in secrets {
             if spec.env.remove(&variable).is_some() {
-                spec.config.get_or_insert_default().origins.insert(variable.clone(), Origin::App);
+                let config = spec.config.get_or_insert_with(|| config_of_manifest(&release.spec));
+                config.origins.insert(variable.clone(), Origin::App);
                 spec.secrets.insert(variable, secret);
             }
         }
@@ -167,7 +169,7 @@ impl ClusterState {
 }
 
 /// The secrets that the release took from the app's own config.
-pub(super) fn own_secrets(spec: &AppSpec) -> BTreeMap<String, SecretRef> {
+pub(crate) fn own_secrets(spec: &AppSpec) -> BTreeMap<String, SecretRef> {
     let own = spec.secrets.iter().filter(|(name, _)| spec.origin(name) == Origin::App);
     own.map(|(name, secret)| (name.clone(), secret.clone())).collect()
 }

@@ -198,7 +198,7 @@ impl ClusterState {
 }
 
 /// The variables that the release took from the app's own config.
-fn own_variables(spec: &AppSpec) -> BTreeMap<String, String> {
+pub(crate) fn own_variables(spec: &AppSpec) -> BTreeMap<String, String> {
     let own = spec.env.iter().filter(|(name, _)| spec.origin(name) == Origin::App);
     own.map(|(name, value)| (name.clone(), value.clone())).collect()
 }

@@ -21,7 +21,7 @@ pub mod protocol;
 pub mod rehearsal;
 mod resize;
 pub mod roles;
-mod rollback;
+pub(crate) mod rollback;
 mod settings;
 mod swap;
 pub mod usage;

@@ -110,7 +110,7 @@ impl ClusterState {
 }
 
 /// The sources of a spec whose only source is its manifest.
-fn config_of_manifest(spec: &AppSpec) -> Config {
+pub(crate) fn config_of_manifest(spec: &AppSpec) -> Config {
     let variables = spec.env.keys().chain(spec.secrets.keys());
     Config {
         sets: Vec::new(),

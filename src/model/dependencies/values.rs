@@ -83,7 +83,7 @@ impl AppSpec {
         self.secrets.iter().filter(|(_, secret)| secret.name.is_dependency_value())
     }
 
-    fn hash_suffix(&self) -> String {
+    pub(crate) fn hash_suffix(&self) -> String {
         let line = |(variable, secret): (&String, &SecretRef)| {
             format!("{variable} {} {}\n", secret.name, secret.version)
         };
