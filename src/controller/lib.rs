@@ -36,6 +36,7 @@ pub mod membership;
 pub mod nodes;
 pub mod operations;
 pub mod outside;
+mod ports;
 mod rebalance;
 pub mod replicas;
 mod rewind;

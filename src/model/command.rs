@@ -456,6 +456,14 @@ pub enum ChangeKind {
         /// The process whose baseline no longer applies.
         waived: Option<ProcessName>,
     },
+    /// Replaces the assumed port of a new app by the one on which it listens.
+    AdoptPort {
+        app: AppKey,
+        process: ProcessName,
+        port: u16,
+        /// The hash of its release with that port.
+        hash: String,
+    },
     /// Makes the app's desired traffic split live.
     ShareRequests {
         app: AppKey,

@@ -20,15 +20,18 @@ pub const LISTENERS_SEPARATOR: &str = ", but the app listens on ";
 /// Begins the part of a stopped instance's message that says that its grace period ran out.
 pub const KILLED_AFTER_GRACE: &str = "killed, because it still ran";
 
-/// The fix for such a message, if it names a port that the proxy could reach.
+/// The open ports that the proxy could reach, from the message of a health check that found its own port closed.
+pub fn listening_ports(message: &str) -> Vec<u16> {
+    let listeners = message.split_once(LISTENERS_SEPARATOR).map_or("", |(_, listeners)| listeners);
+    listeners.split(", ").filter_map(|listener| listener.strip_prefix("port ")?.parse().ok()).collect()
+}
+
+/// The fix for such a message, if it names a port.
 pub fn port_advice(message: &str, process: &str) -> Option<String> {
-    let (_, listeners) = message.split_once(LISTENERS_SEPARATOR)?;
-    let ports: Vec<&str> =
-        listeners.split(", ").filter_map(|listener| listener.strip_prefix("port ")).collect();
-    let port = match ports[..] {
+    let port = match listening_ports(message)[..] {
         [] => return None,
-        [only] => only,
-        _ => "N",
+        [only] => only.to_string(),
+        _ => "N".to_owned(),
     };
     Some(format!(
         "set port = {port} in [process.{process}] (without a manifest, deploy with --port {port}), or make the app \

@@ -59,6 +59,31 @@ fn a_single_argument_is_a_command_line_unless_it_is_a_program_or_data() {
 }
 
 #[test]
+fn a_new_app_without_a_declared_port_takes_the_one_on_which_it_listens() {
+    with_lab(|lab| {
+        write_image(lab);
+        let host = lab.init("");
+        let deploy = |app: &str, rest: &str| {
+            fs::write(lab.path("app.toml"), format!("app = '{app}'\nimage = 'shop:1'\n{rest}")).unwrap();
+            host.shell("\"$NODECTL\" deploy -f app.toml 2>&1")
+        };
+
+        let fixed = "process.web.command = ['httpd', '-f', '-p', '3000']";
+        assert_contains(&deploy("fixed", fixed), "web ignores $PORT and listens on port 3000");
+        assert_eq!(host.ok("exec fixed 'echo $PORT'"), "3000\n");
+        assert_contains(&deploy("fixed", fixed), "no changes");
+        deploy("fixed", &format!("{fixed}\nenv.COLOUR = 'red'"));
+        assert_eq!(host.ok("exec fixed 'echo $PORT $COLOUR'"), "3000 red\n");
+
+        deploy(
+            "slow",
+            "process.web.command = ['sh', '-c', 'httpd -p 9090; sleep 12; exec httpd -f -p $PORT']",
+        );
+        assert_eq!(host.ok("exec slow 'echo $PORT'"), "8080\n");
+    });
+}
+
+#[test]
 fn a_failed_deploy_shows_the_release_commands_output_and_the_real_port() {
     with_lab(|lab| {
         write_image(lab);

@@ -84,6 +84,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: His
     let mut poll = tokio::time::interval(INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut waits = rollout::Waits::default();
+    let mut sightings = crate::ports::Sightings::default();
     let mut examined = BTreeSet::<AppKey>::new();
     let mut examinations = FuturesUnordered::new();
     loop {
@@ -96,6 +97,13 @@ pub(crate) async fn run(store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: His
         }
 
         let state = store.view().state;
+        let changes = sightings.plan(&state, store.now());
+        if !changes.is_empty()
+            && let Err(error) = store.propose("controller", Action::Apply { term, changes }).await
+        {
+            tracing::warn!(%error, "could not record the port of a new app");
+        }
+
         let mut suspects = Vec::new();
         for (deployment, stalled) in waits.find_stalled(&state, store.now()) {
             suspects.push((deployment, Suspicion::Stalled(stalled)));

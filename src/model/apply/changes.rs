@@ -119,6 +119,9 @@ impl ClusterState {
             ChangeKind::Warn { app, deployment, warning, waived } => {
                 self.record_warning(fx, app, *deployment, warning, waived.as_ref());
             }
+            ChangeKind::AdoptPort { app, process, port, hash } => {
+                self.adopt_port(fx, app, process, *port, hash)
+            }
             ChangeKind::ShareRequests { app } => self.share_requests(fx, app),
         }
     }

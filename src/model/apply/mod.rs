@@ -15,6 +15,7 @@ pub(super) mod holders;
 mod image_eviction;
 pub(super) mod kept_secrets;
 pub(crate) mod own_secrets;
+mod port;
 mod rename;
 pub(crate) mod restore;
 mod schedule;

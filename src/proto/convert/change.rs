@@ -1,7 +1,7 @@
 //! Protobuf conversions for the scheduler's changes, and for the versions that they expect.
 
 use super::scheduling::{preempt_from_wire, preempt_to_wire};
-use super::{Error, Within, known, list, name, node_id, required};
+use super::{Error, Within, known, list, name, narrow, node_id, required};
 use crate::v1;
 use nodectl_model::command::{Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
@@ -76,6 +76,12 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
             warning: warning.clone(),
             waived: waived.as_ref().map(ToString::to_string),
         }),
+        ChangeKind::AdoptPort { app, process, port, hash } => Kind::AdoptPort(v1::AdoptPort {
+            app: Some(app.into()),
+            process: process.to_string(),
+            port: u32::from(*port),
+            hash: hash.clone(),
+        }),
         ChangeKind::ShareRequests { app } => Kind::ShareRequests(v1::ShareRequests { app: Some(app.into()) }),
     }
 }
@@ -123,6 +129,12 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             deployment: DeploymentId(w.deployment),
             warning: w.warning,
             waived: w.waived.map(|process| name(ProcessName::new(&process), "warn.waived")).transpose()?,
+        },
+        Kind::AdoptPort(a) => ChangeKind::AdoptPort {
+            app: required(a.app, "adopt_port.app")?,
+            process: name(ProcessName::new(&a.process), "adopt_port.process")?,
+            port: narrow(a.port, "adopt_port.port")?,
+            hash: a.hash,
         },
         Kind::ShareRequests(s) => ChangeKind::ShareRequests { app: required(s.app, "share_requests.app")? },
     })

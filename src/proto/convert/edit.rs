@@ -46,6 +46,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             rebased_edits: metadata.rebased_edits.iter().map(edit).collect(),
             source: metadata.source.as_ref().map(Into::into),
             warnings: metadata.warnings.clone(),
+            is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(|number| number.0),
         }
     }
@@ -64,6 +65,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             rebased_edits: metadata.rebased_edits.into_iter().map(edit).collect(),
             source: metadata.source.map(Into::into),
             warnings: metadata.warnings,
+            is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(ReleaseNumber),
         }
     }

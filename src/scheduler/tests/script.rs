@@ -339,6 +339,7 @@ impl Script {
             ChangeKind::Advance { app, stage, .. } => format!("advance {app} to {stage:?}"),
             ChangeKind::Warn { app, warning, .. } => format!("warning for {app}: {warning}"),
             ChangeKind::Judged { app, judgement, .. } => format!("judged {app}: {}", judgement.reason),
+            ChangeKind::AdoptPort { app, port, .. } => format!("{app} takes port {port}"),
             ChangeKind::ShareRequests { app } => format!("share the requests of {app}"),
         }
     }

@@ -46,7 +46,7 @@ pub use environment::{Environments, environments, flatten, merge as merge_tables
 pub use overrides::Overrides;
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
-pub use resolve::{ImageFacts, Resolved, from_image, with_new_image};
+pub use resolve::{DEFAULT_PORT, ImageFacts, Resolved, from_image, with_new_image};
 pub use rollout::pipeline::{Destination, parse_pipeline};
 pub use shell::command_line_words;
 pub(crate) use shell::shell_words;

@@ -29,7 +29,7 @@ pub struct Resolved {
 }
 
 /// The default port of a web process: the most common one in web framework images.
-pub(super) const DEFAULT_PORT: u16 = 8080;
+pub const DEFAULT_PORT: u16 = 8080;
 
 /// Preferred in this order among several exposed ports.
 const HTTP_PORTS: [u16; 8] = [DEFAULT_PORT, 80, 8000, 3000, 5000, 8025, 8123, 15672];

@@ -20,6 +20,7 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::{self, Metadata};
 use nodectl_model::app::precedence::Condition;
 use nodectl_model::app::prepare::{self, with_own_provenance, without_pending};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::instance::Instance;
@@ -311,6 +312,10 @@ impl Api {
         let spec = Arc::new(configured.spec);
         let takes_routes_from = route_givers(&app, &request.takes_routes_from)?;
 
+        let is_new = state.app(&app).is_none_or(|app| app.serving.is_none());
+        let is_port_assumed =
+            is_new && state.feature_level >= LEVEL_8 && !deploy_source.declares_port(&facts, &spec);
+
         let mut notes = deploy_source.notes;
         notes.extend(resolved.notes.into_iter().filter(|note| !kept.contradicts(note)));
         notes.extend(configured.overrides.iter().map(ToString::to_string));
@@ -336,6 +341,7 @@ impl Api {
                 _ => Some(source),
             },
             warnings: keep::warnings(&notes),
+            is_port_assumed,
             ..Metadata::default()
         };
         proposed.metadata = Arc::new(metadata);

@@ -151,6 +151,18 @@ impl DeploySource {
         }
     }
 
+    /// Whether the request, the image or an earlier command gives the port that `web` has in `spec`.
+    pub fn declares_port(&self, facts: &ImageFacts, spec: &AppSpec) -> bool {
+        let is_given = match &self.by {
+            By::Manifest(manifest) => {
+                manifest.spec.processes.iter().any(|(name, it)| name.as_str() == "web" && it.port.is_some())
+            }
+            By::Image { port } => port.is_some(),
+        };
+        let has_default = spec.processes.values().any(|process| process.port == Some(manifest::DEFAULT_PORT));
+        is_given || !has_default || !facts.tcp_ports.is_empty() || facts.is_static_site
+    }
+
     /// `current` is the spec of the app's release, if the app exists.
     pub fn resolve(&self, facts: &ImageFacts, current: Option<&AppSpec>) -> Result<Resolved, Fault> {
         let invalid = |problem: String| Fault::Invalid(format!("image {}: {problem}", self.image));
