@@ -18,6 +18,7 @@ pub mod layer_files;
 pub mod membership;
 pub mod memory;
 pub mod network;
+pub mod passwords;
 pub mod precedence;
 pub mod prepare;
 pub mod restart;

@@ -38,7 +38,6 @@ mod volumes;
 pub use app::{App, Data, Secret};
 pub(crate) use development::BACKING_SERVICES;
 pub use names::{is_secret_of, label as app_label, secret as secret_name};
-pub(crate) use passwords::password_in;
 pub(crate) use source::DEFAULT_FILES;
 pub use source::{Options, Source, is_compose_file};
 pub use stored::{Draft, Gaps, Inputs, Stored};

@@ -16,7 +16,9 @@ impl Service<'_> {
     pub fn set_environment(&mut self, mut variables: Value) {
         let project = self.context.source;
         for (variable, value) in entries_mut(&mut variables) {
-            if let Some(text) = value.as_str().filter(|text| project.is_secret_variable(variable, text)) {
+            if let Some(text) =
+                value.as_str().filter(|text| project.is_secret_variable(self.name, variable, text))
+            {
                 *value = self.secret_variable(variable, text);
             }
         }

@@ -9,6 +9,7 @@ use super::stored::{Gaps, Inputs};
 use super::yaml::{entries, entries_mut, items, strings, take};
 use super::{Error, KeyReport, names};
 use crate::dotenv::{self, Variables};
+use nodectl_model::app::passwords::suggests_password;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -68,6 +69,8 @@ pub struct Source {
     pub(super) service_formulas: BTreeMap<String, Vec<Formula>>,
     /// Set by [`Source::encrypt_passwords`].
     pub(super) unencrypted: Option<Box<Source>>,
+    /// Set by [`Source::keep_encrypted`].
+    pub(super) secrets_in_use: BTreeSet<String>,
     /// See [`Options::root`].
     pub(super) root: Option<PathBuf>,
     /// The services that are served as HTTP whatever their `ports` say. `None` selects the image's port.
@@ -225,7 +228,7 @@ impl Options {
 impl Source {
     /// Has the values of those variables stored as secrets whose names suggest a password or a key.
     pub fn hide_passwords(&mut self, variables: &Variables) {
-        let passwords = variables.iter().filter(|(name, _)| super::passwords::suggests_password(name));
+        let passwords = variables.iter().filter(|(name, _)| suggests_password(name));
         self.secret_values.extend(passwords.map(|(_, value)| value.clone()));
     }
 

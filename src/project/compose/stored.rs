@@ -6,11 +6,11 @@
 use super::Outcome::Changed;
 use super::load::Loader;
 use super::load_error::LoadError;
-use super::passwords::suggests_password;
 use super::template::{Origin, Record};
 use super::yaml::entries;
 use super::{Error, KeyReport, Options, Source, names, relative};
 use crate::dotenv::Variables;
+use nodectl_model::app::passwords::suggests_password;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -2,8 +2,9 @@
 
 use super::document::{Key, Node};
 use super::{Build, Role, Service, Volume, join, keys, port, shell_text, string};
+use crate::compose::app_label;
 use crate::compose::syntax::yaml::{entries, items, strings};
-use crate::compose::{app_label, password_in};
+use nodectl_model::app::passwords::password_in;
 use nodectl_model::database::Engine;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -75,6 +75,10 @@ pub async fn run(
     if recorded.can_encrypt_passwords {
         source.encrypt_passwords();
     }
+    if !deployed.apps.is_empty() {
+        let in_use = secrets::list(client).await?.into_iter().filter(|secret| !secret.used_by.is_empty());
+        source.keep_encrypted(in_use.map(|secret| secret.name));
+    }
 
     let mut project = source.translate(Target::Cluster(&deployed))?;
     let patches = limit_to_patches(&mut project, input.stored, &deployed, apps)?;

@@ -3,10 +3,10 @@
 //! It reads the result and not the conversion's reports, so it also finds a place that the conversion overlooks.
 
 use super::Instance;
-use crate::compose::passwords::PASSWORD_BYTES_MIN;
 use crate::compose::yaml::{entries, items};
 use crate::compose::{App, Project};
 use crate::source::normalize;
+use nodectl_model::app::passwords::PASSWORD_BYTES_MIN;
 use serde_json::Value;
 use std::path::Path;
 

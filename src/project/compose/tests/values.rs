@@ -100,3 +100,16 @@ fn no_password_stays_in_a_manifest() {
     }
     assert_eq!(Vec::from_iter(project.spec("web").env.keys()), ["KEY_FILE", "USE_TOKEN"]);
 }
+
+#[test]
+fn variable_that_is_no_password_stays_encrypted_if_its_service_runs_with_that_secret() {
+    let text = "services: { web: { image: a, environment: [KEYCLOAK_URL=https://id.test] } }";
+    let mut source = encrypted(&[("compose.yaml", text)]);
+    let deployed = Deployed::default();
+    let secrets =
+        |source: &Source| source.translate(Target::Cluster(&deployed)).unwrap().app("web").secrets.len();
+    assert_eq!(secrets(&source), 0);
+
+    source.keep_encrypted([crate::compose::secret_name(&source.name, "web/KEYCLOAK_URL")]);
+    assert_eq!(secrets(&source), 1);
+}
