@@ -157,6 +157,8 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
         release: Some(number("the release", context.field("release"))?.into()),
         force: is_checked(context, "force"),
         discard_edits: is_checked(context, "discard_edits"),
+        with_secrets: is_checked(context, "with_secrets"),
+        run_release_command: is_checked(context, "run_release_command"),
     };
     Ok(started(context, context.client.write(rpc::apps::ROLLBACK, request).await?).await)
 }

@@ -265,11 +265,14 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
             Ok(reply) => { (widgets::differences(&reply.differences)) }
             Err(error) => { (widgets::unavailable(&error)) }
         }
+        p { "Of these, the app keeps its present secrets, access restrictions and mounted volumes." }
+        (checkbox("with_secrets", "Take secrets and restrictions back too (--with-secrets)", false))
         @if let Some(status) = context.app(app).filter(|status| !status.edits.is_empty()) {
             p { "The app keeps its edits:" }
             (widgets::list(&status.edits))
             (checkbox("discard_edits", "Drop them instead (--discard-edits)", false))
         }
+        (checkbox("run_release_command", "Run the release command again (--run-release-command)", false))
         (checkbox("force", "Supersede a rollout in progress (--force)", false))
     };
     Ok((format!("Roll {app} back to v{release}"), format!("rollback v{release} -a {}", quote(app)), body))

@@ -130,8 +130,7 @@ impl ConfigRecord {
 
     /// The variable's value for the history, which only describes a secret.
     fn shown(&self, name: &str) -> Option<String> {
-        let secret = self.secrets.get(name).map(|it| format!("(secret {}, version {})", it.name, it.version));
-        secret.or_else(|| self.values.get(name).cloned())
+        self.secrets.get(name).map(describe_secret).or_else(|| self.values.get(name).cloned())
     }
 
     /// Applies the changes and records them in the history.
@@ -184,8 +183,13 @@ impl ConfigRecord {
     }
 }
 
+/// The value that stands for a secret in the history.
+pub(crate) fn describe_secret(secret: &SecretRef) -> String {
+    format!("(secret {}, version {})", secret.name, secret.version)
+}
+
 /// Whether a value in the history only describes a secret.
-pub(super) fn is_secret_description(value: &str) -> bool {
+pub(crate) fn is_secret_description(value: &str) -> bool {
     value.starts_with("(secret ") && value.ends_with(')')
 }
 

@@ -76,6 +76,11 @@ pub struct Basis {
     pub is_manifest: bool,
     /// The deploy is a rollback to this release, with other edits than it had.
     pub rollback_to: Option<ReleaseNumber>,
+    /// The rollback runs the release command even if that release has served.
+    pub runs_command: bool,
+    /// The app's own secrets may get earlier values: in a rollback those of its release, and after a failed change of
+    /// config those before it. Below feature level 8 they always do.
+    pub restores_secrets: bool,
 }
 
 impl Edit {

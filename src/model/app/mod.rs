@@ -489,6 +489,10 @@ pub struct Deployment {
     pub watch: Duration,
     /// Of a rollback: the number of the config change that restored the app's variables.
     pub config_change: Option<u64>,
+    /// It is a rollback that does not run the release command, which may not know the present schema.
+    pub skips_command: bool,
+    /// It is a rollback that has not changed the app's own secrets, so its failure does not either.
+    pub keeps_secrets: bool,
     /// The variables whose change started it. A failed rollout undoes that change.
     pub changed_variables: BTreeSet<String>,
     pub baselines: front_page::Baselines,

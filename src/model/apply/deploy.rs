@@ -5,6 +5,7 @@ use super::traffic::spelled;
 use crate::app::canary::{Split, Weights};
 use crate::app::edit::Basis;
 use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
+use crate::cluster::features::LEVEL_8;
 use crate::command::{Action, Rejection, Reply};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
@@ -29,6 +30,8 @@ struct Start {
     has_served: bool,
     watch: Duration,
     config_change: Option<u64>,
+    skips_command: bool,
+    keeps_secrets: bool,
     changed_variables: BTreeSet<String>,
 }
 
@@ -39,9 +42,11 @@ impl ClusterState {
             unreachable!("called for Deploy only")
         };
         self.check_trial_release(spec)?;
-        if let Some(original) = spec.basis.as_ref().and_then(|basis| basis.rollback_to) {
+        if let Some(basis) = &spec.basis
+            && let Some(original) = basis.rollback_to
+        {
             self.check_basis(&self.living_app(key)?, spec)?;
-            return self.roll_back_edited(fx, key, original, *force);
+            return self.roll_back_edited(fx, key, original, *force, basis);
         }
         if self.has_config_moved(reads) {
             return Err(Rejection::Conflict(format!(
@@ -198,10 +203,10 @@ impl ClusterState {
         number: ReleaseNumber,
         force: bool,
     ) -> Result<Reply, Rejection> {
-        self.start_rollback(fx, key, number, force, self.has_served(key, number))
+        self.start_rollback(fx, key, number, force, self.has_served(key, number), &Basis::default())
     }
 
-    /// A release that `has_served` needs no trial.
+    /// A release that `has_served` needs no trial and no release command. `options` has the flags of the rollback.
     pub(super) fn start_rollback(
         &mut self,
         fx: &mut Effects<'_>,
@@ -209,6 +214,7 @@ impl ClusterState {
         number: ReleaseNumber,
         force: bool,
         has_served: bool,
+        options: &Basis,
     ) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
         let release = self.check_release(&app, number)?;
@@ -219,7 +225,9 @@ impl ClusterState {
         }
         self.make_way(fx, &app, number, force)?;
         self.carry_autoscaled_counts(fx, &mut app, &release.spec);
-        let config_change = self.restore_config(fx, &app, &release);
+        let skips_command = self.feature_level >= LEVEL_8 && has_served && !options.runs_command;
+        let keeps_secrets = self.feature_level >= LEVEL_8 && !options.restores_secrets;
+        let config_change = self.restore_config(fx, &app, &release, keeps_secrets);
 
         let mut message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
         let number = self.release_with_current_values(fx, &mut app, &release);
@@ -228,7 +236,7 @@ impl ClusterState {
         }
 
         // It is not watched: a revert would return to the release that the user wants to leave.
-        let start = Start { has_served, config_change, ..Start::default() };
+        let start = Start { has_served, config_change, skips_command, keeps_secrets, ..Start::default() };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }
@@ -260,8 +268,12 @@ impl ClusterState {
         done.into_iter().rev().filter(differs).collect()
     }
 
-    pub(super) fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {
-        self.deployments_of(key).any(|of| of.release == number && of.status == DeploymentStatus::Done)
+    /// Whether the release has had all of the app's traffic. One that a revert created has no deployment of its own.
+    pub fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {
+        self.deployments_of(key).any(|of| {
+            let was_replaced = self.feature_level >= LEVEL_8 && of.previous == Some(number);
+            was_replaced || (of.release == number && of.status == DeploymentStatus::Done)
+        })
     }
 
     /// Rejects a canary or blue-green deploy during a manual traffic split: it needs a single baseline.
@@ -335,6 +347,8 @@ impl ClusterState {
             promoted: start.has_served,
             watch: start.watch,
             config_change: start.config_change,
+            skips_command: start.skips_command,
+            keeps_secrets: start.keeps_secrets,
             changed_variables: start.changed_variables,
             baselines: spec.baselines.clone(),
             warning: String::new(),
@@ -347,7 +361,7 @@ impl ClusterState {
             modified: fx.index,
         };
 
-        let stage = match spec.release_command() {
+        let stage = match spec.release_command().filter(|_| !start.skips_command) {
             Some(_) => Stage::Preparing,
             None => self.stage_after_command(&deployment, spec),
         };

@@ -3,6 +3,7 @@
 use super::Effects;
 use crate::Missing;
 use crate::app::config::{ConfigKey, ConfigRecord, Origin};
+use crate::app::edit::Basis;
 use crate::app::{AppSpec, Release};
 use crate::command::{Rejection, Reply};
 use crate::ids::{AppKey, ReleaseNumber};
@@ -64,13 +65,14 @@ impl ClusterState {
         key: &AppKey,
         original: ReleaseNumber,
         force: bool,
+        basis: &Basis,
     ) -> Result<Reply, Rejection> {
         // The rollback checks a stored release, and a rejection must change nothing.
         let (mut next, mut app) = (self.clone(), self.living_app(key)?);
         let (number, reused) = next.store_release(fx, &mut app);
         next.apps.insert(key.clone(), Arc::new(app));
 
-        let reply = next.start_rollback(fx, key, number, force, self.has_served(key, original))?;
+        let reply = next.start_rollback(fx, key, number, force, self.has_served(key, original), basis)?;
         *self = next;
         Ok(match reply {
             Reply::Deployed { release, deployment, .. } => Reply::Deployed { release, deployment, reused },

@@ -3,10 +3,10 @@
 
 use super::Effects;
 use super::own_secrets::own_secrets;
-use crate::app::config::{ConfigKey, Origin};
+use crate::app::config::{Changed, ConfigKey, Origin, describe_secret, is_secret_description};
 use crate::app::secret::SecretRef;
 use crate::app::{App, AppSpec, Deployment, Release};
-use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7};
+use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7, LEVEL_8};
 use crate::command::Reply;
 use crate::ids::AppKey;
 use crate::instance::Desired;
@@ -30,6 +30,7 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         app: &App,
         release: &Release,
+        keeps_secrets: bool,
     ) -> Option<u64> {
         if self.feature_level < LEVEL_3 {
             return None;
@@ -45,7 +46,7 @@ impl ClusterState {
         let specs = left.iter().map(|release| &*release.spec).chain(&as_restored);
         let mut secrets = Self::secrets_to_restore(specs, spec);
         // Nobody can read a secret back, so the app keeps a later one for its next release.
-        secrets.retain(|_, secret| secret.is_some() || self.feature_level < LEVEL_4);
+        secrets.retain(|_, secret| !keeps_secrets && (secret.is_some() || self.feature_level < LEVEL_4));
 
         let restored = own_variables(spec);
         let mut wanted: BTreeMap<String, Option<String>> = BTreeMap::new();
@@ -81,7 +82,21 @@ impl ClusterState {
         let changes = record.history.iter().filter(|change| change.at == fx.command.at);
         let superseded = app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id)));
         let earlier = superseded.into_iter().flat_map(|deployment| &deployment.changed_variables);
-        changes.flat_map(|change| change.changes.keys()).chain(earlier).cloned().collect()
+        let changes = changes.flat_map(|change| &change.changes);
+        let undone = changes.filter(|(name, changed)| self.may_undo(app, spec, name, changed));
+        undone.map(|(name, _)| name).chain(earlier).cloned().collect()
+    }
+
+    /// Whether the failure of the deploy of `spec` may undo a change. A secret whose command has succeeded is final:
+    /// one that the caller does not wait for, and one that was saved without a deploy.
+    fn may_undo(&self, app: &App, spec: &AppSpec, variable: &str, changed: &Changed) -> bool {
+        let secret = |value: &Option<String>| value.clone().filter(|value| is_secret_description(value));
+        let serving = app.serving.and_then(|number| self.release(&app.key, number));
+        let deployed = serving.and_then(|it| own_secrets(&it.spec).get(variable).map(describe_secret));
+        let is_plain = deployed.is_none() && secret(&changed.before).or(secret(&changed.after)).is_none();
+
+        let is_awaited = spec.basis.as_ref().is_some_and(|basis| basis.restores_secrets);
+        self.feature_level < LEVEL_8 || is_plain || (is_awaited && secret(&changed.before) == deployed)
     }
 
     /// Whether a release serves, and none of its processes has only crashed instances.
@@ -169,7 +184,7 @@ impl ClusterState {
 
     /// The secrets that a rollback restored and that have not changed since, with their values before it.
     fn secrets_to_undo(&self, deployment: &Deployment) -> Option<WantedSecrets> {
-        deployment.config_change?;
+        deployment.config_change.filter(|_| !deployment.keeps_secrets)?;
         let previous = self.with_later_secrets(self.release(&deployment.app, deployment.previous?)?);
         let abandoned = self.with_later_secrets(self.release(&deployment.app, deployment.release)?);
         let record = self.config(&ConfigKey::of_app(&deployment.app))?;

@@ -205,6 +205,7 @@ impl ClusterState {
             deployment.stage == Stage::Preparing
                 && deployment.release == release
                 && deployment.command.is_none()
+                && !deployment.skips_command
         })
     }
 

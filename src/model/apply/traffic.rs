@@ -165,6 +165,13 @@ impl ClusterState {
                 "app {key} has no release v{number}: `nodectl releases {key}` lists those that are kept"
             ))
         })?;
+        self.check_runnable(&release)?;
+        Ok(release)
+    }
+
+    /// [`Self::check_release`] for a release that need not be stored.
+    pub(super) fn check_runnable(&self, release: &Release) -> Result<(), Rejection> {
+        let Release { app: key, number, .. } = release;
         if let Some(secret) = self.missing_secret(&key.tenant, &release.spec) {
             return Err(Rejection::Conflict(format!(
                 "v{number} was made with the secret {} (version {}), which was removed: deploy its manifest again",
@@ -173,9 +180,7 @@ impl ClusterState {
         }
         self.check_routes(key, &release.spec)?;
         self.check_project(key, &release.spec)?;
-        self.check_groups_exist(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)?;
-
-        Ok(release)
+        self.check_groups_exist(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)
     }
 }
 

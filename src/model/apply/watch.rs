@@ -3,12 +3,14 @@
 //! the watch's duration and the revert.
 //!
 //! As with a failed rollout, the revert starts no deployment. So no release command runs, and the
-//! previous release is not watched in turn.
+//! previous release is not watched in turn. It keeps the secrets and restrictions of the failed release, which
+//! takes a new release if they differ from the previous one's.
 
 use super::Effects;
+use crate::app::rollback::{self, Purpose, Target};
 use crate::app::volume::Source;
-use crate::app::{App, AppSpec, Deployment, DeploymentStatus, UserNamespace};
-use crate::cluster::features::{LEVEL_3, LEVEL_7};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, UserNamespace};
+use crate::cluster::features::{LEVEL_3, LEVEL_7, LEVEL_8};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, ReleaseNumber};
 use crate::instance::Instance;
@@ -39,12 +41,23 @@ impl ClusterState {
         let previous =
             app.serving.filter(|serving| *serving != number).and_then(|n| self.release(&app.key, n));
         let is_reversible = previous.is_some_and(|previous| {
-            is_reversible(&previous.spec, spec) && !self.has_outdated_database(previous, spec)
+            is_reversible(&previous.spec, spec)
+                && !self.has_outdated_database(previous, spec)
+                && !self.would_revert_nothing(previous, number)
         });
         match self.feature_level >= LEVEL_3 && spec.deploy.auto_revert && is_reversible {
             true => spec.deploy.watch.unwrap_or(DEFAULT_WATCH),
             false => Duration::ZERO,
         }
+    }
+
+    /// Whether release `number` has changed only what a revert keeps. Alerts then report its failure.
+    fn would_revert_nothing(&self, previous: &Arc<Release>, number: ReleaseNumber) -> bool {
+        self.feature_level >= LEVEL_8
+            && self.release(&previous.app, number).is_some_and(|new| {
+                let target = rollback::target_from(self, previous, &new.spec, Purpose::Revert);
+                !target.kept.is_empty() && rollback::has_same_content(&target.release, new)
+            })
     }
 
     /// The deployment of the serving release, if it has a watch, which may have ended. `None` while
@@ -95,20 +108,36 @@ impl ClusterState {
     /// more, for instance because its host or its share of the quota has gone to another app.
     pub fn reverted_app(&self, deployment: &Deployment) -> Option<App> {
         let mut app = self.living_app(&deployment.app).ok()?;
-        let previous = self.check_release(&app, deployment.previous?).ok()?;
+        let previous = self.revert_target(deployment)?.release;
+        self.check_runnable(&previous).ok()?;
         app.tcp_ports = crate::internal::allot_ports(&app, &previous.spec).ok()?;
         (app.target, app.serving) = (deployment.previous, deployment.previous);
         self.fits_quota(&app).then_some(app)
     }
 
+    /// The release that a revert of `deployment` would run.
+    pub fn revert_target(&self, deployment: &Deployment) -> Option<Target> {
+        let previous = self.release(&deployment.app, deployment.previous?)?;
+        Some(match self.feature_level >= LEVEL_8 {
+            true => rollback::target(self, previous, Purpose::Revert),
+            false => Target { release: previous.clone(), kept: Default::default() },
+        })
+    }
+
     pub(crate) fn revert_watched(&mut self, fx: &mut Effects<'_>, key: &AppKey, reason: &str) {
         let watched = self.watched_deployment(key).map(|deployment| Deployment::clone(deployment));
-        let Some((app, mut deployment)) = watched.and_then(|it| Some((self.reverted_app(&it)?, it))) else {
+        let Some((mut app, mut deployment)) = watched.and_then(|it| Some((self.reverted_app(&it)?, it)))
+        else {
             fx.refused += 1;
             return;
         };
 
-        let notes = self.revert_config(fx, &deployment).unwrap_or_default();
+        let mut remarks = self.revert_config(fx, &deployment).unwrap_or_default();
+        if self.feature_level >= LEVEL_8 {
+            self.end_earlier_watches(fx, &deployment);
+            remarks.extend(self.store_revert_target(fx, &mut app, &mut deployment));
+        }
+        let notes = if remarks.is_empty() { String::new() } else { format!(" ({})", remarks.join("; ")) };
         deployment.status = DeploymentStatus::Reverted;
         deployment.message = match reason.split_once(": ").filter(|_| Reason::RequestsFail.is_in(reason)) {
             Some((summary, details)) => format!("{summary}{notes}: {details}"),
@@ -124,21 +153,59 @@ impl ClusterState {
         self.put_app(fx, app);
     }
 
+    /// Keeps the cause of one revert, such as an outage, from reverting the restored release too.
+    fn end_earlier_watches(&mut self, fx: &Effects<'_>, reverted: &Deployment) {
+        let earlier = self.deployments_of(&reverted.app).filter(|it| it.id < reverted.id);
+        let watched: Vec<_> = earlier.filter(|it| it.is_watched(fx.command.at)).cloned().collect();
+        for old in watched {
+            let deployment =
+                Deployment { watch: Duration::ZERO, modified: fx.index, ..Deployment::clone(&old) };
+            self.deployments.insert((old.app.clone(), old.id), Arc::new(deployment));
+        }
+    }
+
+    /// If the revert keeps anything of the failed release, stores the result and returns to that. Returns a remark.
+    fn store_revert_target(
+        &mut self,
+        fx: &Effects<'_>,
+        app: &mut App,
+        deployment: &mut Deployment,
+    ) -> Option<String> {
+        let Target { release, kept } = self.revert_target(deployment).filter(|it| !it.kept.is_empty())?;
+        let number = ReleaseNumber(app.next_release);
+        let remark = format!("v{number} is v{} with the present {}", release.number, kept.kinds());
+
+        let new = Release {
+            number,
+            created_at: fx.command.at,
+            created_by: deployment.by.clone(),
+            ..Release::clone(&release)
+        };
+        self.releases.insert((app.key.clone(), number), Arc::new(new));
+        app.next_release += 1;
+        app.target = Some(number);
+        app.serving = Some(number);
+        deployment.previous = Some(number);
+        Some(remark)
+    }
+
     /// Restores the app's variables if the image is the same. Those that came with a new image are kept,
-    /// because its corrected version will need them. Returns a remark for the deployment's message.
-    fn revert_config(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) -> Option<String> {
+    /// because its corrected version will need them. Returns remarks for the deployment's message.
+    fn revert_config(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) -> Option<Vec<String>> {
         let app = self.app(&deployment.app)?.clone();
         let failed = self.release(&app.key, deployment.release)?.clone();
-        let previous = self.release(&app.key, deployment.previous?)?.clone();
+        let previous = self.revert_target(deployment)?.release;
+        let keeps_secrets = self.feature_level >= LEVEL_8;
 
         let mut remarks = Vec::new();
-        if failed.image == previous.image && self.restore_config(fx, &app, &previous).is_some() {
-            remarks.push("its config changes were undone");
+        if failed.image == previous.image && self.restore_config(fx, &app, &previous, keeps_secrets).is_some()
+        {
+            remarks.push("its config changes were undone".to_owned());
         }
         if failed.spec.release_command().is_some() {
-            remarks.push("the effects of its release command remain");
+            remarks.push("the effects of its release command remain".to_owned());
         }
-        (!remarks.is_empty()).then(|| format!(" ({})", remarks.join("; ")))
+        Some(remarks)
     }
 }
 

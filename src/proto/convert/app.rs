@@ -503,6 +503,8 @@ impl From<&Deployment> for v1::Deployment {
             baselines: baselines_to_wire(&deployment.baselines),
             warning: deployment.warning.clone(),
             config_change: deployment.config_change,
+            skips_command: deployment.skips_command,
+            keeps_secrets: deployment.keeps_secrets,
         }
     }
 }
@@ -538,6 +540,8 @@ impl TryFrom<v1::Deployment> for Deployment {
             baselines: baselines_from_wire(deployment.baselines)?,
             warning: deployment.warning,
             config_change: deployment.config_change,
+            skips_command: deployment.skips_command,
+            keeps_secrets: deployment.keeps_secrets,
         })
     }
 }

@@ -15,6 +15,8 @@ impl From<&Basis> for v1::SpecBasis {
             keeps_stopped: basis.keeps_stopped,
             is_manifest: basis.is_manifest,
             rollback_to: basis.rollback_to.map(|number| number.0),
+            runs_command: basis.runs_command,
+            restores_secrets: basis.restores_secrets,
         }
     }
 }
@@ -30,6 +32,8 @@ impl TryFrom<v1::SpecBasis> for Basis {
             keeps_stopped: basis.keeps_stopped,
             is_manifest: basis.is_manifest,
             rollback_to: basis.rollback_to.map(ReleaseNumber),
+            runs_command: basis.runs_command,
+            restores_secrets: basis.restores_secrets,
         })
     }
 }

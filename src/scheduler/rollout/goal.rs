@@ -99,7 +99,9 @@ impl<'a> Goal<'a> {
         match deployment.stage {
             Stage::Preparing => {
                 let is_rehearsed = state.rehearsal_outcome(deployment) == Some(Ok(()));
-                let part = Part::Command { is_due: is_rehearsed && !has_other_command(state, deployment) };
+                let is_due =
+                    is_rehearsed && !deployment.skips_command && !has_other_command(state, deployment);
+                let part = Part::Command { is_due };
                 let command = Goal { part, scope: Scope::Nothing, ..whole };
                 vec![serving, command]
             }

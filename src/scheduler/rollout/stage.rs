@@ -88,7 +88,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
 
     /// `None` if the release command is running or has not started.
     fn command_outcome(&self, ctx: &Context<'a>) -> Option<Result<(), String>> {
-        if self.release.spec.release_command().is_none() {
+        if self.release.spec.release_command().is_none() || self.deployment.skips_command {
             return Some(Ok(()));
         }
 

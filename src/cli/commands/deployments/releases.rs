@@ -41,6 +41,12 @@ pub struct RollbackArguments {
     /// Drop the changes made with `app set` and `domain`, which otherwise outlast a rollback
     #[arg(long)]
     pub discard_edits: bool,
+    /// Take secrets and access restrictions back too; otherwise the present ones stay
+    #[arg(long)]
+    pub with_secrets: bool,
+    /// Run the release command, which is skipped for a release that has served
+    #[arg(long)]
+    pub run_release_command: bool,
     /// Do not ask if the release does not mount a volume that is in use
     #[arg(short, long)]
     pub yes: bool,
@@ -225,6 +231,8 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
         release,
         force: args.force,
         discard_edits: args.discard_edits,
+        with_secrets: args.with_secrets,
+        run_release_command: args.run_release_command,
         ..RollbackRequest::default()
     };
     let confirmed = match !args.yes && confirm::is_interactive(&out) {

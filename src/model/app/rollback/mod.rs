@@ -14,8 +14,6 @@ use crate::database::rollback::config_of_manifest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use restrictions::keep as keep_restrictions;
-
 /// The reason for returning to an old release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
@@ -118,7 +116,7 @@ pub fn has_same_content(one: &Release, other: &Release) -> bool {
     one.image == other.image && has_same_settings(&one.spec, &other.spec)
 }
 
-pub(crate) fn has_same_settings(one: &AppSpec, other: &AppSpec) -> bool {
+fn has_same_settings(one: &AppSpec, other: &AppSpec) -> bool {
     let settings = |spec: &AppSpec| {
         let mut spec = spec.split_dependency_values().map_or_else(|| spec.clone(), |(rest, _)| rest);
         if spec.config.is_none() {

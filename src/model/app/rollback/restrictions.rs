@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Closes `spec` to every client that `present` refuses. Returns the routes and keys that it has changed.
-pub fn keep(spec: &mut AppSpec, present: &AppSpec) -> BTreeSet<String> {
+pub(super) fn keep(spec: &mut AppSpec, present: &AppSpec) -> BTreeSet<String> {
     let before = spec.routes.clone();
     let mut names = keep_network(spec, present);
 

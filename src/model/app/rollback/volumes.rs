@@ -4,7 +4,8 @@ use crate::ClusterState;
 use crate::app::separate_volumes::has_several_instances;
 use crate::app::volume::Mount;
 use crate::app::{AppSpec, DeployPolicy, ProcessSpec};
-use crate::ids::AppKey;
+use crate::ids::{AppKey, ProcessName};
+use crate::project::main_process;
 use std::collections::BTreeSet;
 
 /// Mounts the volumes of each process of `present` in the process of that name. Returns those whose mount changed.
@@ -24,6 +25,7 @@ pub(super) fn keep(
 
     let mut names = BTreeSet::new();
     for (name, wanted) in &present.processes {
+        let name = &former_name(name, spec, present);
         for mount in &wanted.mounts {
             let Some(volume) = mount.volume_name().filter(|volume| is_in_use(volume)) else { continue };
             let belongs_to_another = spec.processes.iter().any(|(other, process)| {
@@ -47,6 +49,13 @@ pub(super) fn keep(
     names
 }
 
+/// The name in `spec` of a process of `present`. Only a renamed main process can be recognized.
+fn former_name(name: &ProcessName, spec: &AppSpec, present: &AppSpec) -> ProcessName {
+    let is_renamed = !spec.processes.contains_key(name) && main_process(present) == Some(name);
+    let former = main_process(spec).filter(|former| is_renamed && !present.processes.contains_key(*former));
+    former.unwrap_or(name).clone()
+}
+
 /// Returns whether the process has changed. A volume that it has already stays at the path that its code expects.
 fn mount_in(process: &mut ProcessSpec, mount: &Mount, volume: &str, wanted: &ProcessSpec) -> bool {
     match position(process, volume) {
@@ -61,7 +70,7 @@ fn mount_in(process: &mut ProcessSpec, mount: &Mount, volume: &str, wanted: &Pro
     let mounted: BTreeSet<&str> = process.mounts.iter().filter_map(Mount::volume_name).collect();
     process.backups.retain(|name, _| mounted.contains(name.as_str()));
     process.backups.extend(wanted.backups.get(volume).map(|backup| (volume.to_owned(), backup.clone())));
-    process.placement.standby.clone_from(&wanted.placement.standby);
+    process.placement.standby = wanted.placement.standby;
 
     // Further instances would each start with an empty volume.
     if !mount.is_shared() && (has_several_instances(process, None) || has_several_instances(wanted, None)) {

@@ -414,6 +414,8 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 shared,
                 watch,
                 config_change,
+                skips_command: promoted,
+                keeps_secrets: !promoted,
                 changed_variables: ["POOL".to_owned()].into(),
                 baselines: [(
                     ProcessName::new("web").unwrap(),

@@ -1,6 +1,6 @@
 //! Refuses a deploy or an edit after which an app would serve without one of its volumes, unless the caller consents.
 //!
-//! Rollbacks, reverts and changes of config do not come here.
+//! Rollbacks, reverts and changes of config keep the volumes, and do not come here.
 
 use super::deploy::Prepared;
 use crate::Fault;

@@ -16,6 +16,8 @@ pub(in crate::public::workloads) fn of_release(state: &ClusterState, release: &R
     let first = state.deployments_of(&release.app).find(|deployment| deployment.release == release.number);
     let replaced =
         first.filter(|first| first.started_at == release.created_at).and_then(|first| first.previous);
+    // A revert may have put a newer release in the place of that one.
+    let replaced = replaced.filter(|number| *number < release.number);
     let older = || state.releases_of(&release.app).take_while(|other| other.number < release.number).last();
     let Some(base) = replaced.and_then(|number| state.release(&release.app, number)).or_else(older) else {
         return if release.number.0 == 1 { vec!["first release".to_owned()] } else { Vec::new() };
@@ -99,7 +101,7 @@ fn variable(difference: &Difference) -> Option<&str> {
     if is_plain { Some(name) } else { name.strip_suffix(".secret") }
 }
 
-fn limited(mut names: Vec<String>) -> Vec<String> {
+pub(super) fn limited(mut names: Vec<String>) -> Vec<String> {
     if names.len() > NAMED_MAX {
         let more = names.split_off(NAMED_MAX).len();
         names.push(format!("{more} more"));

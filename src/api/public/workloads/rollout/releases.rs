@@ -1,15 +1,16 @@
 //! Lists, compares and rolls back releases.
 
-use super::deploy::content_hash;
 use super::plan::{image_difference, to_plan_differences};
+use super::rollback_target::{Choice, is_current, is_current_except_for_hash, kept_notes};
 use super::{privileges, release_changes};
 use crate::public::edits::keep;
 use crate::public::workloads::status::show;
 use crate::public::workloads::{redact, target};
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::edit::{Basis, Metadata};
+use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
@@ -36,7 +37,7 @@ impl Api {
                 Some(named) => Box::pin(self.restore_images(named)).await?,
                 None => Vec::new(),
             };
-        let (old, release) = Box::pin(self.rollback_target(&state, app, &request)).await?;
+        let Choice { old, release, kept } = Box::pin(self.choose_rollback(&state, app, &request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
         let mut notes = Vec::new();
         if request.release.is_none() {
@@ -90,20 +91,38 @@ impl Api {
         let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
         present.retain(|edit| !edit.is_image());
         notes.extend(keep::notes(if request.discard_edits { "discarding" } else { "keeping" }, &present));
+        notes.extend(kept_notes(&kept));
 
-        let action = match is_edited || site.is_some() {
-            true => edited_rollback(&state, release, request.force),
+        // Below level 8, every rollback runs the release command, and restores the secrets of its release.
+        let has_choices = state.feature_level >= LEVEL_8;
+        let options = Basis {
+            runs_command: has_choices && request.run_release_command,
+            restores_secrets: has_choices && request.with_secrets,
+            edited: if is_edited { Default::default() } else { state.basis_of(&old).edited },
+            ..Basis::default()
+        };
+        let skips_command = has_choices && !options.runs_command && state.has_served(&app.key, number);
+        let action = match is_edited || site.is_some() || options.runs_command || options.restores_secrets {
+            true => edited_rollback(&state, release, request.force, options),
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
-        Box::pin(super::capacity::check_before_release_command(&state, &app.key, &release.spec, &action))
-            .await?;
+        if !skips_command {
+            Box::pin(super::capacity::check_before_release_command(&state, &app.key, &release.spec, &action))
+                .await?;
+        } else if release.spec.release_command().is_some() {
+            notes.push(format!(
+                "skipping the release command, because v{number} has served before (--run-release-command runs it)"
+            ));
+        }
 
         let mut after = state.clone();
         after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
         let deployed = after.app(&app.key).and_then(|app| target::base_of(&after, app));
         let updated =
             deployed.filter(|it| it.number != number && after.next_deployment > state.next_deployment);
-        let difference = match (is_edited, request.discard_edits) {
+        let with_kept = format!("with the present {}", kept.kinds());
+        let difference: &str = match (is_edited, request.discard_edits) {
+            _ if !kept.is_empty() => &with_kept,
             (true, true) => "without edits",
             (true, false) if release.spec.metadata.edits == state.edits_of(&old) => {
                 "with the app's present databases"
@@ -139,33 +158,6 @@ impl Api {
         }
     }
 
-    /// The release that a rollback names, and the form in which it would run: with the app's present edits
-    /// and databases.
-    pub(in crate::public::workloads) async fn rollback_target(
-        &self,
-        state: &ClusterState,
-        app: &App,
-        request: &v1::RollbackRequest,
-    ) -> Result<(Arc<Release>, Arc<Release>), Fault> {
-        let numbers = match request.release {
-            Some(number) => vec![ReleaseNumber(number)],
-            None => state.rollback_targets(&app.key),
-        };
-
-        // A release that differs only in those is not the previous one, since a rollback would keep them.
-        let mut first = None;
-        for number in numbers {
-            let old = release(state, app, number)?;
-            let edited = self.with_present_edits(state, old, request.discard_edits).await?;
-            let edited = with_present_databases(state, app, old, edited);
-            if !is_current(state, app, &edited) && !is_current_except_for_hash(state, app, &edited) {
-                return Ok((old.clone(), edited));
-            }
-            first.get_or_insert((old.clone(), edited));
-        }
-        first.ok_or_else(|| nothing_before(state, app))
-    }
-
     pub(crate) async fn compare_releases(
         &self,
         request: v1::CompareRequest,
@@ -196,53 +188,10 @@ impl Api {
     }
 }
 
-/// `edited` is `old` with the app's present edits. Returning to the serving release only ends a rollout.
-fn with_present_databases(
-    state: &ClusterState,
-    app: &App,
-    old: &Arc<Release>,
-    edited: Arc<Release>,
-) -> Arc<Release> {
-    let applies = app.serving != Some(old.number);
-    let Some(mut spec) = state.with_present_databases(&edited).filter(|_| applies) else { return edited };
-    if Arc::ptr_eq(old, &edited) {
-        spec.metadata = Arc::new(Metadata { edits: state.edits_of(old), ..state.metadata_for_copy(old) });
-    }
-
-    let hash = content_hash(&old.image, &spec);
-    Arc::new(Release { hash, spec: Arc::new(spec), ..Release::clone(old) })
-}
-
-/// Whether the app runs the content of `release`, and nothing else.
-fn is_current(state: &ClusterState, app: &App, release: &Release) -> bool {
-    let serving = app.serving.and_then(|number| state.release(&app.key, number));
-    let is_settled = app.target == app.serving && app.deployment.is_none() && !app.stopped;
-    is_settled && serving.is_some_and(|serving| serving.hash == release.hash)
-}
-
-/// An app that has had variables records their origins, even if none is left. That record alone changes the hash.
-fn is_current_except_for_hash(state: &ClusterState, app: &App, release: &Release) -> bool {
-    let hash = |it: &Release| content_hash(&it.image, &AppSpec { config: None, ..AppSpec::clone(&it.spec) });
-    let origins = |it: &Release| -> Vec<_> {
-        it.spec.env.keys().chain(it.spec.secrets.keys()).map(|name| it.spec.origin(name)).collect()
-    };
-    let serving = app.serving.and_then(|number| state.release(&app.key, number));
-    serving.is_some_and(|serving| {
-        is_current(state, app, serving)
-            && serving.spec.config_sets() == release.spec.config_sets()
-            && origins(serving) == origins(release)
-            && hash(serving) == hash(release)
-    })
-}
-
 /// `release` has the number of the one that it is derived from.
-fn edited_rollback(state: &ClusterState, release: &Release, force: bool) -> Action {
+fn edited_rollback(state: &ClusterState, release: &Release, force: bool, options: Basis) -> Action {
     let base = state.app(&release.app).and_then(|app| state.base_release(app));
-    let basis = base.map(|base| Basis {
-        release: base.number,
-        rollback_to: Some(release.number),
-        ..Basis::default()
-    });
+    let basis = base.map(|base| Basis { release: base.number, rollback_to: Some(release.number), ..options });
     Action::Deploy {
         app: release.app.clone(),
         image: release.image.clone(),
@@ -255,7 +204,11 @@ fn edited_rollback(state: &ClusterState, release: &Release, force: bool) -> Acti
     }
 }
 
-fn release<'a>(state: &'a ClusterState, app: &App, number: ReleaseNumber) -> Result<&'a Arc<Release>, Fault> {
+pub(super) fn release<'a>(
+    state: &'a ClusterState,
+    app: &App,
+    number: ReleaseNumber,
+) -> Result<&'a Arc<Release>, Fault> {
     state.release(&app.key, number).ok_or_else(|| {
         let kept: Vec<u64> = state.releases_of(&app.key).map(|release| release.number.0).collect();
         let kept = match (kept.first(), kept.last()) {
@@ -270,22 +223,6 @@ fn release<'a>(state: &'a ClusterState, app: &App, number: ReleaseNumber) -> Res
     })
 }
 
-fn nothing_before(state: &ClusterState, app: &App) -> Fault {
-    let key = &app.key;
-    if app.deployment.is_some() {
-        return Fault::Conflict(format!(
-            "app {key} has no previous release: cancel the current rollout with `nodectl rollout abort {key}`"
-        ));
-    }
-
-    let others = state.releases_of(key).filter(|release| Some(release.number) != app.serving).count();
-    let hint = match others {
-        0 => "it has only this release".to_owned(),
-        _ => format!("choose one from `nodectl releases {key}`"),
-    };
-    Fault::Conflict(format!("app {key} has no previous release: {hint}"))
-}
-
 /// Whether the release receives a share of the traffic split.
 fn has_part(app: &App, release: &Release) -> bool {
     app.split.as_ref().is_some_and(|split| split.live.contains_key(&release.number))
@@ -295,6 +232,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
     let last = state.deployments_of(&app.key).filter(|d| d.release == release.number).last();
     let changes = release_changes::of_release(state, release);
     let redeployed = last.filter(|deployment| deployment.started_at > release.created_at);
+    let has_served = state.has_served(&app.key, release.number);
     let state = match last.map(|deployment| deployment.status) {
         Some(DeploymentStatus::Running) => "deploying",
         _ if app.serving == Some(release.number) || has_part(app, release) => "serving",
@@ -302,6 +240,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         Some(DeploymentStatus::Failed) => "failed",
         Some(DeploymentStatus::Reverted) => "reverted",
         Some(DeploymentStatus::Cancelled) => "cancelled",
+        None if has_served => "served",
         None => "",
     };
 

@@ -200,8 +200,8 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
 
         // The rollback itself explains a release that does not exist.
-        let target = Box::pin(self.rollback_target(&state, app, &request)).await;
-        let warnings = target.map(|(_, release)| volume_warnings::unmounted(&state, &app.key, &release.spec));
+        let target = Box::pin(self.choose_rollback(&state, app, &request)).await;
+        let warnings = target.map(|it| volume_warnings::unmounted(&state, &app.key, &it.release.spec));
         Ok(Response::new(v1::VolumeWarnings { warnings: warnings.unwrap_or_default() }))
     }
 }
