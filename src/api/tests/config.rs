@@ -152,7 +152,7 @@ async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
             deploy: true,
             only: only.iter().map(|name| (*name).to_owned()).collect(),
             dry_run,
-            force: false,
+            ..Default::default()
         }),
         ..change(set("common"), &[("A", "2")], true)
     };

@@ -54,7 +54,13 @@ impl RollArguments {
     }
 
     pub fn request(&self) -> RollRequest {
-        RollRequest { deploy: self.deploy, only: self.only.clone(), dry_run: self.dry_run, force: self.force }
+        RollRequest {
+            deploy: self.deploy,
+            only: self.only.clone(),
+            dry_run: self.dry_run,
+            force: self.force,
+            is_awaited: !self.detach,
+        }
     }
 }
 

@@ -302,7 +302,7 @@ impl Api {
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
-        let hash = content_hash(&record.digest, &configured.spec);
+        let hash = super::identical::release_hash(&state, &app, &record.digest, &configured.spec);
         // The basis below makes the store reject the deploy if the app changes after this check.
         if let Some(condition) = condition {
             condition.check(&state, &app, &hash)?;

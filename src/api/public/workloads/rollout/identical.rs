@@ -3,9 +3,9 @@
 use crate::public::workloads::status::show;
 use crate::{Api, StoreError};
 use nodectl_model::ClusterState;
-use nodectl_model::app::Release;
+use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::command::{Action, Rejection, Reply};
-use nodectl_model::ids::{AppKey, DeploymentId};
+use nodectl_model::ids::{AppKey, DeploymentId, Digest};
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 
@@ -55,6 +55,17 @@ impl Api {
             reused,
             warnings: Vec::new(),
         })
+    }
+}
+
+/// The hash of a new release: that of its content, or that of the serving release if the content is equal. The two
+/// differ for a release that a revert has created, because `apply` cannot encode a spec.
+pub(super) fn release_hash(state: &ClusterState, key: &AppKey, image: &Digest, spec: &AppSpec) -> String {
+    let hash = super::deploy::content_hash(image, spec);
+    let serving = state.app(key).and_then(|app| state.release(key, app.serving?));
+    match serving.filter(|it| super::deploy::content_hash(&it.image, &it.spec) == hash) {
+        Some(serving) => serving.hash.clone(),
+        None => hash,
     }
 }
 

@@ -2,13 +2,15 @@
 //! counts.
 
 use super::capacity;
-use super::deploy::{MERGE_TRIES, content_hash};
+use super::deploy::MERGE_TRIES;
+use super::identical::release_hash;
 use crate::public::workloads::status::show;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
@@ -29,6 +31,7 @@ pub(crate) struct Roll {
     only: Vec<String>,
     pub dry_run: bool,
     force: bool,
+    is_awaited: bool,
 }
 
 impl Roll {
@@ -38,7 +41,7 @@ impl Roll {
         description: &str,
         touched: &[AppKey],
     ) -> Result<Self, Fault> {
-        let v1::RollRequest { deploy, only, dry_run, force } = request.unwrap_or_default();
+        let v1::RollRequest { deploy, only, dry_run, force, is_awaited } = request.unwrap_or_default();
         for name in &only {
             if !touched.iter().any(|key| key.app.as_str() == name) {
                 let names: Vec<&str> = touched.iter().map(|key| key.app.as_str()).collect();
@@ -50,7 +53,7 @@ impl Roll {
             }
         }
 
-        Ok(Self { deploy, only, dry_run, force })
+        Ok(Self { deploy, only, dry_run, force, is_awaited })
     }
 
     /// Checks that the app's next release can be placed. Other obstacles to it are reported later.
@@ -119,7 +122,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         .configure(key, &current.spec)
         .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
 
-    let hash = content_hash(&current.image, &configured.spec);
+    let hash = release_hash(state, key, &current.image, &configured.spec);
     if hash == current.hash && !holds_outdated_release(state, app) {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
@@ -215,7 +218,12 @@ impl Api {
             if !roll.is_chosen(key) {
                 return Err(What::Skipped("was not selected".into()));
             }
-            let Next { action, hash, .. } = self.checked_next(transaction.state(), key, roll.force)?;
+            let Next { mut action, hash, .. } = self.checked_next(transaction.state(), key, roll.force)?;
+            if let Action::Deploy { spec, .. } = &mut action
+                && let Some(basis) = &mut Arc::make_mut(spec).basis
+            {
+                basis.restores_secrets = roll.is_awaited && transaction.state().feature_level >= LEVEL_8;
+            }
             let reply =
                 transaction.add(action).map_err(|reason| What::Refused(format!("was refused: {reason}")))?;
             Ok(Planned { hash, is_reused: matches!(reply, Reply::Deployed { reused: true, .. }) })
