@@ -20,8 +20,8 @@ from pathlib import Path
 
 from common import busybox_archive, need, nodectl, own_network, run
 
-NEAR = "192.0.2.1"
-FAR = "192.0.2.2"
+NEAR = "10.77.0.1"
+FAR = "10.77.0.2"
 TUNSETIFF = 0x400454CA
 IFF_TUN_NO_PI = 0x1001
 PROTOCOLS = {"HTTP/1.1": "--http1.1", "HTTP/2": "--http2-prior-knowledge"}

@@ -86,11 +86,13 @@ async fn missing_routes_and_failing_backends_get_error_pages() {
 async fn backend_sees_the_client_address_and_no_spoofed_headers() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
-    proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+    let mut routes = table(1, &[("shop", &[(1, app.address)])]);
+    routes.rules[0].host = Some("shop.test".into());
+    proxy.serve(routes).await;
 
     let seen = raw(
         proxy.address,
-        b"GET http://shop.localhost:99/headers?q=1 HTTP/1.1\r\nHost: ignored\r\n\
+        b"GET http://shop.test:99/headers?q=1 HTTP/1.1\r\nHost: ignored\r\n\
           X-Forwarded-For: 6.6.6.6\r\nX-FORWARDED-PROTO: https\r\nx_forwarded_for: 6.6.6.6\r\n\
           Forwarded: for=6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\nX-Secret: 1\r\n\
           Connection: close, X-Secret\r\nKeep-Alive: 6\r\nX-Kept: yes\r\n\r\n",
@@ -99,10 +101,10 @@ async fn backend_sees_the_client_address_and_no_spoofed_headers() {
     let (_, seen) = seen.split_once("\r\n\r\n").unwrap();
     for line in [
         "GET /headers?q=1\n",
-        "host: shop.localhost:99\n",
+        "host: shop.test:99\n",
         "x-forwarded-for: 127.0.0.1\n",
         "x-forwarded-proto: http\n",
-        "x-forwarded-host: shop.localhost:99\n",
+        "x-forwarded-host: shop.test:99\n",
         "x-real-ip: 127.0.0.1\n",
         "forwarded: for=127.0.0.1;proto=http\n",
         "x-kept: yes\n",

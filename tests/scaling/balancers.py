@@ -123,7 +123,7 @@ class Load:
             )
             try:
                 connection.request(
-                    method, "/cgi-bin/page", headers={"Host": f"{app}.localhost"}
+                    method, "/cgi-bin/page", headers={"Host": f"{app}.test"}
                 )
                 response = connection.getresponse()
                 body = response.read()

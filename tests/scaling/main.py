@@ -127,6 +127,7 @@ def deploy_apps():
         (HOME / f"{app}.toml").write_text(
             f"app = '{app}'\nimage = 'app:1'\n[process.web]\ncount = {count}\nport = 8080\nmemory = '32MB'\n"
             "command = ['/busybox', 'httpd', '-f', '-p', '8080', '-h', '/www']\nwhere.nodectl-disposable = 'true'\n"
+            f"[[route]]\nhost = '{app}.test'\n"
         )
         nodectl("deploy", "-f", f"{app}.toml")
 

@@ -23,6 +23,7 @@ use super::routes::Rule;
 use super::routes::options::TlsMode;
 use super::state::ClusterState;
 use crate::cluster::records::{ACME_ORDER, CERTIFICATE};
+use crate::tenant::hosts::{LOCALHOST, is_under_localhost};
 use certificates::{Certificate, OrderRecord, acme_key, order_key};
 use options::{IngressOption, LETS_ENCRYPT};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +46,8 @@ pub fn acme_directory(state: &ClusterState, has_local_ca: bool) -> Option<&str> 
 
 /// Whether a CA could validate `host` by connecting to it.
 pub fn is_orderable(host: &str) -> bool {
-    host != "localhost"
-        && !host.ends_with(".localhost")
+    host != LOCALHOST
+        && !is_under_localhost(host)
         && !host.starts_with('*')
         && host.parse::<IpAddr>().is_err()
 }

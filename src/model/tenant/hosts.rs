@@ -19,6 +19,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub const LOCALHOST: &str = "localhost";
+
+/// Whether `host` is a name such as `shop.localhost`, which answers only clients on private networks.
+#[inline]
+pub fn is_under_localhost(host: &str) -> bool {
+    host.ends_with(".localhost")
+}
 /// Keeps one tenant from using up the cluster's settings.
 pub const CERTIFICATES_MAX: usize = 500;
 

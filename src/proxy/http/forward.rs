@@ -14,7 +14,7 @@ use crate::inside::Entered;
 use crate::outside::{redirect, share};
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
-use crate::routing::{Route, compress, sign_in};
+use crate::routing::{Route, compress, localhost, sign_in};
 use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
@@ -34,6 +34,7 @@ use nodectl_model::ingress::on_demand::rule_host;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
+use nodectl_model::tenant::hosts::{LOCALHOST, is_under_localhost};
 use std::convert::Infallible;
 use std::future;
 use std::rc::Rc;
@@ -218,6 +219,10 @@ fn find_route(
         headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
     }
 
+    if client.inside.is_none() && is_local_name(worker, &host.name) {
+        localhost::check(&client.peer, origin, &parts.headers, |ip| worker.edge().is_trusted(ip))?;
+    }
+
     // Before the routes, so that none can take the dashboard's host.
     if let Some(dashboard) = worker.edge().dashboard().filter(|_| client.inside.is_none()) {
         if host.name == dashboard.address.host {
@@ -253,6 +258,12 @@ fn find_route(
         Some((_, None)) => return Err(Problem::NoRule { host: host.name }),
     };
     Ok((host, Destination::App(Rc::clone(route))))
+}
+
+/// `localhost` itself counts only if a route names it. A reverse proxy sends it for routes without a host.
+fn is_local_name(worker: &Worker, host: &str) -> bool {
+    is_under_localhost(host)
+        || (host == LOCALHOST && worker.table().is_some_and(|table| table.has_host(host)))
 }
 
 fn facts<'a>(parts: &'a Parts, host: &'a Host, path: &'a [u8]) -> RequestFacts<'a> {

@@ -138,25 +138,30 @@ impl Peer {
 
 /// Returns the items of the header `name`, or else the `parameter` of each element of `Forwarded`.
 fn chain<'a>(headers: &'a HeaderMap, name: HeaderName, parameter: &str) -> Vec<&'a str> {
-    // Split as bytes: a client's invalid item must not hide the one that a proxy appended to it.
-    let items = |name: HeaderName| {
-        let items =
-            headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
-        items.map(|item| str::from_utf8(item).unwrap_or_default().trim())
-    };
     if headers.contains_key(&name) {
-        return items(name).collect();
+        return list_items(headers, name).collect();
     }
+    forwarded_items(headers, parameter)
+}
 
-    let pairs =
-        items(FORWARDED).flat_map(|element| element.split(';')).filter_map(|pair| pair.split_once('='));
+/// Returns the items of a header that is a list.
+pub(super) fn list_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    // Split as bytes: a client's invalid item must not hide the one that a proxy appended to it.
+    let items = headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
+    items.map(|item| str::from_utf8(item).unwrap_or_default().trim())
+}
+
+/// Returns the `parameter` of each element of `Forwarded`.
+pub(super) fn forwarded_items<'a>(headers: &'a HeaderMap, parameter: &str) -> Vec<&'a str> {
+    let elements = list_items(headers, FORWARDED);
+    let pairs = elements.flat_map(|element| element.split(';')).filter_map(|pair| pair.split_once('='));
     pairs
         .filter(|(key, _)| key.trim().eq_ignore_ascii_case(parameter))
         .map(|(_, value)| value.trim_matches('"'))
         .collect()
 }
 
-fn parse_address(text: &str) -> Option<IpAddr> {
+pub(super) fn parse_address(text: &str) -> Option<IpAddr> {
     let with_port = text.parse::<SocketAddr>().map(|address| address.ip());
     with_port.or_else(|_| text.trim_matches(['[', ']']).parse()).ok().map(|ip| ip.to_canonical())
 }

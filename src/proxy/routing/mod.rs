@@ -9,6 +9,7 @@ pub mod forward_auth;
 pub mod forwarded;
 mod index;
 mod internal;
+pub mod localhost;
 mod policy;
 mod rate_limit;
 pub mod sign_in;

@@ -95,7 +95,7 @@ fn raw_request(address: &str, prefix: &str) -> Result<String, String> {
     let exchange = || {
         let mut stream = TcpStream::connect(address)?;
         let head =
-            "GET / HTTP/1.1\r\nHost: shop.localhost\r\nX-Forwarded-Proto: https\r\nConnection: close\r\n\r\n";
+            "GET / HTTP/1.1\r\nHost: shop.test\r\nX-Forwarded-Proto: https\r\nConnection: close\r\n\r\n";
         stream.write_all(format!("{prefix}{head}").as_bytes())?;
         let mut response = String::new();
         stream.read_to_string(&mut response).map(|_| response)
@@ -176,7 +176,7 @@ fn uploaded_certificates_are_served_for_the_cluster_domain_and_stored_encrypted(
 fn only_trusted_load_balancers_may_name_the_client() {
     with_site(|site| {
         const HEADER: &str = "PROXY TCP4 192.0.2.7 127.0.0.1 5000 80\r\n";
-        site.deploy("shop", "").unwrap();
+        site.deploy("shop", "[[route]]\nhost = 'shop.test'").unwrap();
         assert!(site.nodectl("ingress set --proxy-protocol").unwrap_err().contains("needs trusted-proxies"));
         site.nodectl("ingress set --trusted-proxies 127.0.0.1 --proxy-protocol on").unwrap();
         let relayed = wait_for_text("x-forwarded-for: 192.0.2.7", || raw_request(HTTP, HEADER));
@@ -187,10 +187,17 @@ fn only_trusted_load_balancers_may_name_the_client() {
                 .unwrap()
                 .contains("GET /")
         );
+        let local_name_for = |client: &str| {
+            site.curl(&format!("--include --header X-Forwarded-For:{client} http://shop.localhost:8080/"))
+                .unwrap()
+        };
+        assert!(local_name_for("192.168.0.7").starts_with("HTTP/1.1 200"));
+        assert!(local_name_for("192.0.2.7").starts_with("HTTP/1.1 403"));
 
         site.nodectl("ingress set --trusted-proxies 192.0.2.0/24").unwrap();
         wait_for_text("x-forwarded-proto: http\r", || raw_request(HTTP, ""));
         wait_for_text("HTTP/1.1 400", || raw_request(HTTP, HEADER));
+        assert!(local_name_for("192.168.0.7").starts_with("HTTP/1.1 403"));
 
         let health = || {
             site.curl(&format!("--cacert ca.pem --write-out %{{http_code}} https://127.0.0.1:8443{HEALTH}"))

@@ -80,10 +80,13 @@ async fn bodies_of_every_size_arrive_whole_both_ways() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backend_sees_the_client_address_and_no_hop_headers() {
-    let (_app, mesh) = pair().await;
+    let (app, mut mesh) = pair().await;
+    let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 1, app.address)])];
+    mesh.serve_changed(0, apps, |table| table.rules[0].host = Some("shop.test".into())).await;
+
     let seen = raw(
         mesh.address(0),
-        b"GET http://shop.localhost:99/headers?q=1 HTTP/1.1\r\nHost: ignored\r\n\
+        b"GET http://shop.test:99/headers?q=1 HTTP/1.1\r\nHost: ignored\r\n\
           X-Forwarded-For: 6.6.6.6\r\nNodectl-Hop: 6.6\r\nnodectl_hop: 6.6\r\nnodectl-upgrade: 6.6\r\n\
           X-Secret: 1\r\nConnection: close, X-Secret\r\nCookie: a=1\r\nTE: trailers\r\nX-Kept: yes\r\n\r\n",
     )
@@ -91,10 +94,10 @@ async fn backend_sees_the_client_address_and_no_hop_headers() {
     let (_, seen) = seen.split_once("\r\n\r\n").unwrap();
     for line in [
         "GET /headers?q=1\n",
-        "host: shop.localhost:99\n",
+        "host: shop.test:99\n",
         "x-forwarded-for: 127.0.0.1\n",
         "x-forwarded-proto: http\n",
-        "x-forwarded-host: shop.localhost:99\n",
+        "x-forwarded-host: shop.test:99\n",
         "x-real-ip: 127.0.0.1\n",
         "forwarded: for=127.0.0.1;proto=http\n",
         "cookie: a=1\n",
