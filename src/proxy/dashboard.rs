@@ -31,7 +31,8 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::client::TlsStream;
 
-const PREFIX: &str = "/ui";
+/// The dashboard's path, and that of its cookie on a host that it shares with apps.
+pub const PREFIX: &str = "/ui";
 /// The next address is tried this long after the one before it.
 const STAGGER: Duration = Duration::from_millis(150);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

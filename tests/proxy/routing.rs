@@ -159,6 +159,32 @@ async fn policies_refuse_requests_before_the_app_sees_them() {
 }
 
 #[tokio::test]
+async fn names_under_localhost_refuse_an_untrusted_proxy() {
+    let (proxy, _app) = start("{hosts=['a', 'shop.localhost', 'localhost']}").await;
+    let forwarded = "x-forwarded-for: 10.0.0.9";
+    let cases = [
+        ("GET shop.localhost/", "", "200 OK"),
+        ("GET a/", forwarded, "200 OK"),
+        ("GET shop.localhost/", forwarded, "403 Forbidden"),
+        ("GET SHOP.LocalHost.:80/", forwarded, "403 Forbidden"),
+        ("GET localhost/", forwarded, "403 Forbidden"),
+        ("GET unknown.localhost/", forwarded, "403 Forbidden"),
+    ];
+
+    expect(&proxy, &cases).await;
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn app_does_not_receive_the_cookie_of_the_dashboard() {
+    let (proxy, _app) = start("{path='/ui', strip_prefix=true}").await;
+    let cookies = "cookie: a=1; __Secure-nodectl=session; nodectl-8400=session; nodectl-theme=dark";
+
+    expect(&proxy, &[("GET a/ui/headers", cookies, "cookie: a=1; nodectl-theme=dark\n")]).await;
+    proxy.end().await;
+}
+
+#[tokio::test]
 async fn sticky_client_keeps_its_instance_until_that_fails() {
     let (proxy, apps) = (Proxy::start().await, [App::start("one").await, App::start("two").await]);
     let both = table(1, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])]);

@@ -14,7 +14,7 @@ use crate::inside::Entered;
 use crate::outside::{redirect, share};
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
-use crate::routing::{Route, compress, localhost, sign_in};
+use crate::routing::{Route, compress, localhost, own_cookies, sign_in};
 use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
@@ -107,6 +107,9 @@ async fn serve_request(
 
     let mut response = match found {
         Ok((host, Destination::App(route))) => {
+            if parts.uri.path().starts_with(dashboard::PREFIX) {
+                own_cookies::remove(&mut parts.headers);
+            }
             let (began, id) =
                 (tick::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
             let affinity =

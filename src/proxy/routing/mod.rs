@@ -10,6 +10,7 @@ pub mod forwarded;
 mod index;
 mod internal;
 pub mod localhost;
+pub mod own_cookies;
 mod policy;
 mod rate_limit;
 pub mod sign_in;

@@ -5,7 +5,7 @@ use super::forwarded::Origin;
 use crate::http::headers::is_spelling_of;
 use crate::http::pages::Problem;
 use crate::worker::Worker;
-use http::header::{COOKIE, UPGRADE};
+use http::header::UPGRADE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use nodectl_base::clock;
@@ -26,7 +26,6 @@ const NAME: &str = "x-nodectl-name";
 const EMAIL: &str = "x-nodectl-email";
 const GROUPS: &str = "x-nodectl-groups";
 
-const COOKIE_PREFIX: &str = "__Host-nodectl-";
 const SESSION_COOKIE: &str = "__Host-nodectl-app";
 /// A random value. A ticket works only in the browser that has it.
 const BROWSER_COOKIE: &str = "__Host-nodectl-browser";
@@ -132,17 +131,7 @@ fn refusal(required: &SignIn, omissions: &Omissions, query: &str) -> Problem {
 
 /// Removes the proxy's cookies from a request for the app, and adds the user's headers.
 pub fn edit_request(parts: &mut Parts) {
-    let lines = parts.headers.get_all(COOKIE).into_iter();
-    let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
-    let (own, others): (Vec<&[u8]>, Vec<&[u8]>) =
-        pairs.partition(|pair| pair.starts_with(COOKIE_PREFIX.as_bytes()));
-
-    if !own.is_empty() {
-        let kept = HeaderValue::from_bytes(&others.join(&b"; "[..])).ok().filter(|kept| !kept.is_empty());
-        parts.headers.remove(COOKIE);
-        parts.headers.extend(kept.map(|kept| (COOKIE, kept)));
-    }
-
+    super::own_cookies::remove(&mut parts.headers);
     if let Some(Identity(headers)) = parts.extensions.remove::<Identity>() {
         parts.headers.extend(headers);
     }
@@ -276,6 +265,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use http::header::COOKIE;
     use nodectl_model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
     use nodectl_model::ingress::dashboard::DashboardAddress;
     use nodectl_model::sign_in::edge::EdgeUser;
