@@ -21,7 +21,7 @@ const ECHO: &str = r#"head=; while read -r line && [ ${#line} -gt 1 ]; do head="
 printf 'HTTP/1.0 200 OK\r\n\r\n%b' "$head""#;
 const MANIFEST: &str = "app = 'wiki'\nimage = 'echo:1'\n[process.web]\nport = 8080\n\
     [[route]]\nhost = 'wiki.corp.localhost'\nsign_in = ['staff']\n\
-    [[route]]\nhost = 'wiki.corp.localhost'\npath = '/public'\n";
+    [[route]]\nhost = 'wiki.corp.localhost'\npath = '/public'\nopen = true\n";
 
 struct Site<'a> {
     stage: &'a Stage,

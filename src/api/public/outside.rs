@@ -1,5 +1,6 @@
 //! The `Outside` service. It stores declarations; `controller::outside` checks their servers.
 
+use crate::public::workloads::rollout::exposed_routes;
 use crate::{Api, Fault, tenant};
 use nodectl_base::outbound::server::check_not_local;
 use nodectl_base::outbound::tls::parse_certificates;
@@ -10,7 +11,10 @@ use nodectl_model::cluster::records::OUTSIDE_SERVICE;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::ids::{AppKey, AppName, NameError, NodeId};
 use nodectl_model::outside::guard::{self, Forbidden};
-use nodectl_model::outside::{Address, Declaration, OutsideService, RECORDS, Route, Server, record_key};
+use nodectl_model::outside::{
+    Address, Declaration, OutsideService, RECORDS, Route, Server, record_key, spec_of,
+};
+use nodectl_model::routes::exposure::Occasion;
 use nodectl_proto::v1;
 use std::net::SocketAddr;
 use tonic::{Request, Response, Status};
@@ -120,6 +124,7 @@ pub(crate) async fn plan_set(state: &ClusterState, request: v1::SetOutsideReques
         found.extend(servers_of(address).await?);
     }
 
+    check_routes(state, &key, &declaration)?;
     let is_on_node = !declaration.node.is_empty();
     let changes = state.plan_declare_service(&key, declaration, found.clone())?;
     if !is_on_node {
@@ -128,6 +133,14 @@ pub(crate) async fn plan_set(state: &ClusterState, request: v1::SetOutsideReques
         }
     }
     Ok(Action::ChangeSettings(changes))
+}
+
+/// A change of the share or of the addresses is not held up by the routes that the service already has.
+fn check_routes(state: &ClusterState, key: &AppKey, declaration: &Declaration) -> Result<(), Fault> {
+    let keeps_routes =
+        state.declared_service(key).is_some_and(|old| old.declaration.routes == declaration.routes);
+    let occasion = if keeps_routes { Occasion::Edit } else { Occasion::Deploy };
+    exposed_routes::check_between(state, state, key, &spec_of(&declaration.check()?), occasion)
 }
 
 async fn servers_of(address: &Address) -> Result<Vec<Server>, Fault> {
@@ -157,6 +170,7 @@ fn view(state: &ClusterState, service: OutsideService) -> v1::OutsideView {
         routes: service.routes.iter().map(Route::name).collect(),
         servers: state.outside_status(&key).servers.iter().map(server).collect(),
         problems: state.outside_problems(&key),
+        warnings: exposed_routes::describe(state, &key, &service.spec()),
         spec: Some(service.declaration.into()),
     }
 }

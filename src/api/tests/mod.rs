@@ -9,6 +9,7 @@ mod config;
 mod databases;
 mod edits;
 mod events;
+mod exposed_routes;
 mod floor;
 mod host;
 mod image_volumes;

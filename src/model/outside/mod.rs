@@ -88,17 +88,22 @@ impl OutsideService {
 
     /// The service as an app without default hosts, for the rules about hosts and certificates.
     pub fn spec(&self) -> AppSpec {
-        let route = |route: &Route| RouteSpec {
-            host: Some(route.host.clone()),
-            path: route.path.clone(),
-            process: process(),
-            options: Arc::clone(&route.options),
-        };
-        let mut spec = AppSpec { routes: self.routes.iter().map(route).collect(), ..AppSpec::default() };
-        spec.processes.insert(process(), ProcessSpec { port: Some(HTTP_PORT), ..ProcessSpec::default() });
-        spec.network.is_private = true;
-        spec
+        spec_of(&self.routes)
     }
+}
+
+/// [`OutsideService::spec`] of a service with these routes.
+pub fn spec_of(routes: &[Route]) -> AppSpec {
+    let route = |route: &Route| RouteSpec {
+        host: Some(route.host.clone()),
+        path: route.path.clone(),
+        process: process(),
+        options: Arc::clone(&route.options),
+    };
+    let mut spec = AppSpec { routes: routes.iter().map(route).collect(), ..AppSpec::default() };
+    spec.processes.insert(process(), ProcessSpec { port: Some(HTTP_PORT), ..ProcessSpec::default() });
+    spec.network.is_private = true;
+    spec
 }
 
 impl Server {

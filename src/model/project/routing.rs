@@ -157,7 +157,7 @@ pub(crate) fn is_catch_all(route: &RouteSpec) -> bool {
     route.path == "/" && !route.options.has_conditions()
 }
 
-fn rule(key: &AppKey, route: &RouteSpec) -> Rule {
+pub(crate) fn rule(key: &AppKey, route: &RouteSpec) -> Rule {
     Rule {
         host: route.host.clone(),
         path: route.path.clone(),

@@ -7,6 +7,7 @@ pub mod assets;
 pub mod clients;
 pub mod counted;
 pub mod direct;
+pub mod exposure;
 pub mod forward_auth;
 pub mod instances;
 pub mod internal;

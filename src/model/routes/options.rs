@@ -74,6 +74,8 @@ pub struct RouteOptions {
     pub sign_in: Option<SignIn>,
     /// Admits only requests that another app approves. Needs feature level 6.
     pub forward_auth: Option<ForwardAuth>,
+    /// The route is meant to have less protection than the routes whose requests it takes. Needs feature level 8.
+    pub open: bool,
     pub maintenance: Option<Maintenance>,
     /// Replaces the proxy's own 502, 503 and 504 pages. Needs feature level 6.
     pub error_html: Option<String>,
@@ -213,6 +215,16 @@ impl RouteOptions {
 
     pub fn redirects_to_https(&self) -> bool {
         self.https_redirect.unwrap_or(self.tls != TlsMode::Off)
+    }
+
+    /// Whether the route has HTTPS, or says that it wants none.
+    pub fn chooses_scheme(&self) -> bool {
+        self.tls != TlsMode::Off || self.https_redirect.is_some()
+    }
+
+    /// Whether the route is meant to ask for a password over plain HTTP. A manifest says so with `tls = "off"`.
+    pub fn wants_plain_password(&self) -> bool {
+        !self.basic_auth.is_empty() && self.tls == TlsMode::Off && self.https_redirect == Some(false)
     }
 
     /// Returns canonical JSON without the fields that have their default, or the empty string if all do.

@@ -384,6 +384,7 @@ impl From<&RouteSpec> for v1::RouteSpec {
 
         v1::RouteSpec {
             options_json,
+            open: route.options.open,
             requires_sign_in: route.options.sign_in.is_some(),
             host: route.host.clone(),
             path: route.path.clone(),

@@ -35,6 +35,13 @@ impl NewDomains {
                 .or_else(|| tls_of(spec, host))
                 .unwrap_or_else(|| ingress.default_tls(&key.tenant, host));
             add_host(key, spec, host, self.process.as_ref(), tls)?;
+
+            let mut routes = spec.routes.iter().filter(|route| route.host.as_ref() == Some(host));
+            if self.tls.is_none() && routes.any(|route| route.options.wants_plain_password()) {
+                return Err(Fault::Conflict(format!(
+                    "{host} would ask for the app's password over plain HTTP: choose with --tls auto, manual or off"
+                )));
+            }
         }
         Ok(())
     }

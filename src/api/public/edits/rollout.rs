@@ -4,6 +4,7 @@ use super::domains::{self, NewDomains};
 use super::{base_release, keep};
 use crate::public::workloads::rollout::capacity;
 use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
+use crate::public::workloads::rollout::exposed_routes;
 use crate::public::workloads::rollout::left_volumes;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
 use crate::public::workloads::status::show;
@@ -17,6 +18,7 @@ use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
 use nodectl_model::reason::Reason;
+use nodectl_model::routes::exposure::Occasion;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,6 +123,7 @@ impl Api {
             .await?;
         let Plan { prepared, mut reply, base, is_stopped } = plan;
         left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
+        exposed_routes::check(&prepared, Occasion::Edit)?;
         let Prepared { action, spec, image, urls, state, .. } = prepared;
         if is_busy && !options.force && !options.dry_run {
             // A caller that waits plans again afterwards, in case the rollout fails.

@@ -79,7 +79,7 @@ async fn a_viewer_does_not_see_the_credentials_in_routes() {
     let viewer = world.user(grant("billing", Role::Viewer, None)).await;
     let hash = bcrypt::hash("password", 4).unwrap();
     let manifest = format!(
-        "app = 'shop'\n[[route]]\nhost = 'a.test'\nrequest_headers.x-key = 'hunter2'\nbasic_auth = ['ann:{hash}']"
+        "app = 'shop'\n[[route]]\nhost = 'a.test'\ntls = 'auto'\nrequest_headers.x-key = 'hunter2'\nbasic_auth = ['ann:{hash}']"
     );
     deployer.ok("Apps/Deploy", deploying(&manifest)).await;
     let reply = deployer.ok("Apps/Status", json!({"target": "shop"})).await;

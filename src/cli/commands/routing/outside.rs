@@ -299,6 +299,7 @@ fn show(out: &Out, service: &v1::OutsideView) -> anyhow::Result<()> {
     ];
     lines.extend(healthy.map(|server| ("healthy", server.address.clone())));
     lines.extend(service.problems.iter().map(|problem| ("failing", problem.clone())));
+    lines.extend(service.warnings.iter().map(|warning| ("warning", warning.clone())));
 
     for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
         out.line(format!("{label:<14}{}", plain(value)))?;
@@ -322,5 +323,6 @@ fn to_json(service: &v1::OutsideView) -> Value {
         "routes": service.routes,
         "servers": service.servers.iter().map(server).collect::<Vec<_>>(),
         "problems": service.problems,
+        "warnings": service.warnings,
     })
 }

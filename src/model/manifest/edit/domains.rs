@@ -5,6 +5,7 @@ use crate::app::{AppSpec, RouteSpec};
 use crate::ids::{AppKey, ProcessName};
 use crate::project::routing::{implicit_rules_to, is_catch_all, is_to_port_of};
 use crate::project::{main_process, public_process};
+use crate::routes::exposure::has_plain_password;
 use crate::routes::options::{RouteOptions, TlsMode};
 use std::sync::Arc;
 
@@ -43,8 +44,13 @@ pub fn add_host(
     }
 
     for route in spec.routes.iter_mut().filter(|route| is_its(route) && route.options.tls != tls) {
-        let https_redirect = route.options.https_redirect.filter(|_| tls != TlsMode::Off);
+        let keeps_choice = tls != TlsMode::Off && !route.options.wants_plain_password();
+        let https_redirect = route.options.https_redirect.filter(|_| keeps_choice);
         route.options = Arc::new(RouteOptions { tls, https_redirect, ..(*route.options).clone() });
+    }
+    // As `tls = "off"` does in a manifest.
+    for route in spec.routes.iter_mut().filter(|route| is_its(route) && has_plain_password(route)) {
+        Arc::make_mut(&mut route.options).https_redirect = Some(false);
     }
     Ok(())
 }

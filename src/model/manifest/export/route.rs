@@ -74,14 +74,14 @@ fn write_actions(options: &RouteOptions, table: &mut Table) {
 
 fn write_policies(options: &RouteOptions, table: &mut Table) {
     let tls = match options.tls {
-        TlsMode::Off => None,
+        TlsMode::Off => options.wants_plain_password().then_some("off"),
         TlsMode::Auto if options.ask.is_some() => Some("on-demand"),
         TlsMode::Auto => Some("auto"),
         TlsMode::Manual => Some("manual"),
     };
     table.put_some("tls", tls);
     table.put_some("ask", options.ask.as_deref());
-    table.put_some("https_redirect", options.https_redirect);
+    table.put_some("https_redirect", options.https_redirect.filter(|_| !options.wants_plain_password()));
     table.put_some("hsts", options.hsts.as_deref().map(hsts));
 
     let protocol = match options.protocol {
@@ -120,6 +120,7 @@ fn write_policies(options: &RouteOptions, table: &mut Table) {
         table.put("forward_auth", auth.url.as_str());
         table.put_filled("forward_auth_headers", Value::texts(&auth.headers));
     }
+    table.put_unless("open", options.open, false);
 
     match &options.maintenance {
         None => {}

@@ -4,12 +4,14 @@
 //! the others, which may free the quota, port, host or capacity that it needs.
 
 use super::deploy::Prepared;
+use super::exposed_routes;
 use super::moved_tags::TagReport;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest;
+use nodectl_model::routes::exposure::Occasion;
 use nodectl_proto::v1;
 use nodectl_proto::v1::deploy_request::Source;
 
@@ -46,12 +48,21 @@ impl Api {
         }
         find_givers(&state, &mut waiting);
 
+        let before = state.clone();
+        let keys: Vec<AppKey> = waiting.iter().map(|entry| entry.key.clone()).collect();
         let mut plans = Vec::new();
         while !waiting.is_empty() {
             let (index, plan, after) = self.plan_next(&state, &waiting).await?;
             waiting.remove(index);
             plans.push(plan);
             state = after;
+        }
+
+        // A new route may bypass the protection of an app that is deployed after it.
+        for key in &keys {
+            let Some(release) = state.app(key).and_then(|app| state.active_release(app)) else { continue };
+            exposed_routes::check_between(&before, &state, key, &release.spec, Occasion::Edit)
+                .map_err(|fault| about(key, fault))?;
         }
 
         Ok(plans)
@@ -95,6 +106,9 @@ impl Api {
 
         let prepared = self.prepare_deploy_in(request, Some(state)).await?;
         let is_deployed = needs_deploy(&prepared, entry.request.reset_scale);
+        if is_deployed {
+            exposed_routes::check(&prepared, exposed_routes::occasion(&entry.request))?;
+        }
         let refusal = entry.tag.refusal(&prepared, entry.request.reset_scale);
         let (mut plan, after) = self.plan_prepared(prepared, entry.request.values, is_deployed).await?;
         entry.tag.add_to(&mut plan, refusal);

@@ -6,6 +6,7 @@ pub use nodectl_proto::hash::content_hash;
 
 use super::capacity;
 use super::deploy_source::{By, DeploySource};
+use super::exposed_routes;
 use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::patch;
@@ -79,6 +80,7 @@ impl Api {
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
             super::left_volumes::check(&prepared, request.leave_volumes)?;
+            exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
             if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {
                 return Err(Fault::Conflict(refusal));
             }
@@ -324,6 +326,9 @@ impl Api {
         let authenticators = state.authenticator_problems(&app, &spec, &request.deployed_first);
         notes.extend(authenticators.iter().map(|text| format!("warning: {text}")));
         notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
+        notes.extend(
+            exposed_routes::describe(&state, &app, &spec).iter().map(|text| format!("warning: {text}")),
+        );
         notes.extend(spec_notes(&state, &app, &spec, request.reset_scale));
         notes.extend(kept.notes);
 

@@ -132,7 +132,9 @@ impl Api {
 
         let tag = self.follow_tag(&mut request).await?;
         let v1::DeployRequest { values, reset_scale, .. } = request;
+        let occasion = super::exposed_routes::occasion(&request);
         let prepared = self.prepare_deploy(request).await?;
+        super::exposed_routes::check(&prepared, occasion)?;
         let refusal = tag.refusal(&prepared, reset_scale);
         let (mut plan, _) = self.plan_prepared(prepared, values, true).await?;
         tag.add_to(&mut plan, refusal);

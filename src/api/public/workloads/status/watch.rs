@@ -3,6 +3,7 @@
 use super::findings::Findings;
 use super::{show, why};
 use crate::host::Host;
+use crate::public::workloads::rollout::exposed_routes;
 use crate::public::workloads::rollout::kills;
 use crate::public::workloads::{redact, target};
 use crate::stream::stopped;
@@ -54,6 +55,9 @@ impl Query {
             status.warnings.extend(super::exposure::warning(host, release, image.working_dir).await);
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
+            if let Some(release) = target::release_of(&view.state, app) {
+                status.warnings.extend(exposed_routes::describe(&view.state, &app.key, &release.spec));
+            }
             status.warnings.extend(self.api.layer_warnings(&view.state, app).await);
             let last = view.state.deployments_of(&app.key).last();
             status

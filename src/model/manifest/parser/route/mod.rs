@@ -61,6 +61,7 @@ pub(crate) const ROUTE_KEYS: Keys = Keys {
         "sign_in",
         "forward_auth",
         "forward_auth_headers",
+        "open",
         "maintenance",
         "maintenance_html",
         "error_html",

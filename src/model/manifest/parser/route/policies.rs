@@ -48,10 +48,16 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
         either(section, "basic_auth", "auth").and_then(|field| users(&field)).unwrap_or_default();
     options.allow = section.get("allow").and_then(|field| networks(&field)).unwrap_or_default();
     options.sign_in = section.get("sign_in").and_then(|field| sign_in(&field));
+    options.open = flag(section, "open");
     options.maintenance = maintenance(section);
     options.error_html = section.get("error_html").and_then(|field| error_html(&field));
     options.access_log = section.get("access_log").and_then(|field| field.boolean());
     options.trace = flag(section, "trace");
+
+    // `tls = "off"` is otherwise stored like no key at all.
+    if section.get("tls").is_some() && !options.chooses_scheme() && !options.basic_auth.is_empty() {
+        options.https_redirect = Some(false);
+    }
 }
 
 fn tls(field: &Field<'_>) -> Option<TlsMode> {

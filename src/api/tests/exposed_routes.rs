@@ -1,0 +1,134 @@
+//! Routes that bypass the protection of their host, or ask for a password over plain HTTP.
+
+use super::World;
+use nodectl_proto::v1::{self, edits_client::EditsClient};
+use tonic::{Code, Status};
+
+const HOST: &str = "{ host = 'shop.test' }";
+const RESTRICTED: &str = "{ host = 'shop.test', allow = ['192.0.2.0/24'] }";
+const UPLOAD: &str = "{ host = 'shop.test', path = '/upload', timeout = '5m' }";
+const PASSWORD: &str = "basic_auth = 'ann:$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a'";
+
+fn manifest(app: &str, routes: &[&str]) -> String {
+    format!("app = '{app}'\nimage = 'shop'\nroute = [{}]", routes.join(", "))
+}
+
+fn request(app: &str, routes: &[&str]) -> v1::DeployRequest {
+    let source = v1::ManifestSource { file_name: String::new(), text: manifest(app, routes) };
+    v1::DeployRequest { source: Some(v1::deploy_request::Source::Manifest(source)), ..Default::default() }
+}
+
+async fn edit(world: &World, pair: &str) -> Result<v1::EditReply, Status> {
+    let request = v1::EditRequest { app: "shop".into(), set: vec![pair.into()], ..Default::default() };
+    let reply = EditsClient::new(world.channel.clone()).set(request).await?;
+    world.settle();
+    Ok(reply.into_inner())
+}
+
+async fn warnings(world: &World, app: &str) -> String {
+    let request = v1::StatusRequest { target: app.into(), ..Default::default() };
+    let mut replies = world.apps().status(request).await.unwrap().into_inner();
+    replies.message().await.unwrap().unwrap().apps[0].warnings.join("\n")
+}
+
+#[tokio::test]
+async fn narrower_route_is_refused_until_it_is_protected_or_open() {
+    let world = World::new().await;
+    let refusal = world.apps().deploy(request("shop", &[RESTRICTED, UPLOAD])).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+    assert_eq!(
+        refusal.message(),
+        "route shop.test/upload is exposed, because it bypasses the allow of route shop.test/: repeat allow on it, \
+         or add `open = true` to it"
+    );
+    let planned = world.apps().plan(request("shop", &[RESTRICTED, UPLOAD])).await.unwrap_err();
+    assert_eq!(planned.message(), refusal.message());
+
+    for line in ["allow = ['192.0.2.0/24']", "open = true"] {
+        let upload = UPLOAD.replace(" }", &format!(", {line} }}"));
+        world.deployed(&manifest("shop", &[RESTRICTED, &upload])).await;
+        assert_eq!(warnings(&world, "shop").await, "");
+    }
+}
+
+#[tokio::test]
+async fn route_of_another_app_is_refused_in_either_order_of_a_batch() {
+    let world = World::new().await;
+    let mut batch = vec![request("api", &[UPLOAD]), request("shop", &[RESTRICTED])];
+    for _ in 0..2 {
+        batch.reverse();
+        let request = v1::DeployRequest { batch: batch.clone(), ..Default::default() };
+        let refusal = world.apps().plan(request).await.unwrap_err();
+        assert!(refusal.message().contains("shop.test/upload of api is exposed"), "{refusal}");
+    }
+
+    world.deployed(&manifest("shop", &[RESTRICTED])).await;
+    let refusal = world.deploy(&manifest("api", &[UPLOAD])).await.unwrap_err();
+    assert!(refusal.message().contains("route shop.test/ of shop"), "{refusal}");
+}
+
+#[tokio::test]
+async fn app_is_not_held_up_by_the_route_of_another() {
+    let world = World::new().await;
+    world.deployed(&manifest("api", &[UPLOAD])).await;
+    world.deployed(&manifest("shop", &[RESTRICTED])).await;
+    world.deployed(&manifest("shop", &[RESTRICTED])).await;
+    for app in ["api", "shop"] {
+        assert!(warnings(&world, app).await.contains("shop.test/upload of api is exposed"), "{app}");
+    }
+
+    world.deployed(&manifest("sites", &["{ host = '*.sites.test', allow = ['192.0.2.0/24'] }"])).await;
+    world.deployed(&manifest("www", &["{ host = 'www.sites.test' }"])).await;
+    assert!(world.deploy(&manifest("part", &["{ host = 'a.sites.test', path = '/x' }"])).await.is_err());
+}
+
+#[tokio::test]
+async fn exposed_app_keeps_its_edits_and_rollbacks_but_not_its_next_deploy() {
+    let world = World::new().await;
+    world.deployed(&manifest("shop", &[HOST, UPLOAD])).await;
+    let restricted = world.deploy(&manifest("shop", &[RESTRICTED, UPLOAD])).await.unwrap();
+    world.settle();
+    assert!(
+        restricted.notes.iter().any(|note| note.starts_with("warning: route shop.test/upload is exposed"))
+    );
+    assert!(warnings(&world, "shop").await.contains("route shop.test/upload is exposed"));
+
+    edit(&world, "web.memory=300MB").await.unwrap();
+    world.deployed(&format!("{}\nenv.A = '1'", manifest("shop", &[RESTRICTED, UPLOAD]))).await;
+    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(2), ..Default::default() };
+    world.apps().rollback(rollback).await.unwrap();
+    world.settle();
+    let refusal = world.deploy(&manifest("shop", &[RESTRICTED, UPLOAD])).await.unwrap_err();
+    assert!(refusal.message().contains("open = true"), "{refusal}");
+    assert!(edit(&world, "route.1.path=/other").await.is_err());
+
+    edit(&world, "route.1.open=true").await.unwrap();
+    assert_eq!(warnings(&world, "shop").await, "");
+}
+
+#[tokio::test]
+async fn password_goes_over_plain_http_only_on_request() {
+    let world = World::new().await;
+    let route = |line: &str| format!("{{ host = 'shop.test', {line}{PASSWORD} }}");
+    let refusal = world.deploy(&manifest("shop", &[&route("")])).await.unwrap_err();
+    assert!(refusal.message().contains("add `tls = \"auto\"`"), "{refusal}");
+
+    world.deployed(&manifest("shop", &[&route("tls = 'off', ")])).await;
+    let domain = |tls: &str| v1::DomainRequest {
+        app: "shop".into(),
+        hosts: vec!["192.0.2.7".into()],
+        tls: tls.into(),
+        ..Default::default()
+    };
+    let mut edits = EditsClient::new(world.channel.clone());
+    let refusal = edits.add_domain(domain("")).await.unwrap_err();
+    assert!(refusal.message().contains("--tls"), "{refusal}");
+    edits.add_domain(domain("off")).await.unwrap();
+    world.settle();
+
+    edit(&world, "route.0.tls=manual").await.unwrap();
+    let state = world.store.state();
+    let release = state.active_release(state.apps.values().next().unwrap()).unwrap();
+    let redirects: Vec<bool> = release.spec.routes.iter().map(|it| it.options.redirects_to_https()).collect();
+    assert_eq!(redirects, [true, false]);
+}
