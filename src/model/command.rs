@@ -206,6 +206,13 @@ pub enum Action {
         variable: String,
         secret: super::app::secret::SecretRef,
     },
+    /// As `GiveSecret`, for a config set.
+    GiveSetSecret {
+        tenant: TenantName,
+        set: ConfigSetName,
+        variable: String,
+        secret: super::app::secret::SecretRef,
+    },
     RemoveConfigSet {
         tenant: TenantName,
         set: ConfigSetName,
@@ -291,9 +298,14 @@ pub enum Action {
 impl Action {
     /// One action that applies both or neither. With a `next`, it needs level 5.
     pub fn followed_by(self, next: Option<Action>) -> Action {
-        match next {
-            Some(next) => Action::Transaction { reads: BTreeMap::new(), steps: vec![self, next] },
-            None => self,
+        match (self, next) {
+            (action, None) => action,
+            // Transactions do not nest.
+            (Action::Transaction { reads, mut steps }, Some(next)) => {
+                steps.push(next);
+                Action::Transaction { reads, steps }
+            }
+            (action, Some(next)) => Action::Transaction { reads: BTreeMap::new(), steps: vec![action, next] },
         }
     }
 }

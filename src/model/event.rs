@@ -140,6 +140,7 @@ pub(super) fn shared_tenant(action: &Action) -> Option<TenantName> {
     let tenant = match action {
         Action::SetImage { tenant, .. }
         | Action::RemoveImage { tenant, .. }
+        | Action::GiveSetSecret { tenant, .. }
         | Action::RemoveConfigSet { tenant, .. } => tenant,
         Action::SetConfig { key, .. } => &key.tenant,
         Action::SetSecret { id, .. } | Action::RemoveSecret { id } => &id.tenant,

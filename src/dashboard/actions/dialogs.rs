@@ -281,13 +281,14 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
 async fn variable(context: &Context) -> Result<Markup, Status> {
     let name = context.field("name");
     let config = context.read(rpc::config::SHOW, v1::ShowConfigRequest { key: config_key(context) }).await?;
-    let current = config.values.iter().find(|it| it.variable == name && !it.is_secret);
+    let current = config.values.iter().find(|it| it.variable == name);
+    let current = current.and_then(|it| if it.is_secret { it.password.as_ref() } else { Some(&it.value) });
     Ok(html! {
         (name_field(name))
         // HTML drops the first newline of a textarea, which must not be the value's own.
         label {
             "Value" textarea name="value" rows="3" spellcheck="false" {
-                "\n" (current.map_or("", |it| it.value.as_str()))
+                "\n" (current.map_or("", String::as_str))
             }
         }
         (checkbox("deploy", "Deploy the change now", true))

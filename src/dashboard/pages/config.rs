@@ -33,7 +33,7 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             td class="end" {
                 // The app that publishes a variable, or the database, decides its value.
                 @if !it.origin.starts_with("dependency ") {
-                    (button("Edit", if it.is_secret { "app-secret" } else { "config-set" }, &parameters))
+                    (button("Edit", if it.is_secret && it.password.is_none() { "app-secret" } else { "config-set" }, &parameters))
                 }
                 @if matches!(it.origin.as_str(), "config set" | "[env]") { (button("Unset", "config-unset", &parameters)) }
             }

@@ -36,6 +36,15 @@ pub enum Owner {
     Set(ConfigSetName),
 }
 
+impl Owner {
+    pub fn name(&self) -> &str {
+        match self {
+            Owner::App(app) => app.as_str(),
+            Owner::Set(set) => set.as_str(),
+        }
+    }
+}
+
 impl ConfigKey {
     /// The owning app; `None` for a config set.
     pub fn app(&self) -> Option<AppKey> {
@@ -68,7 +77,7 @@ impl fmt::Display for ConfigKey {
 pub struct ConfigRecord {
     pub key: ConfigKey,
     pub values: BTreeMap<String, String>,
-    /// An app's variables whose values are secrets; disjoint from `values`.
+    /// The variables whose values are secrets; disjoint from `values`.
     pub secrets: BTreeMap<String, SecretRef>,
     /// Oldest first; bounded.
     pub history: VecDeque<ConfigChange>,
@@ -97,6 +106,11 @@ impl ConfigRecord {
     pub fn new(key: ConfigKey) -> Self {
         let (values, secrets) = (BTreeMap::new(), BTreeMap::new());
         Self { key, values, secrets, history: VecDeque::new(), number: 0, modified: 0 }
+    }
+
+    /// The name of each variable's secret.
+    pub fn secret_names(&self) -> BTreeMap<String, SecretName> {
+        self.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone())).collect()
     }
 
     /// The entries of `wanted` that differ from the current values.
@@ -189,7 +203,7 @@ pub(crate) fn describe_secret(secret: &SecretRef) -> String {
 }
 
 /// Whether a value in the history only describes a secret.
-pub(crate) fn is_secret_description(value: &str) -> bool {
+pub fn is_secret_description(value: &str) -> bool {
     value.starts_with("(secret ") && value.ends_with(')')
 }
 

@@ -89,6 +89,7 @@ impl ClusterState {
             let key = ConfigKey::of_set(&app.tenant, set);
             let record = self.config(&key).ok_or_else(|| Missing::Set(set.clone()))?;
             merged.lay(&Origin::Set(set.clone()), &record.values);
+            merged.lay_secrets(&Origin::Set(set.clone()), &record.secret_names());
             reads.insert(key, record.modified);
         }
 
@@ -100,9 +101,7 @@ impl ClusterState {
         let record = self.config(&own);
         if let Some(record) = record {
             merged.lay(&Origin::App, &record.values);
-            let names =
-                record.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone()));
-            merged.lay_secrets(&Origin::App, &names.collect());
+            merged.lay_secrets(&Origin::App, &record.secret_names());
         }
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
 
@@ -178,6 +177,7 @@ impl ClusterState {
         let mut record =
             old.map_or_else(|| ConfigRecord::new(key.clone()), |record| ConfigRecord::clone(record));
         let changes = record.difference(wanted);
+        let former_secrets = record.secret_names();
 
         // An empty set is still created: a manifest may name it before it has variables.
         if changes.is_empty() && (old.is_some() || !is_set) {
@@ -197,6 +197,7 @@ impl ClusterState {
         } else {
             self.configs.insert(key.clone(), Arc::new(record));
         }
+        self.drop_unused_readable_secrets(&key.tenant, former_secrets.into_values());
 
         Ok(Reply::Done)
     }
@@ -247,7 +248,8 @@ impl ClusterState {
             )));
         }
 
-        self.configs.remove(&key);
+        let secrets = self.configs.remove(&key).map(|record| record.secret_names()).unwrap_or_default();
+        self.drop_unused_readable_secrets(tenant, secrets.into_values());
         fx.event(EventKind::ConfigChanged, None, key.to_string(), format!("config set {set} removed"));
         Ok(Reply::Done)
     }

@@ -16,6 +16,7 @@ mod image_eviction;
 pub(super) mod kept_secrets;
 pub(crate) mod own_secrets;
 mod port;
+mod readable_secrets;
 mod rename;
 pub(crate) mod restore;
 mod schedule;
@@ -29,6 +30,7 @@ mod volume_use;
 pub(super) mod volumes;
 mod watch;
 
+use super::app::config::ConfigKey;
 use super::app::{App, DeploymentStatus};
 use super::cluster::node::{Node, NodeStatus};
 use super::cluster::settings::SettingChange;
@@ -214,6 +216,9 @@ impl ClusterState {
             Action::SetTraffic { app, weights } => self.set_traffic(fx, app, weights),
             Action::SetConfig { key, values } => self.set_config(fx, key, values),
             Action::GiveSecret { app, variable, secret } => self.give_secret(fx, app, variable, secret),
+            Action::GiveSetSecret { tenant, set, variable, secret } => {
+                self.give_config_secret(fx, ConfigKey::of_set(tenant, set), variable, secret)
+            }
             Action::RemoveConfigSet { tenant, set } => self.remove_config_set(fx, tenant, set),
             Action::AddDataKey { key, replaces } => self.add_data_key(key, *replaces),
             Action::SetSecret { id, version, sealed } => self.set_secret(fx, id, *version, sealed),

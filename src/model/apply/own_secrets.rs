@@ -22,22 +22,32 @@ impl SecretName {
     /// The name under which an app's variable is stored: `shop-stripe-key-1f2e3d4c`. The hash keeps it apart
     /// from the secrets of other apps and from names that users choose.
     pub fn of_variable(app: &AppName, variable: &str) -> Self {
-        let words = variable.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-        let mut prefix = words.fold(app.to_string(), |prefix, word| format!("{prefix}-{word}"));
-        prefix.truncate(PREFIX_BYTES_MAX);
-
+        let prefix = Self::prefix_of_variable(app.as_str(), variable, PREFIX_BYTES_MAX);
         let hash = blake3::hash(format!("{app}/{variable}").as_bytes()).to_hex();
-        let name = format!("{}-{}", prefix.trim_end_matches('-').to_ascii_lowercase(), &hash[..HASH_DIGITS]);
-        Self::new(&name).expect("a DNS label")
+        Self::new(&format!("{prefix}-{}", &hash[..HASH_DIGITS])).expect("a DNS label")
+    }
+
+    /// Such as `shop-stripe-key`.
+    pub(super) fn prefix_of_variable(owner: &str, variable: &str, bytes_max: usize) -> String {
+        let words = variable.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let mut prefix = words.fold(owner.to_owned(), |prefix, word| format!("{prefix}-{word}"));
+        prefix.truncate(bytes_max);
+        prefix.trim_end_matches('-').to_ascii_lowercase()
     }
 }
 
 impl ClusterState {
     /// The app whose config has the secret, and the variable.
     pub fn owner_of_secret(&self, id: &SecretId) -> Option<(AppKey, &str)> {
+        let (key, variable) = self.config_with_secret(id)?;
+        Some((key.app()?, variable))
+    }
+
+    /// The config of an app or set that has the secret, and the variable.
+    pub(super) fn config_with_secret(&self, id: &SecretId) -> Option<(&ConfigKey, &str)> {
         self.configs.values().filter(|record| record.key.tenant == id.tenant).find_map(|record| {
             let (variable, _) = record.secrets.iter().find(|(_, secret)| secret.name == id.name)?;
-            Some((record.key.app()?, variable.as_str()))
+            Some((&record.key, variable.as_str()))
         })
     }
 
@@ -45,7 +55,8 @@ impl ClusterState {
     /// must not derive theirs.
     pub fn secret_for_variable(&self, app: &AppKey, variable: &str) -> SecretId {
         let id = |name: SecretName| SecretId { tenant: app.tenant.clone(), name };
-        if let Some(secret) = self.config(&ConfigKey::of_app(app)).and_then(|it| it.secrets.get(variable)) {
+        let present = self.config(&ConfigKey::of_app(app)).and_then(|it| it.secrets.get(variable));
+        if let Some(secret) = present.filter(|secret| !secret.name.is_readable()) {
             return id(secret.name.clone());
         }
 
@@ -69,7 +80,16 @@ impl ClusterState {
         variable: &str,
         secret: &SecretRef,
     ) -> Result<Reply, Rejection> {
-        let key = ConfigKey::of_app(app);
+        self.give_config_secret(fx, ConfigKey::of_app(app), variable, secret)
+    }
+
+    pub(super) fn give_config_secret(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: ConfigKey,
+        variable: &str,
+        secret: &SecretRef,
+    ) -> Result<Reply, Rejection> {
         check_variable(variable, "").map_err(Rejection::Invalid)?;
         self.check_config_owner(&key)?;
         if !self.has_version(&key, secret) {
@@ -84,17 +104,19 @@ impl ClusterState {
         if record.secrets.get(variable) == Some(secret) {
             return Ok(Reply::Unchanged);
         }
+        let replaced = record.secrets.get(variable).map(|secret| secret.name.clone());
         record.give_secret(fx.command.at, &fx.command.by, variable, secret).map_err(Rejection::Invalid)?;
         record.modified = fx.index;
 
         fx.event(
             EventKind::ConfigChanged,
-            Some(app),
+            key.app().as_ref(),
             key.to_string(),
             format!("config of {key} changed: {variable}"),
         )
         .stating(Fact::VariablesChanged);
-        self.configs.insert(key, Arc::new(record));
+        self.configs.insert(key.clone(), Arc::new(record));
+        self.drop_unused_readable_secrets(&key.tenant, replaced.filter(|name| *name != secret.name));
         Ok(Reply::Done)
     }
 

@@ -125,9 +125,17 @@ impl ClusterState {
         let key = ConfigKey::of_app(&deployment.app);
         let record = self.config(&key)?;
         let failed = self.release(&deployment.app, deployment.release)?;
-        let previous =
+        let served =
             self.release(&deployment.app, deployment.previous?).filter(|it| it.image == failed.image)?;
-        let previous = self.with_later_secrets(previous);
+        let mut previous = self.with_later_secrets(served);
+        // `config set` has encrypted a password without being asked to, which must not make its failure last.
+        for (name, _) in own_secrets(&failed.spec).iter().filter(|(_, secret)| secret.name.is_readable()) {
+            if let Some((value, config)) = served.spec.env.get(name).zip(previous.config.as_mut()) {
+                config.origins.insert(name.clone(), served.spec.origin(name));
+                previous.secrets.remove(name);
+                previous.env.insert(name.clone(), value.clone());
+            }
+        }
 
         let failed_values = own_variables(&failed.spec);
         let failed_secrets = own_secrets(&failed.spec);

@@ -11,24 +11,24 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ClusterState {
-    /// Checks that the app may have `values` beside its other secret variables. Their limits equal those of its plain
+    /// Checks that the config may have `values` beside its other secret variables. Their limits equal those of its plain
     /// variables. An app that an earlier version let exceed them can still replace its values.
     ///
     /// # Errors
     /// Names the limit.
     pub fn check_secret_variables_fit(
         &self,
-        app: &AppKey,
+        key: &ConfigKey,
         values: &BTreeMap<String, SecretValue>,
     ) -> Result<(), Rejection> {
-        let before = self.secret_variable_sizes(app);
+        let before = self.secret_variable_sizes(key);
         let mut after = before.clone();
         after.extend(values.iter().map(|(variable, value)| (variable.as_str(), value.expose().len())));
 
         let adds_variables = after.len() > before.len();
         if adds_variables && after.len() > VARIABLES_MAX {
             return Err(Rejection::Invalid(format!(
-                "app {app} would have {} secret variables, but the limit is {VARIABLES_MAX}: unset some, or put \
+                "{key} would have {} secret variables, but the limit is {VARIABLES_MAX}: unset some, or put \
                  them into a secret file",
                 after.len()
             )));
@@ -37,7 +37,7 @@ impl ClusterState {
         let bytes = total_bytes(&after);
         if bytes > VALUES_BYTES_MAX && (adds_variables || total_bytes(&before) <= VALUES_BYTES_MAX) {
             return Err(Rejection::Invalid(format!(
-                "the secret variables of app {app} would take {} KiB, but the limit is {} KiB: mount long values \
+                "the secret variables of {key} would take {} KiB, but the limit is {} KiB: mount long values \
                  as secret files",
                 bytes.div_ceil(1024),
                 VALUES_BYTES_MAX / 1024
@@ -75,11 +75,10 @@ impl ClusterState {
     }
 
     /// The length of each value, by variable.
-    fn secret_variable_sizes(&self, app: &AppKey) -> BTreeMap<&str, usize> {
+    fn secret_variable_sizes(&self, key: &ConfigKey) -> BTreeMap<&str, usize> {
         let mut sizes = BTreeMap::new();
-        for (variable, secret) in self.config(&ConfigKey::of_app(app)).into_iter().flat_map(|it| &it.secrets)
-        {
-            let id = SecretId { tenant: app.tenant.clone(), name: secret.name.clone() };
+        for (variable, secret) in self.config(key).into_iter().flat_map(|it| &it.secrets) {
+            let id = SecretId { tenant: key.tenant.clone(), name: secret.name.clone() };
             let sealed_bytes = self.sealed(&id, secret.version).map_or(0, |it| it.sealed.text.bytes.len());
             sizes.insert(variable.as_str(), sealed_bytes.saturating_sub(TAG_BYTES));
         }

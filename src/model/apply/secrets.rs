@@ -206,9 +206,10 @@ impl ClusterState {
             return Err(Rejection::NotFound(format!("there is no secret {id}: see `nodectl secret ls`")));
         };
 
-        if let Some((app, variable)) = self.owner_of_secret(id) {
+        if let Some((key, variable)) = self.config_with_secret(id) {
+            let option = key.app().map_or_else(|| format!("--{key}"), |app| format!("-a {app}"));
             return Err(Rejection::Conflict(format!(
-                "the secret {id} is the variable {variable} of app {app}: run `nodectl config unset {variable} -a {app}` first"
+                "the secret {id} is the variable {variable} of {key}: run `nodectl config unset {variable} {option}` first"
             )));
         }
 
@@ -280,6 +281,7 @@ impl ClusterState {
     /// Forgets the unused versions of these secrets, after a release or an approval has let go of them.
     pub(crate) fn drop_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
         self.drop_unused_values(tenant, &names);
+        self.drop_unused_readable_secrets(tenant, names.iter().cloned());
         self.drop_old_versions(tenant, names);
     }
 

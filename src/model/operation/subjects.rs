@@ -116,6 +116,7 @@ impl Action {
             | Action::CancelDeployment { .. }
             | Action::Promote { .. }
             | Action::SetPaused { .. }
+            | Action::GiveSetSecret { .. }
             | Action::RemoveConfigSet { .. }
             | Action::AddDataKey { .. }
             | Action::Reseal { .. }

@@ -180,6 +180,12 @@ pub(super) fn action_to_wire(action: &Action) -> Wire {
             variable: variable.clone(),
             secret: Some(secret.into()),
         }),
+        Action::GiveSetSecret { tenant, set, variable, secret } => Wire::GiveSetSecret(v1::GiveSetSecret {
+            tenant: tenant.to_string(),
+            set: set.to_string(),
+            variable: variable.clone(),
+            secret: Some(secret.into()),
+        }),
         Action::RemoveConfigSet { tenant, set } => {
             Wire::RemoveConfigSet(v1::RemoveConfigSet { tenant: tenant.to_string(), set: set.to_string() })
         }
@@ -324,6 +330,12 @@ pub(super) fn action_from_wire(action: Wire) -> Result<Action, Error> {
             app: required(a.app, "give_secret.app")?,
             variable: a.variable,
             secret: required(a.secret, "give_secret.secret")?,
+        },
+        Wire::GiveSetSecret(a) => Action::GiveSetSecret {
+            tenant: name(TenantName::new(&a.tenant), "give_set_secret.tenant")?,
+            set: name(ConfigSetName::new(&a.set), "give_set_secret.set")?,
+            variable: a.variable,
+            secret: required(a.secret, "give_set_secret.secret")?,
         },
         Wire::RemoveConfigSet(a) => Action::RemoveConfigSet {
             tenant: name(TenantName::new(&a.tenant), "remove_config_set.tenant")?,

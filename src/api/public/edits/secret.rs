@@ -98,7 +98,7 @@ impl Api {
         values: &SecretValues,
     ) -> Result<Vec<String>, Fault> {
         let state = transaction.state().clone();
-        state.check_secret_variables_fit(key, values)?;
+        state.check_secret_variables_fit(&ConfigKey::of_app(key), values)?;
         let config = state.config(&ConfigKey::of_app(key));
         let ids = state.secrets_for_variables(key, values.keys());
 
@@ -107,7 +107,7 @@ impl Api {
         for ((variable, value), id) in values.iter().zip(ids) {
             check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
             let present = config.and_then(|record| record.secrets.get(variable));
-            if present.is_none() && state.secret(&id).is_some() {
+            if present.is_none_or(|secret| secret.name != id.name) && state.secret(&id).is_some() {
                 check_is_own(&state, key, &id, &self.by())?;
             }
 

@@ -49,7 +49,8 @@ pub(super) async fn config_set(name: &str, client: &Client) -> anyhow::Result<Op
         Err(status) if status.code() == Code::PermissionDenied => return Ok(None),
         reply => reply.map_err(from_status)?.into_inner().values,
     };
-    Ok(Some(values.into_iter().filter(|it| !it.is_hidden).map(|it| (it.variable, it.value)).collect()))
+    let visible = values.into_iter().filter(|it| !it.is_hidden);
+    Ok(Some(visible.map(|it| (it.variable, it.password.unwrap_or(it.value))).collect()))
 }
 
 async fn read_stored(

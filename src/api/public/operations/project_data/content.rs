@@ -334,7 +334,10 @@ impl Service {
     fn rename_secrets(&mut self, project: &str) -> Result<(), Fault> {
         let spec = Arc::make_mut(&mut self.release.spec);
         for (old, value) in std::mem::take(&mut self.secrets) {
-            let new = SecretName::new(&secret_name(project, &old)).map_err(internal)?;
+            let new = match SecretName::new(&old) {
+                Ok(name) if name.is_readable() => SecretName::readable(project, &old, "copy"),
+                _ => SecretName::new(&secret_name(project, &old)).map_err(internal)?,
+            };
             for secret in spec.secrets_mut().filter(|it| it.name.as_str() == old) {
                 secret.name = new.clone();
             }

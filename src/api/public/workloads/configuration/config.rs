@@ -1,7 +1,7 @@
 //! The Config service: app variables and shared config sets.
 
+use super::passwords::ConfigUpdate;
 use super::{config_write, database_variables};
-use crate::public::edits::secret::SecretValues;
 use crate::public::edits::variables;
 use crate::public::workloads::rollout::redeploy::Roll;
 use crate::public::workloads::rollout::release_changes;
@@ -11,10 +11,11 @@ use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner};
-use nodectl_model::app::secret::{SecretRef, SecretValue};
+use nodectl_model::app::secret::{SecretId, SecretRef};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use tonic::{Request, Response, Status};
@@ -35,8 +36,8 @@ impl v1::config_server::Config for Api {
         let key = key_of(request.into_inner().key)?;
         let state = self.view(false).await?.state;
         let reply = match &key.owner {
-            Owner::App(_) => show_app(&state, &key)?,
-            Owner::Set(set) => show_set(&state, &key, set)?,
+            Owner::App(_) => show_app(self, &state, &key)?,
+            Owner::Set(set) => show_set(self, &state, &key, set)?,
         };
 
         Ok(Response::new(reply))
@@ -65,7 +66,7 @@ impl v1::config_server::Config for Api {
             let last = record.and_then(|record| record.history.back());
             v1::ConfigSetView {
                 name: set.to_string(),
-                variables: record.map_or(0, |record| record.values.len() as u32),
+                variables: record.map_or(0, |record| (record.values.len() + record.secrets.len()) as u32),
                 used_by: users(&state, &tenant, set),
                 changed_at_ms: last.map_or(0, |change| change.at.unix_ms),
                 changed_by: last.map(|change| change.by.clone()).unwrap_or_default(),
@@ -113,12 +114,13 @@ impl Api {
             })
             .collect();
 
-        let mut values = wanted(&state, &key, request.set, unset)?;
+        let values = wanted(&state, &key, request.set, unset)?;
         // An empty set can be created, because a manifest may reference it before it has variables.
         if values.is_empty() && of_manifest.is_empty() && matches!(key.owner, Owner::App(_)) {
             return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
         }
 
+        let update = ConfigUpdate::sort(&state, &key, values)?;
         let touched = touched(&state, &key);
         let requested = request.roll.unwrap_or_default();
         let is_rolled = requested.deploy && !requested.dry_run;
@@ -126,7 +128,7 @@ impl Api {
             && let Some(running) = state.app(app).filter(|app| app.deployment.is_some())
         {
             if of_manifest.is_empty()
-                && !self.changes_config(&state, app, values)?
+                && !self.changes_config(&state, &key, &update)?
                 && let Some(rollout) = self.rollout_to_join(&state, app)
             {
                 let number = config_write::version(&state, &key);
@@ -140,26 +142,21 @@ impl Api {
             )));
         }
 
-        let secrets = take_secrets(&state, &key, &mut values);
         if let Some(app) = key.app().filter(|_| !of_manifest.is_empty()) {
-            if let Some(name) = secrets.keys().next() {
+            if let Some(name) = update.secrets.keys().chain(update.passwords.keys()).next() {
                 return Err(Fault::Invalid(format!(
                     "{name} is a secret: set it separately from unsetting {}",
                     of_manifest.join(", ")
                 )));
             }
-            return Box::pin(self.unset_in_manifest(state, &app, of_manifest, values, requested)).await;
+            return Box::pin(self.unset_in_manifest(state, &app, of_manifest, update.plain, requested)).await;
         }
 
         let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
-        let action = Action::SetConfig { key: key.clone(), values: values.clone() };
-        let add_change = |transaction: &mut Transaction| -> Result<Vec<String>, Fault> {
-            transaction.add(action.clone())?;
-            key.app().map_or(Ok(Vec::new()), |app| self.add_secret_variables(transaction, &app, &secrets))
-        };
+        let add_change = |transaction: &mut Transaction| self.add_config_update(transaction, &update);
         let mut transaction = self.transaction(&state);
         let changed_secrets = add_change(&mut transaction)?;
-        let mut changed = changed_variables(&state, &key, &values, &changed_secrets);
+        let mut changed = changed_variables(&state, &key, &update.plain, &changed_secrets);
 
         let mut side_effects = None;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
@@ -172,7 +169,7 @@ impl Api {
         let commit = Box::pin(self.commit_and_roll(transaction, &change, &roll, &touched));
         let (apps, own) = config_write::record(&key, commit).await?;
         if let Some(own) = &own {
-            changed = changed_variables(&own.before, &key, &values, &changed_secrets);
+            changed = changed_variables(&own.before, &key, &update.plain, &changed_secrets);
         }
         let after = own.map(|own| own.after).or(simulated);
         let after = after.map_or_else(|| self.store.view().state, |state| *state);
@@ -188,9 +185,16 @@ impl Api {
                 .chain(side_effects.filter(|_| has_release))
                 .chain(warnings)
                 .chain(uncovered)
-                .chain(secrets.keys().map(|name| {
-                    format!("{name} stays a secret; to make it a plain variable, unset it first")
+                .chain(update.secrets.keys().map(|name| {
+                    format!("{name} stays a secret that cannot be read back; to change that, unset it first")
                 }))
+                .chain(
+                    update
+                        .passwords
+                        .keys()
+                        .filter(|name| changed_secrets.contains(name))
+                        .map(|name| format!("{name} is stored as a secret; `nodectl config get` prints it")),
+                )
                 .collect(),
         })
     }
@@ -198,14 +202,38 @@ impl Api {
     fn changes_config(
         &self,
         state: &ClusterState,
-        app: &AppKey,
-        mut values: BTreeMap<String, Option<String>>,
+        key: &ConfigKey,
+        update: &ConfigUpdate,
     ) -> Result<bool, Fault> {
-        let key = ConfigKey::of_app(app);
-        let secrets = take_secrets(state, &key, &mut values);
-        let changes_values = state.config(&key).is_none_or(|record| !record.difference(&values).is_empty());
-        Ok(changes_values
-            || !self.add_secret_variables(&mut self.transaction(state), app, &secrets)?.is_empty())
+        let changes_values = state.config(key).is_none_or(|it| !it.difference(&update.plain).is_empty());
+        Ok(changes_values || !self.add_config_update(&mut self.transaction(state), update)?.is_empty())
+    }
+
+    /// Describes a secret variable of the config `key`. Only a deployer gets the value, and only of a readable secret.
+    fn secret_view(
+        &self,
+        state: &ClusterState,
+        key: &ConfigKey,
+        variable: &str,
+        secret: &SecretRef,
+    ) -> Result<v1::ConfigValue, Fault> {
+        let is_deployer = auth::has_role(&key.tenant, key.app().map(|it| it.app).as_ref(), Role::Deployer);
+        let mut password = None;
+        if secret.name.is_readable() && is_deployer {
+            let id = SecretId { tenant: key.tenant.clone(), name: secret.name.clone() };
+            let value = self.vault()?.open(state, &id, secret.version);
+            password =
+                value.map_err(|error| Fault::Internal(error.to_string()))?.as_variable().map(str::to_owned);
+        }
+
+        Ok(v1::ConfigValue {
+            variable: variable.to_owned(),
+            value: format!("(secret {}, version {})", secret.name, secret.version),
+            is_secret: true,
+            is_hidden: secret.name.is_readable() && !is_deployer,
+            password,
+            ..Default::default()
+        })
     }
 }
 
@@ -254,22 +282,6 @@ pub(in crate::public::workloads) fn wanted(
     }
 
     Ok(values)
-}
-
-/// Removes and returns the new values of the variables that are secrets in the app.
-fn take_secrets(
-    state: &ClusterState,
-    key: &ConfigKey,
-    values: &mut BTreeMap<String, Option<String>>,
-) -> SecretValues {
-    let mut secrets = SecretValues::new();
-    for name in key.app().map(|app| state.secret_variables(&app)).unwrap_or_default() {
-        if let Some(value) = values.get_mut(&name).and_then(Option::take) {
-            values.remove(&name);
-            secrets.insert(name, SecretValue::new(value.into_bytes()));
-        }
-    }
-    secrets
 }
 
 fn is_in_config(state: &ClusterState, key: &ConfigKey, name: &str) -> bool {
@@ -357,29 +369,31 @@ fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
 }
 
 fn show_set(
+    api: &Api,
     state: &ClusterState,
     key: &ConfigKey,
     set: &ConfigSetName,
 ) -> Result<v1::ShowConfigReply, Fault> {
     check_there(state, key)?;
-    let values = state.config(key).map(|record| record.values.clone()).unwrap_or_default();
-    let value = |(variable, value)| v1::ConfigValue {
-        variable,
-        value,
-        origin: format!("set {set}"),
-        pending: false,
-        is_secret: false,
-        is_hidden: false,
-    };
-    Ok(v1::ShowConfigReply {
-        values: values.into_iter().map(value).collect(),
-        used_by: users(state, &key.tenant, set),
+    let record = state.config(key);
+    let plain = |(variable, value): (&String, &String)| v1::ConfigValue {
+        variable: variable.clone(),
+        value: value.clone(),
         ..Default::default()
-    })
+    };
+
+    let mut values: Vec<_> = record.into_iter().flat_map(|record| &record.values).map(plain).collect();
+    for (variable, secret) in record.into_iter().flat_map(|record| &record.secrets) {
+        values.push(api.secret_view(state, key, variable, secret)?);
+    }
+    values.iter_mut().for_each(|value| value.origin = format!("set {set}"));
+    values.sort_by(|one, other| one.variable.cmp(&other.variable));
+
+    Ok(v1::ShowConfigReply { values, used_by: users(state, &key.tenant, set), ..Default::default() })
 }
 
 /// Shows the variables of the app's next release: its last deployed manifest with the current configs.
-fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply, Fault> {
+fn show_app(api: &Api, state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply, Fault> {
     check_there(state, key)?;
     let Owner::App(app) = &key.owner else { unreachable!("called for apps") };
     let app = AppKey { tenant: key.tenant.clone(), app: app.clone() };
@@ -407,23 +421,21 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {
         is_secret: false,
         is_hidden: false,
+        password: None,
         variable: variable.clone(),
         value: value.clone(),
         origin: configured.spec.origin(variable).to_string(),
         pending: release.is_some() && spec.env.get(variable) != Some(value),
     };
 
-    let secret = |(variable, secret): (&String, &SecretRef)| v1::ConfigValue {
-        is_secret: true,
-        is_hidden: false,
-        variable: variable.clone(),
-        value: format!("(secret {}, version {})", secret.name, secret.version),
-        origin: configured.spec.origin(variable).to_string(),
-        pending: release.is_some() && spec.secrets.get(variable) != Some(secret),
-    };
-
-    let values = configured.spec.env.iter().map(value);
-    let mut values: Vec<_> = values.chain(configured.spec.secrets.iter().map(secret)).collect();
+    let mut values: Vec<_> = configured.spec.env.iter().map(value).collect();
+    for (variable, secret) in &configured.spec.secrets {
+        values.push(v1::ConfigValue {
+            origin: configured.spec.origin(variable).to_string(),
+            pending: release.is_some() && spec.secrets.get(variable) != Some(secret),
+            ..api.secret_view(state, key, variable, secret)?
+        });
+    }
     values.sort_by(|one, other| one.variable.cmp(&other.variable));
 
     Ok(v1::ShowConfigReply {

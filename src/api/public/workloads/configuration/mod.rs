@@ -4,4 +4,5 @@ pub(crate) mod build_secrets;
 pub(crate) mod config;
 pub(crate) mod config_write;
 pub(crate) mod database_variables;
+pub(crate) mod passwords;
 pub mod secrets;

@@ -1,4 +1,4 @@
-//! The Secrets service. Values are encrypted before they are proposed and are never returned.
+//! The Secrets service. Values are encrypted before they are proposed, and it never returns them.
 
 use crate::public::workloads::rollout::redeploy::Roll;
 use crate::transaction::Transaction;

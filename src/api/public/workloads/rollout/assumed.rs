@@ -4,6 +4,7 @@
 use super::plan;
 use crate::public::databases::{self, NewDatabase};
 use crate::public::tenants::parse_name;
+use crate::public::workloads::configuration::passwords::ConfigUpdate;
 use crate::public::workloads::configuration::{config, database_variables};
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
@@ -52,10 +53,25 @@ impl Api {
 
         let mut state = state.clone();
         for change in changes {
-            let action = config_action(&state, change.clone())?;
-            self.apply_to_copy(&mut state, action)?;
+            self.assume_config(&mut state, change.clone())?;
         }
         Ok(state)
+    }
+
+    fn assume_config(
+        &self,
+        state: &mut ClusterState,
+        mut request: v1::ChangeConfigRequest,
+    ) -> Result<(), Fault> {
+        let key = config::key_of(request.key)?;
+        let users = key.app().map_or_else(|| config::touched(state, &key), |app| vec![app]);
+        database_variables::protect(state, &users, &mut request.set, request.is_import)?;
+
+        let values = config::wanted(state, &key, request.set, request.unset)?;
+        let mut transaction = self.transaction(state);
+        self.add_config_update(&mut transaction, &ConfigUpdate::sort(state, &key, values)?)?;
+        state.clone_from(transaction.state());
+        Ok(())
     }
 
     async fn assume(&self, state: &mut ClusterState, kind: Kind) -> Result<v1::AssumedResult, Fault> {
@@ -79,7 +95,9 @@ impl Api {
                 crate::public::outside::plan_set(state, request).await?
             }
             Kind::SetReceiver(request) => return self.assume_receiver(state, request),
-            Kind::ChangeConfig(request) => config_action(state, request)?,
+            Kind::ChangeConfig(request) => {
+                return self.assume_config(state, request).map(|()| v1::AssumedResult::default());
+            }
             Kind::CreateDatabase(request) => {
                 whole_tenant(&request.tenant, Role::Deployer)?;
                 let new = NewDatabase::of_request(request)?;
@@ -141,15 +159,6 @@ impl Api {
         *state = plan::foresee_state(state, key, action).await?.1;
         Ok(v1::AssumedResult::default())
     }
-}
-
-fn config_action(state: &ClusterState, mut request: v1::ChangeConfigRequest) -> Result<Action, Fault> {
-    let key = config::key_of(request.key)?;
-    let users = key.app().map_or_else(|| config::touched(state, &key), |app| vec![app]);
-    database_variables::protect(state, &users, &mut request.set, request.is_import)?;
-
-    let values = config::wanted(state, &key, request.set, request.unset)?;
-    Ok(Action::SetConfig { key, values })
 }
 
 /// No plan reads these secrets, and the cluster may have no key to encrypt them yet.

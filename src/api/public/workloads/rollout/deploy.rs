@@ -13,6 +13,7 @@ use super::patch;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::status::show;
 use crate::public::workloads::target;
+use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_controller::store::holds;
 use nodectl_forge::confine::Confinement;
@@ -110,7 +111,8 @@ impl Api {
             let began = condition_of(&request).map(|it| it.record(&prepared.state, &prepared.app));
             let records: Vec<_> = grant.into_iter().chain(began).collect();
             let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
-            match self.propose_or_join(&prepared.action, next).await {
+            let action = prepared.passwords.clone().into_action(prepared.action.clone());
+            match self.propose_or_join(&action, next).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
                 Err(error) => return Err(error.into()),
@@ -218,7 +220,7 @@ impl Api {
         tenant: TenantName,
         deploy_source: DeploySource,
         (image_name, record): (String, Arc<ImageRecord>),
-        request: v1::DeployRequest,
+        mut request: v1::DeployRequest,
     ) -> Result<Prepared, Fault> {
         check_platform(&state, &image_name, &record)?;
         let image = self.host.image(&record.digest).await?;
@@ -230,6 +232,8 @@ impl Api {
         if request.refuse_if_superseded {
             super::superseded::check(&state, &app, &record.digest)?;
         }
+        let passwords = self.take_flag_passwords(&state, &app, &record.digest, &mut request.env)?;
+        let state = passwords.transaction.state().clone();
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let preview = crate::public::forge::confinement(&state, &app)?;
         let template = preview.as_ref().and_then(Confinement::template);
@@ -247,9 +251,10 @@ impl Api {
         let condition = condition_of(&request);
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         // A redeploy of the remembered repository has no flags, so their settings must last.
-        let has_flags = !overrides.env.is_empty() || !overrides.volumes.is_empty();
+        let has_flags = !overrides.env.is_empty() || !overrides.volumes.is_empty() || !passwords.is_empty();
         let without_flags = (has_flags && !source.url.is_empty()).then(|| resolved.spec.clone());
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        passwords.add_to(&mut resolved.spec);
         if let Some(before) = without_flags {
             let edits = merge::edits_after(&app.app, &before, &kept.edits, &resolved.spec);
             kept.edits.retain(edit::Edit::is_image);
@@ -272,7 +277,7 @@ impl Api {
         use_stored_files(&mut resolved.spec, &request.stored_files)?;
         match preview {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
-            None => super::privileges::check(&state, &app, &resolved.spec)?,
+            None => super::privileges::check(&state, &app, &passwords.omitted_from(&resolved.spec))?,
         }
         nodectl_project::staticfile::check_access(&image.labels, &resolved.spec)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
@@ -366,7 +371,8 @@ impl Api {
             reset_scale: request.reset_scale,
             reads: configured.reads,
         };
-        Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
+        let passwords = passwords.transaction;
+        Ok(Prepared { app, passwords, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
 }
 
@@ -402,6 +408,8 @@ fn spec_notes(state: &ClusterState, app: &AppKey, spec: &AppSpec, resets_scale: 
 /// A deploy that is about to be proposed.
 pub(crate) struct Prepared {
     pub app: AppKey,
+    /// Stores the passwords of `--env`, before `action`. `state` has them already.
+    pub passwords: Transaction,
     pub action: Action,
     pub spec: Arc<AppSpec>,
     pub hash: String,

@@ -84,25 +84,25 @@ pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {
             .hint(format!("nodectl config show {owner}"))
             .into());
     };
-    if found.is_secret {
-        return Err(Failure::new(format!("{} is a secret and cannot be read back", args.key)).into());
-    }
     if found.is_hidden {
         return Err(Failure::new(format!("the value of {} is hidden from viewers", args.key))
             .hint("reading it needs the role deployer: see `nodectl user whoami`")
             .into());
     }
+    let value = if found.is_secret { found.password } else { Some(found.value) };
+    let value =
+        value.ok_or_else(|| Failure::new(format!("{} is a secret and cannot be read back", args.key)))?;
 
     if out.is_json() {
         return out.json(&VariableView {
             variable: found.variable,
-            value: found.value,
+            value,
             origin: found.origin,
             pending: found.pending,
             is_hidden: false,
         });
     }
 
-    out.write(format!("{}\n", found.value).as_bytes())?;
+    out.write(format!("{value}\n").as_bytes())?;
     Ok(())
 }

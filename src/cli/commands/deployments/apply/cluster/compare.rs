@@ -1,10 +1,11 @@
 //! Compares the cluster file with the cluster, and lists the requests that make them equal. Pure.
 
 use super::description::{
-    App, Backups, Database, EAB_KEY_VARIABLE, Ingress, Outside, Quota, Receiver, Variables,
+    App, Backups, Database, EAB_KEY_VARIABLE, Ingress, OMITTED_PASSWORD, Outside, Quota, Receiver, Variables,
 };
 use super::file::{ClusterFile, Errors};
 use super::observe::Observed;
+use nodectl_model::app::passwords::password_in;
 use nodectl_model::ingress::options::EAB_KEY;
 use nodectl_model::manifest::ManifestError;
 use nodectl_proto::v1::{self, PlanDifference, assumed_change::Kind, config_key::Owner};
@@ -243,7 +244,17 @@ impl Comparison<'_> {
 
     fn config_set(&mut self, name: &str, wanted: &Variables) {
         let old = self.observed.actual.config.get(name);
-        self.add(&["config", name], old, wanted, config_request(Owner::Set(name.to_owned()), old, wanted));
+        let mut wanted = wanted.clone();
+        for (variable, value) in wanted.iter_mut().filter(|(_, value)| value.0 == OMITTED_PASSWORD) {
+            match old.and_then(|old| old.get(variable)) {
+                Some(present) => value.clone_from(present),
+                None => self.errors.add(
+                    &["config", name, variable],
+                    format!("the secret is missing: set it with `nodectl config set --set {name} {variable}=VALUE`"),
+                ),
+            }
+        }
+        self.add(&["config", name], old, &wanted, config_request(Owner::Set(name.to_owned()), old, &wanted));
     }
 
     fn database(&mut self, name: &str, wanted: &Database) {
@@ -335,7 +346,9 @@ impl Comparison<'_> {
     /// Variables and counts that the file does not name stay, as they do in a deploy.
     fn app(&mut self, name: &str, wanted: &App) {
         let mut old = self.observed.actual.app.get(name).cloned().unwrap_or_default();
-        for variable in wanted.secrets.iter().filter(|variable| !old.secrets.contains(variable)) {
+        let is_password =
+            |name: &str| old.config.get(name).is_some_and(|it| password_in(name, &it.0).is_some());
+        for variable in wanted.secrets.iter().filter(|it| !old.secrets.contains(it) && !is_password(it)) {
             let problem = format!(
                 "the secret {variable} is missing: set it with `nodectl secret set {variable} -a {name}`"
             );

@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 pub const EAB_KEY_VARIABLE: &str = "acme_eab_key_env";
 
 pub type Variables = BTreeMap<String, Text>;
+
+/// Stands for a password in a config set, whose value `apply` then leaves as it is.
+pub const OMITTED_PASSWORD: &str = "(secret value)";
 /// The options of `ingress set`, with underscores.
 pub type Ingress = BTreeMap<String, Joined>;
 

@@ -1,6 +1,6 @@
 //! `nodectl cluster export`: writes a directory for `nodectl apply` from a running cluster.
 
-use super::description::{Description, EAB_KEY_VARIABLE, is_default};
+use super::description::{Description, EAB_KEY_VARIABLE, OMITTED_PASSWORD, is_default};
 use super::file::FILE_NAME;
 use super::observe::Observed;
 use super::uncompared::LEFT_OUT;
@@ -13,6 +13,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain};
 use crate::target::MANIFEST;
 use anyhow::Context;
+use nodectl_model::app::passwords::password_in;
 use nodectl_model::manifest::TEXT_BYTES_MAX;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +69,7 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     }
     out.line("left out:")?;
     left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
-    out.note("the files have plain variables, headers and password hashes: read them before you commit them");
+    out.note("the manifests have their [env], headers and password hashes: read them before you commit them");
     Ok(())
 }
 
@@ -101,6 +102,7 @@ fn write(dir: &Path, files: &BTreeMap<String, String>) -> std::io::Result<()> {
 /// The cluster file, without tables that say nothing.
 fn describe(observed: &Observed) -> Description {
     let mut description = observed.actual.clone();
+    omit_passwords(&mut description);
     let is_whole = observed.is_whole_cluster();
     description.app.retain(|name, app| !is_default(app) && observed.apps[name].release.is_some());
     description.tenant.retain(|name, quota| is_whole && (name != "default" || !is_default(quota)));
@@ -112,6 +114,21 @@ fn describe(observed: &Observed) -> Description {
         options.insert(EAB_KEY_VARIABLE.to_owned(), Joined("ACME_EAB_KEY".to_owned()));
     }
     description
+}
+
+/// Also omits those that an earlier version stored unencrypted.
+fn omit_passwords(description: &mut Description) {
+    for app in description.app.values_mut() {
+        let passwords = app.config.iter().filter(|(name, value)| password_in(name, &value.0).is_some());
+        app.secrets.extend(passwords.map(|(name, _)| name.clone()));
+        app.secrets.sort();
+        app.config.retain(|name, _| !app.secrets.contains(name));
+    }
+    for (name, value) in description.config.values_mut().flatten() {
+        if password_in(name, &value.0).is_some() {
+            OMITTED_PASSWORD.clone_into(&mut value.0);
+        }
+    }
 }
 
 fn left_out(observed: &Observed, secrets: &[v1::SecretView]) -> Vec<String> {

@@ -102,7 +102,8 @@ impl List<'_> {
         for edit in plan.notes.iter().filter_map(|note| note.strip_prefix(KEPT_EDIT)) {
             self.add(format!("app {name} has the edit {edit}"), "apply DIR --discard-edits".to_owned());
         }
-        for variable in actual.config.keys().filter(|variable| !wanted.config.contains_key(*variable)) {
+        let is_declared = |name: &String| wanted.config.contains_key(name) || wanted.secrets.contains(name);
+        for variable in actual.config.keys().filter(|name| !is_declared(name)) {
             self.add(
                 format!("app {name} has the variable {variable}"),
                 format!("config unset {variable} -a {name}"),

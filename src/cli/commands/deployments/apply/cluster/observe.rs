@@ -290,5 +290,11 @@ async fn read_config(owner: Owner, client: &Client) -> anyhow::Result<Vec<v1::Co
         let failure = Failure::new("a viewer cannot read config values, so this needs the role deployer");
         return Err(failure.kind(Code::PermissionDenied).into());
     }
-    Ok(values)
+
+    // The file may give a password as a plain variable, so it is compared as one.
+    let reveal = |value: v1::ConfigValue| match value.password.clone() {
+        Some(password) => v1::ConfigValue { value: password, is_secret: false, ..value },
+        None => value,
+    };
+    Ok(values.into_iter().map(reveal).collect())
 }

@@ -1,0 +1,208 @@
+//! Stores the passwords among plain variables as readable secrets, so that they never enter the log unencrypted.
+
+use crate::public::edits::secret::SecretValues;
+use crate::transaction::Transaction;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::config::{ConfigKey, Owner, check_variable, is_secret_description};
+use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, VALUE_BYTES_MAX};
+use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, Digest, SecretName};
+use std::collections::BTreeMap;
+
+/// A change of a config, sorted by the way in which each value is stored.
+pub(crate) struct ConfigUpdate {
+    key: ConfigKey,
+    /// `None` unsets.
+    pub plain: BTreeMap<String, Option<String>>,
+    /// The variables that are secrets already, and cannot be read back.
+    pub secrets: SecretValues,
+    pub passwords: SecretValues,
+}
+
+impl ConfigUpdate {
+    /// A password that the config has unencrypted stays so until it changes, so that repeating it restarts nothing.
+    pub fn sort(
+        state: &ClusterState,
+        key: &ConfigKey,
+        values: BTreeMap<String, Option<String>>,
+    ) -> Result<Self, Fault> {
+        let unreadable = key.app().map(|app| state.unreadable_variables(&app)).unwrap_or_default();
+        let present = |name: &str| state.config(key).and_then(|record| record.values.get(name));
+
+        let mut plain = BTreeMap::new();
+        let mut secrets = SecretValues::new();
+        let mut passwords = SecretValues::new();
+        for (name, value) in values {
+            match value {
+                Some(value) if is_secret_description(&value) => {
+                    return Err(Fault::Invalid(format!(
+                        "the value of {name} only describes a secret: read the real one with `nodectl config get {name}`"
+                    )));
+                }
+                Some(value) if unreadable.contains(&name) => {
+                    secrets.insert(name, SecretValue::new(value.into_bytes()));
+                }
+                Some(value) if needs_encryption(state, &name, &value) && present(&name) != Some(&value) => {
+                    passwords.insert(name, SecretValue::new(value.into_bytes()));
+                }
+                value => {
+                    plain.insert(name, value);
+                }
+            }
+        }
+        Ok(Self { key: key.clone(), plain, secrets, passwords })
+    }
+}
+
+/// The passwords of a deploy's `--env`, and the transaction that stores them.
+pub(crate) struct FlagPasswords {
+    pub transaction: Transaction,
+    /// The secrets that the release names in place of the values, by variable.
+    secrets: BTreeMap<String, SecretName>,
+}
+
+impl FlagPasswords {
+    pub fn is_empty(&self) -> bool {
+        self.secrets.is_empty()
+    }
+
+    /// Lays them over the manifest's `[env]`, like the other flags.
+    pub fn add_to(&self, spec: &mut AppSpec) {
+        for (variable, name) in &self.secrets {
+            spec.env.remove(variable);
+            spec.secrets.insert(variable.clone(), SecretRef::newest(name.clone()));
+            if let Some(config) = &mut spec.config {
+                config.manifest.remove(variable);
+                config.manifest_secrets.insert(variable.clone(), name.clone());
+            }
+        }
+    }
+
+    /// The spec that the caller needs the rights for. It has supplied these values itself.
+    pub fn omitted_from(&self, spec: &AppSpec) -> AppSpec {
+        let mut spec = spec.clone();
+        spec.secrets.retain(|variable, _| !self.secrets.contains_key(variable));
+        if let Some(config) = &mut spec.config {
+            config.manifest_secrets.retain(|variable, _| !self.secrets.contains_key(variable));
+        }
+        spec
+    }
+}
+
+impl Api {
+    /// Adds the whole update, and returns the variables whose secrets change.
+    pub(crate) fn add_config_update(
+        &self,
+        transaction: &mut Transaction,
+        update: &ConfigUpdate,
+    ) -> Result<Vec<String>, Fault> {
+        transaction.add(Action::SetConfig { key: update.key.clone(), values: update.plain.clone() })?;
+        let mut changed = self.add_passwords(transaction, &update.key, &update.passwords)?;
+        if let Some(app) = update.key.app() {
+            changed.extend(self.add_secret_variables(transaction, &app, &update.secrets)?);
+        }
+        Ok(changed)
+    }
+
+    /// Takes the passwords out of `flags`. A deploy that repeats the running image with an unencrypted password keeps
+    /// that, so that it restarts nothing.
+    pub(crate) fn take_flag_passwords(
+        &self,
+        state: &ClusterState,
+        app: &AppKey,
+        image: &Digest,
+        flags: &mut BTreeMap<String, String>,
+    ) -> Result<FlagPasswords, Fault> {
+        let running = state.app(app).and_then(|app| state.base_release(app)).filter(|it| it.image == *image);
+        let mut passwords = SecretValues::new();
+        for (name, value) in std::mem::take(flags) {
+            let is_repeated = running.is_some_and(|it| it.spec.manifest_env().get(&name) == Some(&value));
+            if needs_encryption(state, &name, &value) && !is_repeated {
+                check_variable(&name, &value)
+                    .map_err(|problem| Fault::Invalid(format!("--env {problem}")))?;
+                passwords.insert(name, SecretValue::new(value.into_bytes()));
+            } else {
+                flags.insert(name, value);
+            }
+        }
+
+        let mut transaction = self.transaction(state);
+        let mut secrets = BTreeMap::new();
+        // A preview's manifest may name no secret, so its config gets them.
+        if crate::public::forge::confinement(state, app)?.is_some() {
+            self.add_passwords(&mut transaction, &ConfigKey::of_app(app), &passwords)?;
+        } else {
+            for (variable, value) in passwords {
+                // A new value gets a new secret, so that a deploy that fails leaves the app's own value as it is.
+                let id = self
+                    .secret_with_value(state, app, &variable, &value)
+                    .unwrap_or_else(|| state.new_readable_secret(&ConfigKey::of_app(app), &variable));
+                self.add_secret(&mut transaction, &id, &value)?;
+                secrets.insert(variable, id.name);
+            }
+        }
+        Ok(FlagPasswords { transaction, secrets })
+    }
+
+    /// The readable secret that the app's manifest has for the variable, if that has `value`.
+    fn secret_with_value(
+        &self,
+        state: &ClusterState,
+        app: &AppKey,
+        variable: &str,
+        value: &SecretValue,
+    ) -> Option<SecretId> {
+        let release = state.base_release(state.app(app)?)?;
+        let name = release.spec.manifest_secrets().remove(variable).filter(SecretName::is_readable)?;
+        let id = SecretId { tenant: app.tenant.clone(), name };
+        let stored = self.vault.as_ref()?.open(state, &id, state.secret(&id)?.newest());
+        stored.is_ok_and(|stored| stored == *value).then_some(id)
+    }
+
+    /// Returns the variables that change.
+    fn add_passwords(
+        &self,
+        transaction: &mut Transaction,
+        key: &ConfigKey,
+        passwords: &SecretValues,
+    ) -> Result<Vec<String>, Fault> {
+        if passwords.is_empty() {
+            return Ok(Vec::new());
+        }
+        let state = transaction.state().clone();
+        state.check_secret_variables_fit(key, passwords)?;
+
+        let mut changed = Vec::new();
+        let mut actions = Vec::new();
+        for (variable, value) in passwords {
+            check_variable(variable, &String::from_utf8_lossy(value.expose())).map_err(Fault::Invalid)?;
+            let id = state.readable_secret_of_config(key, variable);
+            let version = self.plan_secret(transaction, &id, value, &mut actions)?;
+            let secret = SecretRef { name: id.name, version };
+            if state.config(key).and_then(|record| record.secrets.get(variable)) != Some(&secret) {
+                changed.push(variable.clone());
+            }
+            actions.push(give(key, variable.clone(), secret));
+        }
+
+        transaction.add_all(actions)?;
+        Ok(changed)
+    }
+}
+
+/// Version 0.7 could not read such a secret back, and a config set could not have one.
+fn needs_encryption(state: &ClusterState, name: &str, value: &str) -> bool {
+    state.feature_level >= LEVEL_8 && password_in(name, value).is_some() && value.len() <= VALUE_BYTES_MAX
+}
+
+fn give(key: &ConfigKey, variable: String, secret: SecretRef) -> Action {
+    let tenant = key.tenant.clone();
+    match &key.owner {
+        Owner::App(app) => Action::GiveSecret { app: AppKey { tenant, app: app.clone() }, variable, secret },
+        Owner::Set(set) => Action::GiveSetSecret { tenant, set: set.clone(), variable, secret },
+    }
+}
