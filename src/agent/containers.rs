@@ -18,6 +18,7 @@ mod tasks;
 mod uptests;
 mod usage;
 mod watcher;
+mod withheld;
 mod writers;
 
 mod environment;
@@ -32,6 +33,7 @@ pub(crate) use scratch::{Dump, Scratch};
 pub use scratch::{ScratchError, ScratchOutcome};
 pub use uptests::OnFailure;
 use watcher::remove;
+use withheld::WithheldVolumes;
 
 use super::leases::{Confirmed, Leases};
 use super::{Answer, Containers, Ended};
@@ -96,6 +98,8 @@ pub struct Host {
     mounting: Arc<Mutex<Vec<PathBuf>>>,
     /// Volume directories that one-off commands have.
     lent: Arc<Mutex<Vec<PathBuf>>>,
+    /// The containers of jobs and one-off commands that mount volumes beside their instances.
+    guests: Arc<Mutex<Vec<Container>>>,
     /// Held while a shared volume is prepared, since its users may start together.
     sharing: Arc<Mutex<()>>,
     ended: mpsc::UnboundedSender<Ended>,
@@ -153,6 +157,7 @@ impl Host {
             running: Arc::default(),
             mounting: Arc::default(),
             lent: Arc::default(),
+            guests: Arc::default(),
             sharing: Arc::default(),
             layer_trash: Arc::new(LayerTrash::open(volumes.data_dir())),
             views: Arc::default(),
@@ -283,7 +288,7 @@ impl Containers for Host {
         if let Some(reason) = self.disk.lock().refusals.get(&assignment.instance.id) {
             return Err(reason.clone());
         }
-        let (launch, mounting) = self.launch(assignment, attempt).await?;
+        let (launch, mut mounting) = self.launch(assignment, attempt).await?;
         self.inherit_files(assignment).await.map_err(|error| error.to_string())?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {
@@ -305,7 +310,7 @@ impl Containers for Host {
         let port = assignment.process().and_then(|process| process.port);
         let address = port.and_then(|port| container.socket_address(port));
         super::volumes::note_started(&self.volumes, assignment).await;
-        self.watch(container);
+        self.watch(container, std::mem::take(&mut mounting.withheld));
         drop(mounting);
 
         Ok(address)

@@ -4,6 +4,7 @@
 //! leader holds any state for it, so elections do not affect it. Records are settings under `task/`.
 //! The tasks of a job are recorded in its runs instead; see `job.rs`.
 
+pub mod access;
 pub mod job;
 mod volumes;
 
@@ -47,6 +48,9 @@ pub struct Task {
     /// The volumes of the app that it mounts, such as `data.1`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// It mounts them beside their instance, and not in its place as `run --volumes` does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_guest: bool,
     pub created_by: String,
     pub created_at_ms: u64,
     pub state: State,

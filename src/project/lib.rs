@@ -10,6 +10,7 @@ pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
+pub mod launcher;
 pub mod lfs;
 pub mod listing;
 pub mod node_version;

@@ -306,6 +306,11 @@ impl Container {
         &self.shared.order.mounts
     }
 
+    /// See [`crate::Options::is_guest`].
+    pub fn is_guest(&self) -> bool {
+        self.shared.order.options.is_guest
+    }
+
     /// The first host id of its user namespace; `None` when it has the host's.
     pub fn id_base(&self) -> Option<u32> {
         self.shared.order.id_base

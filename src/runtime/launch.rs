@@ -59,6 +59,8 @@ pub struct Options {
     pub idle_for: Option<Duration>,
     /// Let commands started with exec use setuid programs. Ignored in the host's user namespace.
     pub allow_setuid: bool,
+    /// A task that mounts its volumes beside their instance, and so neither takes nor waits for their lock.
+    pub is_guest: bool,
 }
 
 /// A mount added to a container on top of its image.

@@ -1,12 +1,12 @@
 //! Keeps a volume from being mounted by two containers at once, whatever the scheduler has decided.
-//! A volume that is marked as shared is exempt.
+//! A volume that is marked as shared is exempt, and so is a task that is a guest.
 //!
 //! A container has a volume while its configuration in the run directory mounts it and its cgroup has a
 //! process. Both outlive the node process and the shim, and every version has written them. A lock file
 //! held by the shim would be released by the shim's death, which the container can survive.
 
 use crate::cgroup::CgroupPath;
-use crate::launch::{Mount, MountSource};
+use crate::launch::{Mount, MountSource, Options};
 use crate::rootfs::mounts::SHARED;
 use crate::shim;
 use serde::Deserialize;
@@ -47,6 +47,8 @@ struct Existing {
     cgroup: CgroupPath,
     #[serde(default)]
     mounts: Vec<Mount>,
+    #[serde(default)]
+    options: Options,
 }
 
 impl VolumeLocks {
@@ -114,7 +116,8 @@ fn find_holder(run_dir: &Path, volumes: &[PathBuf]) -> Option<InUse> {
         let existing: Existing =
             serde_json::from_slice(&fs::read(entry.path().join(shim::ORDER)).ok()?).ok()?;
         let shared = volumes_of(&existing.mounts).into_iter().find(|volume| volumes.contains(volume))?;
-        (!existing.cgroup.pids().is_empty()).then(|| InUse::new(&shared, &existing.name))
+        (!existing.options.is_guest && !existing.cgroup.pids().is_empty())
+            .then(|| InUse::new(&shared, &existing.name))
     })
 }
 

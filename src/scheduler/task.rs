@@ -3,12 +3,14 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::placement::{Attribute, Constraint, Placement, Test};
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::NodeId;
 use nodectl_model::resources::Bytes;
 use nodectl_model::task::State;
 use nodectl_model::task::job::ACTIVE_PREFIX;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Keeps a refusal readable in a large cluster.
 const REASONS_MAX: usize = 5;
@@ -29,6 +31,8 @@ pub struct Requirements {
     pub needs_server: bool,
     /// A cordoned node is a last resort, so that a cluster that keeps apps off its servers can still build.
     pub tolerates_cordon: bool,
+    /// The volumes that the task mounts. It runs on their node, even if that is cordoned or draining.
+    pub volumes: Vec<Arc<VolumeRecord>>,
 }
 
 impl Requirements {
@@ -90,6 +94,10 @@ impl Reservations {
     }
 
     pub fn place(&self, state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
+        if let Some(volume) = needs.volumes.first() {
+            return self.place_with_volume(state, volume, needs);
+        }
+
         let (mut candidates, mut reasons) = (Vec::new(), Vec::new());
         let suspects = state.suspects(state.now);
         let is_eligible = |node: &Node| !node.witness && (node.raft_id.is_some() || !needs.needs_server);
@@ -114,6 +122,41 @@ impl Reservations {
             let kind = if needs.needs_server { "server" } else { "node" };
             format!("no {kind} can run this task: {}", reasons.join("; "))
         })
+    }
+
+    fn place_with_volume(
+        &self,
+        state: &ClusterState,
+        volume: &VolumeRecord,
+        needs: &Requirements,
+    ) -> Result<NodeId, String> {
+        let key = &volume.key;
+        let Some(node) = state.nodes.get(&volume.node) else {
+            return Err(format!(
+                "the node of volume {key} has left the cluster: see `nodectl why {}`",
+                key.app
+            ));
+        };
+
+        let obstacle = if node.status != NodeStatus::Up {
+            Some("is down".to_owned())
+        } else if needs.unreachable.contains(&node.id) {
+            Some("is unreachable".to_owned())
+        } else if needs.volumes.iter().any(|it| it.node != node.id) {
+            Some("lacks another volume of the task".to_owned())
+        } else if needs.volumes.iter().any(|it| state.is_volume_held(&it.key)) {
+            Some("is moving it to another node".to_owned())
+        } else {
+            self.shortage(state, node, needs)
+        };
+        match obstacle {
+            None => Ok(node.id),
+            Some(obstacle) => Err(format!(
+                "{}, which has volume {key}, {obstacle}; a task runs on any node with mount_volumes = false, or \
+                 `nodectl run --no-volumes`",
+                node.name
+            )),
+        }
     }
 
     /// Describes a lack of memory on the node.

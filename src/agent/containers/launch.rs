@@ -2,9 +2,10 @@
 
 use super::environment::{environment, hosts, secret_files, with_secrets};
 use super::{Given, Host, MountReservation, mounts};
-use nodectl_model::app::{ContainerOptions, UserNamespace};
+use nodectl_model::app::{ContainerOptions, ProcessSpec, UserNamespace};
 use nodectl_model::project::Assignment;
 use nodectl_model::tenant::network::caller_of;
+use nodectl_project::launcher;
 use nodectl_runtime::Launch;
 
 impl Host {
@@ -32,10 +33,16 @@ impl Host {
         }
 
         let mut layers = self.with_supervisor(&process, layers).await?;
+        // A backup's pause does not include a guest that starts during it.
+        let turn = match process.container.guest.is_some() && process.has_volumes() {
+            true => Some(self.pauses.turn.lock().await),
+            false => None,
+        };
         let host = self.clone();
         let of = assignment.clone();
         let claimed = tokio::task::spawn_blocking(move || host.claim_volumes(&of)).await;
         let (mut mounts, mut mounting) = claimed.map_err(|error| error.to_string())??;
+        drop(turn);
         if let Some((layer, pin)) = files {
             mounts.extend(mounts::file_mounts(&process, &layer));
             layers.insert(0, layer);
@@ -48,6 +55,12 @@ impl Host {
         mounts.extend(secret_files(&process, &given)?);
         for arguments in process.command.iter_mut().chain(&mut process.container.entrypoint) {
             *arguments = with_secrets(arguments, &given);
+        }
+
+        let mut config = image.config.config().clone().unwrap_or_default();
+        if skips_entrypoint(&process) {
+            let launcher = launcher::of_entrypoint(config.entrypoint().as_deref().unwrap_or_default());
+            config.set_entrypoint(launcher);
         }
 
         // Take the lease last, after all slow work, so that it is fresh when the shim starts.
@@ -66,7 +79,7 @@ impl Host {
             hostname: hostname
                 .unwrap_or_else(|| format!("{}-{}-{}", instance.app, instance.process, instance.slot)),
             layers,
-            image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
+            image: with_overrides(config, &process.container),
             command: process.command.clone(),
             env: environment(assignment, &process, &given, self.peers.as_deref())?.into(),
             resources: nodectl_runtime::Resources {
@@ -87,6 +100,7 @@ impl Host {
             options: nodectl_runtime::Options {
                 shm_bytes: process.container.shm_bytes,
                 init: process.container.init,
+                is_guest: process.container.guest.is_some(),
                 ..Default::default()
             },
             caller: Some(caller_of(&instance.app, &assignment.release.spec.network)),
@@ -94,6 +108,13 @@ impl Host {
 
         Ok((launch, mounting))
     }
+}
+
+/// Whether the process is a task on a live volume, where an entrypoint such as s6 would start a second server. A
+/// rehearsal, which has no volumes, starts like the command that it stands for.
+fn skips_entrypoint(process: &ProcessSpec) -> bool {
+    let guest = process.container.guest.as_ref();
+    guest.is_some_and(|guest| process.has_volumes() || guest.withheld_paths.is_empty())
 }
 
 /// The image's defaults with the process's overrides applied.

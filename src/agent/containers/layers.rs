@@ -84,7 +84,7 @@ impl Host {
         for mount in mounts {
             let volume = NewVolume {
                 spec: &assignment.release.spec,
-                process: &instance.process,
+                process: process.container.guest.as_ref().map_or(&instance.process, |guest| &guest.owner),
                 slot: instance.slot,
                 mount,
             };

@@ -1,6 +1,6 @@
 //! Prepares a container's volumes and the files of its release.
 
-use super::Host;
+use super::{Host, WithheldVolumes};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::files::DIRECTORY;
 use nodectl_model::app::volume::{Source, VolumeRecord};
@@ -19,7 +19,7 @@ impl Host {
         &self,
         assignment: &Assignment,
     ) -> Result<(Vec<Mount>, MountReservation), String> {
-        let mut guard = MountReservation { dirs: Vec::new(), mounting: self.mounting.clone(), files: None };
+        let mut guard = MountReservation::new(&self.mounting);
         let mut mounts = Vec::new();
         let process = assignment.process().ok_or("its process is not defined in its release")?;
         if process.has_volumes() {
@@ -39,13 +39,21 @@ impl Host {
                     let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
                     guard.add(self.volumes.folder(&record.key));
                     self.pauses.note_mount();
-                    MountSource::Volume {
-                        folder: self.prepare_volume(record, assignment.incarnation, mount.is_shared())?,
-                    }
+                    let folder = match process.container.guest {
+                        // Only the volume's instances decide whether it is shared.
+                        Some(_) => crate::volumes::prepare(&self.volumes, record, assignment.incarnation)?,
+                        None => self.prepare_volume(record, assignment.incarnation, mount.is_shared())?,
+                    };
+                    MountSource::Volume { folder }
                 }
             };
 
             mounts.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
+        }
+
+        if let Some(guest) = &process.container.guest {
+            guard.withheld = WithheldVolumes::create(self.volumes.data_dir(), guest, &mut mounts)
+                .map_err(|error| format!("could not create the stand-in for a volume: {error}"))?;
         }
 
         Ok((mounts, guard))
@@ -134,9 +142,19 @@ pub(super) struct MountReservation {
     pub mounting: Arc<Mutex<Vec<PathBuf>>>,
     /// Keeps the release's files for a task, since no instance on this node may need them.
     pub files: Option<nodectl_images::Pin>,
+    pub withheld: WithheldVolumes,
 }
 
 impl MountReservation {
+    pub fn new(mounting: &Arc<Mutex<Vec<PathBuf>>>) -> Self {
+        Self {
+            dirs: Vec::new(),
+            mounting: mounting.clone(),
+            files: None,
+            withheld: WithheldVolumes::default(),
+        }
+    }
+
     pub fn add(&mut self, dir: PathBuf) {
         self.mounting.lock().expect("no panic while it is held").push(dir.clone());
         self.dirs.push(dir);

@@ -7,12 +7,16 @@ use nodectl_model::ids::InstanceId;
 use nodectl_runtime::pause::Paused;
 use nodectl_runtime::{Container, State};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Longer than any health check.
 const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
+/// A container whose image is unpacked starts well within this.
+const START_PATIENCE: Duration = Duration::from_secs(3);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(super) struct Pauses {
@@ -76,16 +80,21 @@ impl VolumePause {
 }
 
 impl Host {
-    /// The containers that mount one of the volumes.
+    /// The instances that mount one of the volumes, without a release command.
     pub fn volume_users(&self, keys: &[VolumeKey]) -> Vec<Container> {
+        let mut users = self.volume_writers(keys);
+        users.retain(|container| !container.is_guest());
+        users
+    }
+
+    /// The instances and guests that mount one of the volumes.
+    pub fn volume_writers(&self, keys: &[VolumeKey]) -> Vec<Container> {
         let dirs: Vec<_> = keys.iter().map(|key| self.volumes.folder(key)).collect();
+        let mut writers = self.guests.lock().expect("no panic while it is held").clone();
         let running = self.running.lock().expect("no panic while it is held");
-        let containers = running.values().map(|watched| watched.container.clone());
-        containers
-            .filter(|container| {
-                container.mounts().iter().any(|mount| dirs.iter().any(|dir| is_at(mount, dir)))
-            })
-            .collect()
+        writers.extend(running.values().map(|watched| watched.container.clone()));
+        writers.retain(|container| dirs.iter().any(|dir| has_mounted(container, dir)));
+        writers
     }
 
     /// Freezes the containers that mount the volumes, each for at most `limit`.
@@ -94,6 +103,12 @@ impl Host {
     /// A user-facing reason.
     pub async fn pause_volumes(&self, keys: &[VolumeKey], limit: Duration) -> Result<VolumePause, String> {
         let turn = self.pauses.turn.clone().lock_owned().await;
+        // No guest starts now, but a job may be due at the same time as the backup.
+        let deadline = Instant::now() + START_PATIENCE;
+        while self.is_mounting(keys) && Instant::now() < deadline {
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+
         let mounts_before = self.pauses.mounts.load(Ordering::SeqCst);
         let is_shared = keys.iter().any(|key| self.volumes.is_shared(key));
         let mut pause = VolumePause {
@@ -108,7 +123,7 @@ impl Host {
         if self.is_mounting(keys) {
             return Err("it is starting".into());
         }
-        let users = self.volume_users(keys);
+        let users = self.volume_writers(keys);
         if users.iter().any(|user| self.is_writer_paused(user.instance())) {
             return Err("it is paused, because it was filling the disk".into());
         }
@@ -124,7 +139,10 @@ impl Host {
         for container in users {
             let instance = container.instance();
             self.pauses.set_end(instance, Instant::now() + limit);
-            let paused = container.pause(limit).await.map_err(|error| error.to_string())?;
+            let paused = match container.pause(limit).await {
+                Err(_) if container.is_guest() && container.pids().is_empty() => continue,
+                paused => paused.map_err(|error| error.to_string())?,
+            };
             self.pauses.set_end(instance, Instant::now() + limit);
             pause.frozen.push((container, paused));
         }
@@ -141,7 +159,16 @@ impl Host {
     }
 
     fn is_mounting(&self, keys: &[VolumeKey]) -> bool {
+        // A task keeps its reservation while its container runs.
+        let guests = self.guests.lock().expect("no panic while it is held");
         let mounting = self.mounting.lock().expect("no panic while it is held");
-        keys.iter().any(|key| mounting.contains(&self.volumes.folder(key)))
+        keys.iter().map(|key| self.volumes.folder(key)).any(|dir| {
+            let started = guests.iter().filter(|guest| has_mounted(guest, &dir)).count();
+            mounting.iter().filter(|reserved| **reserved == dir).count() > started
+        })
     }
+}
+
+fn has_mounted(container: &Container, dir: &Path) -> bool {
+    container.mounts().iter().any(|mount| is_at(mount, dir))
 }

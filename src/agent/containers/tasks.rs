@@ -17,7 +17,15 @@ const LENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Holds the volumes of a command.
 pub(crate) struct TaskVolumes {
-    _reservations: [MountReservation; 2],
+    _lent: MountReservation,
+    mounting: MountReservation,
+}
+
+impl TaskVolumes {
+    /// See [`super::WithheldVolumes::judge`].
+    pub fn judge(&self, status: i32, launch: &Launch) -> Option<(i32, String)> {
+        self.mounting.withheld.judge(status, &launch.mounts)
+    }
 }
 
 /// Whether a container belongs to a task. A task ends with the node process, so none is adopted.
@@ -31,16 +39,23 @@ impl Host {
         Ok(self.launch(assignment, 1).await?.0)
     }
 
-    /// As [`Self::prepare_task`], with the volumes of the assignment. While the guard lives, they are neither
-    /// replaced nor given to an instance.
+    /// As [`Self::prepare_task`], with the volumes of the assignment. While the guard lives, they are not
+    /// replaced, and only a guest shares them with an instance.
     pub(crate) async fn prepare_command(
         &self,
         assignment: &Assignment,
     ) -> Result<(Launch, TaskVolumes), String> {
-        let mut lent = MountReservation { dirs: Vec::new(), mounting: self.lent.clone(), files: None };
+        let is_guest = assignment.process().is_some_and(|process| process.container.guest.is_some());
+        if is_guest {
+            self.await_lent_volumes(assignment).await?;
+        }
+
+        let mut lent = MountReservation::new(&self.lent);
         for record in &assignment.volumes {
             let app = &assignment.instance.app;
-            if !assignment.process().is_some_and(|process| process.shares_volume(app, &record.key)) {
+            if !is_guest
+                && !assignment.process().is_some_and(|process| process.shares_volume(app, &record.key))
+            {
                 lent.add(self.volumes.folder(&record.key));
             }
             // An instance would create or install the volume. A command's record may be outdated, so it does not.
@@ -57,7 +72,7 @@ impl Host {
         }
 
         let (launch, mounting) = self.launch(assignment, 1).await?;
-        Ok((launch, TaskVolumes { _reservations: [lent, mounting] }))
+        Ok((launch, TaskVolumes { _lent: lent, mounting }))
     }
 
     /// Waits a while for the commands that have the instance's volumes, so that it starts soon after they end.
@@ -99,6 +114,16 @@ impl Host {
             name: "_tasks/task.0".into(),
             ..launch
         };
-        Ok((self.runtime.start(launch).await.map_err(super::start_failure)?, is_closed))
+        let container = self.runtime.start(launch).await.map_err(super::start_failure)?;
+        if container.is_guest() {
+            self.guests.lock().expect("no panic while it is held").push(container.clone());
+        }
+        Ok((container, is_closed))
+    }
+
+    /// Removes a container of [`Self::start_task`].
+    pub(crate) async fn remove_task(&self, container: &Container) {
+        super::remove(container).await;
+        self.guests.lock().expect("no panic while it is held").retain(|it| it.key() != container.key());
     }
 }

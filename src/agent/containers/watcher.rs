@@ -1,6 +1,6 @@
 //! Follows each container until it ends, cleans up after it and reports its exit.
 
-use super::{Host, LAST_WORDS, WatchedContainer, exit_of, tasks, writers};
+use super::{Host, LAST_WORDS, WatchedContainer, WithheldVolumes, exit_of, tasks, writers};
 use crate::{Adopted, Ended};
 use nodectl_base::background;
 use nodectl_model::ids::InstanceId;
@@ -23,6 +23,7 @@ impl Host {
             };
             if let Some(older) = older {
                 remove(&older).await;
+                drop(WithheldVolumes::adopt(older.mounts()));
             }
         }
 
@@ -33,14 +34,15 @@ impl Host {
                 attempt: container.attempt(),
                 ip: container.address(),
             });
-            self.watch(container);
+            let withheld = WithheldVolumes::adopt(container.mounts());
+            self.watch(container, withheld);
         }
 
         adopted
     }
 
     /// Spawns a task that waits for the container to exit, removes it and reports the exit.
-    pub(super) fn watch(&self, container: Container) {
+    pub(super) fn watch(&self, container: Container, withheld: WithheldVolumes) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
         let restraint = Arc::<writers::Restraint>::default();
@@ -61,8 +63,10 @@ impl Host {
             restraint.resume(&container);
             host.keep_layer_of(&container, &restraint).await;
             let exit = restraint.lock().stop_reason.take().map_or(exit, Exit::Unhealthy);
-            let log_tail = host.last_words_of(&container);
+            let mut log_tail = host.last_words_of(&container);
+            let exit = withheld.judge_exit(exit, container.mounts(), &mut log_tail);
             remove(&container).await;
+            _ = tokio::task::spawn_blocking(move || drop(withheld)).await;
             host.running.lock().expect("no panic while it is held").remove(&key);
             tell_removed.send_replace(true);
             let _ = host.ended.send(Ended { instance: key.0, attempt: key.1, exit, log_tail });

@@ -27,7 +27,8 @@ pub struct Run {
     pub entrypoint: Option<String>,
     /// Sent by a server; `None` if this node decrypts them itself.
     pub secrets: Option<Given>,
-    /// The volumes of one slot, which no instance may be using unless they are shared. If empty, no volume is mounted.
+    /// The volumes of one slot, which no instance may be using unless they are shared or the process is a guest. If
+    /// empty, no volume is mounted.
     pub volumes: Vec<Arc<VolumeRecord>>,
     /// The incarnation of the cluster that recorded the volumes.
     pub incarnation: u64,
@@ -53,7 +54,7 @@ impl Runner {
             Some(secrets) => self.containers.clone().with_secrets(Arc::new(SentSecrets(secrets.clone()))),
             None => self.containers.clone(),
         };
-        let (mut launch, _volumes) =
+        let (mut launch, volumes) =
             session.interruptible(containers.prepare_command(&assignment)).await?.map_err(Failure)?;
         let _pin = self
             .images
@@ -83,8 +84,10 @@ impl Runner {
             let exit = sandbox.execute(launch.clone(), &mut input).await?;
             let was_interrupted = exit.status == 128 + libc::SIGINT;
             if exit.status == 0 || was_interrupted || task.attempts > task.retries {
-                task.exit_status = Some(exit.status);
-                task.message = exit.reason.unwrap_or_default();
+                let (status, refusal) =
+                    volumes.judge(exit.status, &launch).filter(|_| !was_interrupted).unzip();
+                task.exit_status = Some(status.unwrap_or(exit.status));
+                task.message = exit.reason.or(refusal).unwrap_or_default();
                 return Ok(());
             }
 
@@ -143,7 +146,6 @@ impl Run {
         let process =
             Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
 
-        // A volume belongs to one instance, which may be writing to it.
         process.mounts.retain(|mount| mount.volume_name().is_none() || !self.volumes.is_empty());
         process.placement.exclusive = false;
         process.secrets.retain(|name, _| !self.exec.env.contains_key(name));

@@ -71,9 +71,7 @@ impl Sandbox<'_> {
             None => command,
         };
         let exit = self.execute_in(&container, command, stop, input).await;
-        if let Err(error) = container.remove().await {
-            tracing::warn!(%error, "could not remove a task's container");
-        }
+        self.runner.containers.remove_task(&container).await;
 
         exit
     }
@@ -199,8 +197,9 @@ struct DiskQuota {
 
 impl DiskQuota {
     async fn new(container: &Container, allowed_bytes: u64) -> Result<Self> {
+        // The growth of a guest's volumes may be their instance's.
         let volumes = container.mounts().iter().filter_map(|mount| match &mount.source {
-            MountSource::Volume { folder: dir } => Some(dir.clone()),
+            MountSource::Volume { folder: dir } if !container.is_guest() => Some(dir.clone()),
             _ => None,
         });
         let directories: Vec<_> = volumes.chain([container.writable_layer()]).collect();

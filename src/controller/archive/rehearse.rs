@@ -8,6 +8,8 @@ use crate::alert::records::plain_text;
 use crate::jobs::Command;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, Deployment, Release};
 use nodectl_model::cluster::records::DATABASE_REHEARSAL;
 use nodectl_model::cluster::settings::SettingChange;
@@ -173,7 +175,16 @@ impl Archiver {
             let command = release.spec.release_command().map(|(name, process)| {
                 let env = [("NODECTL_REHEARSAL".to_owned(), "1".to_owned())].into();
                 let exec = v1::ExecStart { env, ..Default::default() };
-                Command { state: &state, release, name, process, exec, limits: task.limits }
+                let process = without_production_files(&state, release, process);
+                Command {
+                    state: &state,
+                    release,
+                    name,
+                    process,
+                    volumes: Vec::new(),
+                    exec,
+                    limits: task.limits,
+                }
             });
             if let Some(outcome) = self.executors.execute(task.node(), &task.id, command).await {
                 return outcome;
@@ -208,4 +219,13 @@ impl Archiver {
 
 fn notice(deployment: &Deployment, message: String) -> Notice {
     Notice { kind: EventKind::DeploymentAdvanced, fact: None, ..super::notice(&deployment.app, message) }
+}
+
+/// The command starts as the real one will, but without volumes or writable host paths. It may use their paths.
+fn without_production_files(state: &ClusterState, release: &Release, command: &ProcessSpec) -> ProcessSpec {
+    let access = state.release_command_access(release).filter(|access| !access.mounted.is_empty());
+    let mut process = access.map_or_else(|| command.clone(), |access| access.apply_to(command));
+    process.container.guest.iter_mut().for_each(|guest| guest.withheld_paths.clear());
+    process.mounts.retain(|mount| mount.read_only || !matches!(mount.source, Source::Host { .. }));
+    process
 }

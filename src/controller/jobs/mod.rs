@@ -11,9 +11,11 @@ use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::{ProcessSpec, Release};
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::{Digest, NodeId, ProcessName};
+use nodectl_model::task::access::Obstacle;
 use nodectl_model::task::job::JobKey;
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Limits, Outcome};
 use nodectl_proto::v1;
@@ -55,7 +57,9 @@ pub struct Command<'a> {
     pub state: &'a ClusterState,
     pub release: &'a Release,
     pub name: &'a ProcessName,
-    pub process: &'a ProcessSpec,
+    pub process: ProcessSpec,
+    /// The named volumes among the process's mounts. If empty, none is mounted.
+    pub volumes: Vec<Arc<VolumeRecord>>,
     pub exec: v1::ExecStart,
     pub limits: Limits,
 }
@@ -229,5 +233,14 @@ fn command<'a>(state: &'a ClusterState, assigned: &'a Assigned) -> Option<Comman
         },
     };
 
-    Some(Command { state, release, name: &job.name, process: &spec.process, exec, limits })
+    // The task is on the node of the volumes in its record, and counts as a writer only of those.
+    let mut access = state.job_access(release, spec);
+    if let Some(access) = access.as_mut().filter(|access| access.entries() != task.volumes) {
+        access.withhold_all(Obstacle::Rescaled);
+    }
+    let process =
+        access.as_ref().map_or_else(|| spec.process.clone(), |access| access.apply_to(&spec.process));
+    let volumes = access.map(|access| access.records(state)).unwrap_or_default();
+
+    Some(Command { state, release, name: &job.name, process, volumes, exec, limits })
 }

@@ -2,6 +2,7 @@
 
 use super::files::FileMount;
 use super::restart::Restart;
+use crate::ids::ProcessName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -33,6 +34,20 @@ pub struct ContainerOptions {
     pub memory_reservation_bytes: Option<u64>,
     /// `None` unless the limit has its default value, and in releases from before feature level 5.
     pub memory_origin: Option<super::memory::Origin>,
+    /// A job or release command has `mount_volumes = false`.
+    pub skips_volumes: bool,
+    /// Only in the copy of a release that a node gets, never in a stored one.
+    pub guest: Option<Guest>,
+}
+
+/// Marks a task whose named volumes are those of another process, and are mounted beside its instances.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Guest {
+    pub owner: ProcessName,
+    /// The paths of the owner's volumes that the task cannot have.
+    pub withheld_paths: Vec<String>,
+    /// The error of a task that uses one of those.
+    pub refusal: String,
 }
 
 /// Overrides for TCP and HTTP probes.

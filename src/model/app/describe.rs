@@ -107,6 +107,9 @@ pub fn describe(spec: &AppSpec) -> Lines {
         if process.once && name.as_str() == crate::manifest::PROCESS_OF_RELEASE {
             let command = process.command.iter().flatten().map(String::as_str).collect::<Vec<_>>().join(" ");
             lines.insert("deploy.release_command".into(), command.into());
+            if process.container.skips_volumes {
+                lines.insert("deploy.release_command.mount_volumes".into(), "false".to_owned().into());
+            }
             continue;
         }
 
@@ -189,6 +192,9 @@ fn of_job(job: &JobSpec) -> Lines {
     of_container(&job.process, &mut put);
     of_placement(&job.process.placement, &mut put);
     job.describe(&mut put);
+    if job.process.container.skips_volumes {
+        put("mount_volumes", "false".into());
+    }
 
     lines
 }

@@ -31,6 +31,10 @@ pub struct Metadata {
     pub rebased_edits: Vec<Edit>,
     /// Neither the manifest nor the image of a new app declares the port of `web`.
     pub is_port_assumed: bool,
+    /// Whether its release command, jobs and `run` mount its volumes. Set from feature level 8, if it has any.
+    pub tasks_mount_volumes: bool,
+    /// The process that each job inherits from, if the manifest has volumes.
+    pub job_processes: std::collections::BTreeMap<crate::ids::ProcessName, crate::ids::ProcessName>,
 }
 
 /// One key whose value differs from the manifest's.

@@ -42,7 +42,8 @@ impl ClusterState {
                 let spec = found.spec.processes.get(process);
                 let may = |spec| self.may_place(app, process, spec, *slot, *node, fx.command.at);
                 let is_command = spec.is_some_and(|spec| spec.once);
-                if spec.is_some_and(|spec| !may(spec)) || is_command && !self.may_run_command(app, *release) {
+                let may_run = || self.may_run_command(app, *release) && self.may_place_command(&found, *node);
+                if spec.is_some_and(|spec| !may(spec)) || is_command && !may_run() {
                     fx.refused += 1;
                     return;
                 }

@@ -233,7 +233,10 @@ impl ClusterState {
                 Ok(reply)
             }
             Action::Record { changes, notices } => {
-                self.record(fx, changes, notices).inspect(|_| self.touch_setting_users(fx, changes))
+                let reply = self.record(fx, changes, notices)?;
+                self.touch_setting_users(fx, changes);
+                self.note_job_mounts(fx, changes);
+                Ok(reply)
             }
             Action::ChangeDependency { change, values } => self.change_dependency(fx, change, values),
             Action::ChangeTenant(change) => self.change_tenant(fx, change),

@@ -4,7 +4,7 @@ use super::Effects;
 use super::trash::{Disposal, volume_event};
 use crate::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::app::volume::{SHARED_SLOT, VolumeKey, VolumeRecord};
-use crate::app::{App, ProcessSpec};
+use crate::app::{App, ProcessSpec, Release};
 use crate::cluster::features::LEVEL_3;
 use crate::cluster::node::NodeStatus;
 use crate::command::{Rejection, Reply};
@@ -39,7 +39,8 @@ impl ClusterState {
         live.chain(deleted).filter(move |record| record.node == node)
     }
 
-    /// An instance that uses the volume and has not stopped. Only a shared volume has several.
+    /// An instance that uses the volume and has not stopped. Only a shared volume has several, apart from
+    /// a release command.
     pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
         let key = &record.key;
         let own = self.instances_of(&key.app).find(|instance| self.may_have_mounted(instance, key));
@@ -95,10 +96,10 @@ impl ClusterState {
     }
 
     fn may_have_mounted(&self, instance: &Instance, key: &VolumeKey) -> bool {
+        let is_own = |spec: &ProcessSpec| spec.mounts_volume(&instance.app, instance.slot, key);
+        let is_guest = || self.instance_access(instance).is_some_and(|access| access.keys().contains(key));
         instance.observed.phase != Phase::Stopped
-            && self
-                .spec_of(instance)
-                .is_some_and(|spec| spec.mounts_volume(&instance.app, instance.slot, key))
+            && (self.spec_of(instance).is_some_and(is_own) || is_guest())
     }
 
     /// Whether `instance` of an exclusive process is certainly gone at `at`: it was reported stopped, or its
@@ -148,11 +149,27 @@ impl ClusterState {
             })
     }
 
+    /// Whether the volumes that the release's command mounts, if any, allow it to start on the node.
+    pub(crate) fn may_place_command(&self, release: &Release, node: NodeId) -> bool {
+        let keys = self.release_command_access(release).map(|access| access.keys()).unwrap_or_default();
+        keys.iter()
+            .all(|key| !self.is_volume_held(key) && self.volumes.get(key).is_none_or(|it| it.node == node))
+    }
+
     /// Records the location of a newly placed slot's volumes.
     pub(crate) fn bind_volumes(&mut self, fx: &mut Effects<'_>, spec: &ProcessSpec, instance: &Instance) {
         let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
         self.fences.remove(&key);
-        for key in spec.mounts.iter().filter_map(|mount| mount.volume_key(&instance.app, instance.slot)) {
+        // A release command creates the volumes of the process that it derives from.
+        let (process, keys): (ProcessName, Vec<VolumeKey>) = match self.instance_access(instance) {
+            Some(access) => (access.owner.clone(), access.keys().into_iter().collect()),
+            None => {
+                let keys =
+                    spec.mounts.iter().filter_map(|mount| mount.volume_key(&instance.app, instance.slot));
+                (instance.process.clone(), keys.collect())
+            }
+        };
+        for key in keys {
             if self.volumes.contains_key(&key) {
                 continue;
             }
@@ -169,7 +186,7 @@ impl ClusterState {
 
             let record = VolumeRecord {
                 key: key.clone(),
-                process: instance.process.clone(),
+                process: process.clone(),
                 node: instance.node,
                 created_at: fx.command.at,
                 modified: fx.index,

@@ -6,6 +6,8 @@ mod parser;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use export::process_of_job;
 pub use export::volumes_with;
+pub(crate) use parser::resolve::primary_process;
 pub(crate) use parser::resolve::protocol_of;
 pub use parser::*;

@@ -136,7 +136,11 @@ pub(super) fn assignments_with(
         .instances_on(node)
         .filter_map(|instance| {
             let release = state.release(&instance.app, instance.release)?;
-            let release = state.release_to_start(release).map_or_else(|| release.clone(), Arc::new);
+            let mut release = state.release_to_start(release).map_or_else(|| release.clone(), Arc::new);
+            if let Some(access) = state.instance_access(instance) {
+                let spec = Arc::make_mut(&mut Arc::make_mut(&mut release).spec);
+                spec.processes.entry(instance.process.clone()).and_modify(|it| *it = access.apply_to(it));
+            }
             Some(Assignment::new(instance.clone(), release, &volumes, state.incarnation))
         })
         .collect();

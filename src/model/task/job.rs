@@ -180,6 +180,9 @@ pub struct RunTask {
     /// Another attempt follows at once, whatever the action's `retries`.
     #[serde(skip_serializing_if = "is_default")]
     pub is_repeated: bool,
+    /// The volumes that it mounts, as in [`super::Task::volumes`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

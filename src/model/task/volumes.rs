@@ -1,11 +1,12 @@
-//! One-off commands that mount the volumes of a stopped instance. The node keeps a second writer out; the rules
-//! here keep the data from being replaced, moved or removed under the command.
+//! Tasks that mount volumes. The rules here keep the data from being replaced, moved or removed under them.
 
-use super::{KEY_PREFIX, State, Task};
+use super::job::{ACTIVE_PREFIX, JobKey, Run};
+use super::{KEY_PREFIX, Kind, State, Task};
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::apply::Effects;
-use crate::cluster::records::TASK;
+use crate::cluster::node::NodeStatus;
+use crate::cluster::records::{JOB_RUN, TASK};
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, TenantName};
@@ -39,16 +40,23 @@ impl Task {
 }
 
 impl ClusterState {
-    /// The running tasks that mount volumes of the app.
+    /// The running tasks that have volumes of the app in place of its instances.
     pub fn tasks_with_volumes(&self, app: &AppKey) -> Vec<Task> {
-        self.mounting_tasks().filter(|task| task.app().as_ref() == Some(app)).collect()
+        self.mounting_tasks().filter(|task| !task.is_guest && task.app().as_ref() == Some(app)).collect()
     }
 
+    /// A guest on a node that is down must not block the recovery of its volumes.
     fn mounting_tasks(&self) -> impl Iterator<Item = Task> {
         let records = self.settings_under(KEY_PREFIX).filter(|(_, record)| record.value.contains(FIELD));
         let tasks = records.filter_map(|(_, record)| record.readable(&TASK));
-        tasks.filter(move |task| {
-            !task.volumes.is_empty() && task.state == State::Running && self.nodes.contains_key(&task.node())
+        let runs = self.settings_under(ACTIVE_PREFIX).filter(|(_, record)| record.value.contains(FIELD));
+        let runs = runs.filter_map(|(path, record)| Some((JobKey::parse(path)?, record.readable(&JOB_RUN)?)));
+
+        tasks.chain(runs.flat_map(|(job, run)| tasks_of_run(&job, &run))).filter(move |task| {
+            let node = self.nodes.get(&task.node());
+            !task.volumes.is_empty()
+                && task.state == State::Running
+                && node.is_some_and(|node| !task.is_guest || node.status == NodeStatus::Up)
         })
     }
 
@@ -60,6 +68,9 @@ impl ClusterState {
             app.is_some_and(|app| task.volumes.contains(&Task::volume_entry(&app, key)))
         };
         match self.mounting_tasks().find(mounts) {
+            Some(Task { kind: Kind::Job, owner, created_by: job, .. }) => Err(Rejection::Conflict(format!(
+                "volume {key} is in use by the job {owner}/{job}: wait for it, or run `nodectl job stop {owner}/{job}`"
+            ))),
             Some(Task { id, created_by, .. }) => Err(Rejection::Conflict(format!(
                 "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl job task cancel {id}`"
             ))),
@@ -80,4 +91,43 @@ impl ClusterState {
             }
         }
     }
+
+    /// As [`Self::note_task_mounts`], for jobs. A copy counts only while no instance has the volume, so the jobs of a
+    /// running app leave its version alone.
+    pub(crate) fn note_job_mounts(&mut self, fx: &Effects<'_>, changes: &[SettingChange]) {
+        for SettingChange { key, op, .. } in changes {
+            if let SettingOp::Set { value, .. } = op
+                && value.contains(FIELD)
+                && let Some(job) = key.strip_prefix(ACTIVE_PREFIX).and_then(JobKey::parse)
+                && let Ok(run) = serde_json::from_str::<Run>(value)
+                && tasks_of_run(&job, &run).iter().any(|task| self.mounts_unused_volume(&job.app, task))
+                && let Some(app) = self.apps.get_mut(&job.app)
+            {
+                Arc::make_mut(app).modified = fx.index;
+            }
+        }
+    }
+
+    fn mounts_unused_volume(&self, app: &AppKey, task: &Task) -> bool {
+        let owners: Vec<AppKey> = task.volume_owners().collect();
+        let mut records = owners.iter().flat_map(|owner| self.volumes_of(owner));
+        records
+            .any(|it| task.volumes.contains(&Task::volume_entry(app, &it.key)) && self.user_of(it).is_none())
+    }
+}
+
+/// The running tasks of a job's run, with the job's name as their author.
+fn tasks_of_run(job: &JobKey, run: &Run) -> Vec<Task> {
+    let tasks = run.running_tasks().map(|task| Task {
+        id: task.id.clone(),
+        kind: Kind::Job,
+        tenant: job.app.tenant.to_string(),
+        owner: job.app.app.to_string(),
+        node: task.node,
+        volumes: task.volumes.clone(),
+        is_guest: true,
+        created_by: job.name.to_string(),
+        ..Task::default()
+    });
+    tasks.collect()
 }

@@ -52,6 +52,12 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             warnings: metadata.warnings.clone(),
             is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(|number| number.0),
+            tasks_mount_volumes: metadata.tasks_mount_volumes,
+            job_processes: metadata
+                .job_processes
+                .iter()
+                .map(|(job, it)| (job.to_string(), it.to_string()))
+                .collect(),
         }
     }
 }
@@ -71,6 +77,12 @@ impl From<v1::ReleaseMetadata> for Metadata {
             warnings: metadata.warnings,
             is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(ReleaseNumber),
+            tasks_mount_volumes: metadata.tasks_mount_volumes,
+            job_processes: metadata
+                .job_processes
+                .iter()
+                .filter_map(|(job, process)| ProcessName::new(job).ok().zip(ProcessName::new(process).ok()))
+                .collect(),
         }
     }
 }

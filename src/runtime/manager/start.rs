@@ -41,7 +41,8 @@ impl Inner {
     ) -> Result<Container, Error> {
         let key = format!("{}.{}", launch.instance, launch.attempt);
         let mut order = self.order(&launch, &key)?;
-        let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, &order.mounts).await;
+        let locked = if order.options.is_guest { &[][..] } else { &order.mounts[..] };
+        let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, locked).await;
         let _volumes = volumes.map_err(|in_use| Error::Container {
             action: "start",
             name: launch.name.clone(),

@@ -52,6 +52,7 @@ pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item 
         let Some((_, job)) = state.job_in_release(&assigned.job, assigned.release) else { continue };
         let is_preemptible = assigned.outcome.is_none()
             && !job.is_everywhere()
+            && assigned.task.volumes.is_empty()
             && job.process.mounts.iter().all(|mount| matches!(mount.source, Source::Tmpfs { .. }));
         // Only retries show that an action is safe to interrupt and repeat.
         let has_retries = job

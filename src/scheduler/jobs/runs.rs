@@ -15,7 +15,7 @@ use nodectl_model::event::Fact;
 use nodectl_model::ids::NodeId;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_model::task::job::{Cleanup, Run, RunRequest, RunTask, Trigger};
-use nodectl_model::task::{Outcome, State};
+use nodectl_model::task::{Outcome, State, Task};
 use nodectl_model::tenant::reservation::Reservation;
 
 /// Concurrent runs under `overlap = "allow"`. Further ones queue.
@@ -381,6 +381,7 @@ fn new_task(
         task.action
     );
     task.id = blake3::hash(seed.as_bytes()).to_hex()[..16].to_owned();
+    task.volumes = needs.volumes.iter().map(|it| Task::volume_entry(&draft.key.app, &it.key)).collect();
     reservations(context).add(node, needs.memory_bytes);
     context.starting.insert(tenant, starting.plus(need));
     draft.new_nodes.insert(node);
@@ -428,11 +429,13 @@ fn describe(state: &ClusterState, draft: &Draft<'_>, task: &RunTask) -> String {
 
 fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Requirements {
     let image = context.state.images.values().find(|image| image.digest == release.image);
+    let access = context.state.job_access(release, spec);
     Requirements {
         memory_bytes: spec.process.need().memory_bytes,
         placement: Some(spec.process.placement.clone()),
         platform: release.spec.images.keys().next().or(image.map(|image| &image.platform)).cloned(),
         unreachable: context.unreachable.clone(),
+        volumes: access.map(|access| access.records(context.state)).unwrap_or_default(),
         ..Requirements::default()
     }
     .with_variants_of(release)

@@ -3,6 +3,7 @@
 
 mod freed;
 mod priorities;
+mod release_command;
 mod replacement;
 mod schedule;
 mod shared;
@@ -16,6 +17,7 @@ use super::placement::pool::Pool;
 use super::placement::requirements::PlacementRequirements;
 use super::placement::unplaced::Unplaced;
 use super::preemption::Claims;
+use super::rollout::command_volumes::unstopped_donor;
 use super::rollout::eviction::plan_evictions;
 use super::rollout::goal::{Goal, Why};
 use super::rollout::process::Process;
@@ -168,7 +170,7 @@ impl<'a> Planner<'_, 'a> {
             let processes = Process::all_of(self.ctx, &goal);
             (goal, processes)
         };
-        let goals: Vec<Sorted<'a>> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
+        let mut goals: Vec<Sorted<'a>> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
         if self.update_periods(app, &goals) {
             return;
         }
@@ -203,6 +205,11 @@ impl<'a> Planner<'_, 'a> {
             if deploying.is_judged() {
                 self.plan.trials.insert(app.key.clone());
             }
+        }
+
+        let donors = self.stop_donors(&goals);
+        for (_, processes) in &mut goals {
+            processes.retain(|process| !donors.contains(process.name));
         }
 
         for (goal, processes) in &goals {
@@ -349,7 +356,7 @@ impl<'a> Planner<'_, 'a> {
         let has_stops = !stops.is_empty();
         let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
         self.stop_for_successors(goal, stops, succession);
-        if starts.count == 0 {
+        if starts.count == 0 || unstopped_donor(state, goal).is_some() {
             return;
         }
 
@@ -365,7 +372,10 @@ impl<'a> Planner<'_, 'a> {
         }
 
         let number = release.number;
-        if process.is_bound() {
+        let access = state.release_command_access(release).filter(|_| process.spec.is_some_and(|it| it.once));
+        if let Some(access) = access.filter(|access| !access.mounted.is_empty()) {
+            self.place_command(goal, process, &step, &mut starts, (release, access), requirements);
+        } else if process.is_bound() {
             self.place_bound(goal, process, &step, &mut starts, number, requirements);
         } else {
             self.place_free(goal, process, &step, &mut starts, number, requirements);

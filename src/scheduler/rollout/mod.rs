@@ -3,6 +3,7 @@
 //! ones remain. `scheduler/placement/spread.rs` chooses which. The exceptions are nodes that are down
 //! (`shortfall.rs`) or full (`in_place.rs`), and volumes that another instance needs (`succession.rs`).
 
+pub(super) mod command_volumes;
 pub(super) mod eviction;
 pub(super) mod goal;
 pub(super) mod in_place;

@@ -1,6 +1,7 @@
 //! Decides when a deployment advances or ends, and when a traffic split takes effect. See `goal.rs`
 //! and docs/design/0009 for the instances in each stage.
 
+use super::command_volumes;
 use super::eviction;
 use super::goal::{Goal, Part};
 use super::process::Process;
@@ -215,6 +216,11 @@ impl<'s, 'a> Deploying<'s, 'a> {
     ) -> (String, Option<crate::placement::refusal::Refusal>) {
         let key = &self.goal.app.key;
         let release = self.deployment.release;
+        if let Some(text) = command_volumes::describe_wait(ctx.state, self.goal).filter(|_| !self.is_paused())
+        {
+            return (text, None);
+        }
+
         match self.deployment.stage {
             _ if self.is_paused() && !is_over => {
                 (format!("it is paused: continue with `nodectl rollout resume {key}`"), None)

@@ -257,6 +257,8 @@ impl Api {
                 rebased_edits,
                 source,
                 warnings: keep::warnings(&reply.notes),
+                tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
+                job_processes: spec.metadata.job_processes.clone(),
                 ..Metadata::default()
             });
         }

@@ -52,7 +52,7 @@ impl Api {
                 entrypoint: run.entrypoint,
                 retries: 0,
                 detach: true,
-                volumes: false,
+                ..Default::default()
             }),
             secrets,
             cpu_max_milli: limits.cpu_max_milli,

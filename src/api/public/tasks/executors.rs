@@ -22,8 +22,12 @@ impl Executors for Api {
 
     async fn execute(&self, node: NodeId, id: &str, command: Option<Command<'_>>) -> Option<Outcome> {
         let task = match command {
-            Some(Command { state, release, name, process, exec, limits }) => {
-                let run = Run::new(release, name, process, exec);
+            Some(Command { state, release, name, process, volumes, exec, limits }) => {
+                let run = Run {
+                    volumes,
+                    incarnation: state.incarnation,
+                    ..Run::new(release, name, &process, exec)
+                };
                 v1::DelegatedTask { is_job: true, ..self.delegated_task(state, id, run, limits) }
             }
             None => v1::DelegatedTask { id: id.to_owned(), ..Default::default() },

@@ -45,10 +45,10 @@ pub(super) enum Work {
 }
 
 impl Prepared {
-    /// The node that has the task's volumes, if it mounts any.
+    /// The node of `run --volumes`, which needs no free memory: it takes the place of a stopped instance.
     pub fn pinned_node(&self) -> Option<NodeId> {
         match &self.work {
-            Work::Run(run) => run.volumes.first().map(|record| record.node),
+            Work::Run(run) => run.volumes.first().filter(|_| !self.task.is_guest).map(|record| record.node),
             Work::Build { .. } | Work::Stack { .. } => None,
         }
     }
@@ -128,14 +128,23 @@ impl Api {
             )));
         };
 
-        let volumes = match spec.volumes {
-            true => super::volumes::find(state, &app.key, (name, process), target.slot.unwrap_or(1))?,
-            false => Vec::new(),
+        let has_own_command = !exec.command.is_empty() || spec.entrypoint.is_some();
+        let access = state
+            .run_access(&release, name, has_own_command)
+            .filter(|_| !spec.volumes && !spec.skips_volumes);
+        let process = &access.as_ref().map_or_else(|| process.clone(), |access| access.apply_to(process));
+        let volumes = match &access {
+            Some(access) => super::volumes::beside_instance(state, access)?,
+            None if spec.volumes => {
+                super::volumes::find(state, &app.key, (name, process), target.slot.unwrap_or(1))?
+            }
+            None => Vec::new(),
         };
 
         let task = Task {
             kind: Kind::Run,
             volumes: volumes.iter().map(|record| Task::volume_entry(&app.key, &record.key)).collect(),
+            is_guest: access.is_some() && !volumes.is_empty(),
             owner: app.key.app.to_string(),
             image: release.image.to_string(),
             command: exec.command.clone(),
@@ -157,8 +166,14 @@ impl Api {
         let needs_server = !is_deployed && state.egress_ranges(app).is_some();
 
         let placement = Some(process.placement.clone());
-        let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() }
-            .with_variants_of(&release);
+        let requirements = Requirements {
+            placement,
+            platform,
+            needs_server,
+            volumes: volumes.clone(),
+            ..Requirements::default()
+        }
+        .with_variants_of(&release);
         let work = Work::Run(Run {
             entrypoint: spec.entrypoint,
             volumes,

@@ -1,4 +1,4 @@
-//! Chooses the volumes of `run --volumes`, and checks that no instance or other command has them.
+//! Chooses the volumes of `run`. With `--volumes`, no instance or other command may have them.
 
 use crate::public::workloads::target;
 use crate::{Api, Fault};
@@ -10,6 +10,7 @@ use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::task::Task;
+use nodectl_model::task::access::Access;
 use nodectl_proto::v1;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,20 @@ pub(super) fn find(
     }
     let mut own = records.iter().filter(|record| !process.shares_volume(key, &record.key));
     own.try_for_each(|record| check_unused(state, record))?;
+    Ok(records)
+}
+
+/// The volumes that a command mounts beside their instance.
+pub(super) fn beside_instance(
+    state: &ClusterState,
+    access: &Access<'_>,
+) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
+    let records = access.records(state);
+    for record in &records {
+        if !state.tasks_with_volumes(&record.key.app).is_empty() {
+            state.check_no_task_mounts(&record.key)?;
+        }
+    }
     Ok(records)
 }
 
@@ -137,7 +152,7 @@ impl Api {
 }
 
 fn restart_after(state: &ClusterState, task: &Task) -> Option<Action> {
-    let name = task.volumes.first()?;
+    let name = task.volumes.first().filter(|_| !task.is_guest)?;
     let app = AppKey { tenant: TenantName::new(&task.tenant).ok()?, app: AppName::new(&task.owner).ok()? };
     let record = state.volumes_of(&app).find(|record| Task::volume_name(&record.key) == *name)?;
     let user = state

@@ -29,9 +29,12 @@ pub struct RunArguments {
     /// Use the environment and limits of this process [default: web]
     #[arg(long, value_parser = parse_process)]
     process: Option<String>,
-    /// Mount the volumes of the stopped app; without CMD, open a shell
+    /// Open the volumes of the stopped app, which waits for the command; without CMD, open a shell
     #[arg(long)]
     volumes: bool,
+    /// Mount no volumes, and run on any node
+    #[arg(long, conflicts_with = "volumes")]
+    no_volumes: bool,
     /// With --volumes: the instance whose volumes to mount, as the N of PROCESS.N [default: 1]
     #[arg(long, value_name = "N", requires_all = ["volumes", "process"], value_parser = clap::value_parser!(u32).range(1..))]
     slot: Option<u32>,
@@ -130,9 +133,6 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     let app = choose_app(args.app.as_ref())?.target.app;
-    if !args.volumes {
-        crate::commands::projects::note_unmounted_volumes(&app, &client).await;
-    }
     let _ignored = (!args.interactive).then(exec::IgnoredInput::watch);
     let exec = v1::ExecStart {
         tenant: String::new(),
@@ -151,6 +151,7 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         retries: args.retries,
         detach: args.detach,
         volumes: args.volumes,
+        skips_volumes: args.no_volumes,
     };
 
     let is_raw = args.tty && args.interactive;

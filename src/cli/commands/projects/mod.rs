@@ -31,7 +31,6 @@ use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
 use nodectl_project::platforms::Conversion;
-use nodectl_proto::v1::mount;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -148,21 +147,6 @@ impl ComposeOptions {
             env_files: self.env_file.clone(),
             ..Options::from_shell()
         }
-    }
-}
-
-/// `docker compose run` mounts a service's volumes, so its users are told that `nodectl run` does not.
-pub(crate) async fn note_unmounted_volumes(app: &str, client: &Client) {
-    let apps = manage::list_apps(client).await.map(|reply| reply.apps).unwrap_or_default();
-    let members = apps.iter().filter(|status| status.project.is_some() && manage::app_of(status) == app);
-    let is_volume =
-        |source: &mount::Source| matches!(source, mount::Source::Volume(_) | mount::Source::Shared(_));
-
-    if members.flat_map(manage::mounts_of).any(is_volume) {
-        crate::confirm::warn(&[format!(
-            "this command runs without the volumes of {app}, and what it writes is lost; to use them, run \
-             `nodectl exec -a {app} CMD`, or `nodectl run --volumes` while the app is stopped"
-        )]);
     }
 }
 

@@ -99,6 +99,7 @@ pub(crate) fn target_from(
         metadata.variables_of = None;
     }
     kept.volumes = volumes::keep(state, &old.app, &mut spec, present);
+    metadata.tasks_mount_volumes |= !old.spec.has_volumes() && present.metadata.tasks_mount_volumes;
     if kept.is_empty() {
         return Target { release: old.clone(), kept };
     }

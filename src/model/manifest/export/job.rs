@@ -1,10 +1,11 @@
-//! Writes `[[job]]`. A spec does not record which process a job inherits from, so the one that leaves the fewest
-//! keys to override is chosen.
+//! Writes `[[job]]`. Only a spec with volumes records which process a job inherits from. In others, the one that leaves
+//! the fewest keys to override is chosen.
 
 use super::document::{Table, Value};
 use super::process::inheritable;
 use crate::app::job::{JobAction, JobSpec};
 use crate::app::{AppSpec, ProcessSpec};
+use crate::ids::ProcessName;
 use crate::manifest::job::JOB_KEYS;
 use crate::manifest::resolve::primary_process;
 use crate::manifest::rollout::release::of_main;
@@ -39,6 +40,7 @@ pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
         table.put("cleanup", keys);
     }
 
+    table.put_unless("mount_volumes", !job.process.container.skips_volumes, true);
     table.0.extend(settings(job, app).0);
     table
 }
@@ -54,16 +56,31 @@ fn action(action: &JobAction) -> Table {
 
 /// `process`, unless it is the default, and the keys that differ from that process.
 fn settings(job: &JobSpec, app: &AppSpec) -> Table {
-    let primary = primary_process(app).and_then(|name| app.processes.get(name));
-    let implicit = overrides(job, primary.unwrap_or(&ProcessSpec::default()));
-    let named = app.processes.iter().filter(|(_, process)| !process.once).map(|(name, process)| {
-        let (flaws, table) = overrides(job, process);
-        (flaws, table.with("process", name.as_str()))
-    });
+    let name = process_of_job(job, app);
+    let base = name.as_ref().and_then(|name| app.processes.get(name));
+    let (_, mut table) = overrides(job, base.unwrap_or(&ProcessSpec::default()));
+    table.put_some(
+        "process",
+        name.as_ref().filter(|it| Some(*it) != primary_process(app)).map(ProcessName::as_str),
+    );
+    table
+}
 
-    let candidates = std::iter::once(implicit).chain(named);
-    let best = candidates.min_by_key(|(flaws, table)| (*flaws, table.0.len()));
-    best.map(|(_, table)| table).unwrap_or_default()
+/// The process that the job inherits from; `None` in an app that has only jobs.
+pub(crate) fn process_of_job(job: &JobSpec, app: &AppSpec) -> Option<ProcessName> {
+    let recorded = app.metadata.job_processes.get(&job.name);
+    if let Some(name) = recorded.filter(|name| app.processes.contains_key(*name)) {
+        return Some(name.clone());
+    }
+
+    let primary = primary_process(app);
+    let candidates = app.processes.iter().filter(|(_, process)| !process.once);
+    let best = candidates.min_by_key(|(name, process)| {
+        let (flaws, table) = overrides(job, process);
+        let needs_key = Some(*name) != primary;
+        (flaws, table.0.len() + usize::from(needs_key), needs_key)
+    });
+    best.map(|(name, _)| name.clone())
 }
 
 /// Whether the job would inherit something from `base` that it cannot override, whether it would reserve more

@@ -8,6 +8,7 @@ mod job;
 mod process;
 mod route;
 
+pub(crate) use job::process_of_job;
 pub use process::volumes_with;
 
 use super::PROCESS_OF_RELEASE;
@@ -153,10 +154,15 @@ fn release_command(spec: &AppSpec) -> Option<Value> {
     let first = || spec.processes.iter().find(|(_, process)| !process.once).map(|(name, _)| name);
     let main = main_process(spec).or_else(first).and_then(|name| spec.processes.get(name));
     let inherited = main.and_then(|main| main.container.entrypoint.as_ref());
-    Some(match release.container.entrypoint.as_ref().filter(|own| Some(*own) != inherited) {
-        Some(own) => Table::default().with("command", command).with("entrypoint", Value::texts(own)).into(),
-        None => command,
-    })
+    let entrypoint = release.container.entrypoint.as_ref().filter(|own| Some(*own) != inherited);
+    if entrypoint.is_none() && !release.container.skips_volumes {
+        return Some(command);
+    }
+
+    let mut table = Table::default().with("command", command);
+    table.put_some("entrypoint", entrypoint.map(Value::texts));
+    table.put_unless("mount_volumes", !release.container.skips_volumes, true);
+    Some(table.into())
 }
 
 fn alerts(alerts: &AlertSpec) -> Table {

@@ -15,6 +15,7 @@ use crate::resources::Bytes;
 use crate::syntax::quantity::Span;
 use crate::syntax::suggest::nearest;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 const JOBS_MAX: usize = 100;
@@ -54,7 +55,7 @@ pub(crate) const JOB_KEYS: Keys = Keys {
             "pids",
         ],
         container::JOB_KEYS,
-        &["stop", "userns", "read_only", "volumes", "where", "pool", "priority",]
+        &["stop", "userns", "read_only", "volumes", "mount_volumes", "where", "pool", "priority",]
     ),
     later: &[],
     elsewhere: &[
@@ -92,7 +93,10 @@ pub(super) fn read(top: &Section<'_>, spec: &mut AppSpec, notes: &mut Vec<String
     }
 
     for section in &sections {
-        let Some(job) = read_job(section, spec, notes) else { continue };
+        let Some((job, base)) = read_job(section, spec, notes) else { continue };
+        if let Some(base) = base.filter(|_| spec.has_volumes()) {
+            Arc::make_mut(&mut spec.metadata).job_processes.insert(job.name.clone(), base);
+        }
         if spec.jobs.iter().any(|earlier| earlier.name == job.name) {
             section.fail(format!("the job {} is defined twice: rename one", job.name));
         }
@@ -118,7 +122,12 @@ fn check_after(sections: &[Section<'_>], jobs: &[JobSpec]) {
     }
 }
 
-fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Option<JobSpec> {
+/// Also returns the process that the job inherits from.
+fn read_job(
+    section: &Section<'_>,
+    app: &AppSpec,
+    notes: &mut Vec<String>,
+) -> Option<(JobSpec, Option<ProcessName>)> {
     section.check_keys(&JOB_KEYS);
     let name = read_name(section, "[[job]]");
     let mut job = JobSpec::new(name.clone().unwrap_or_else(|| ProcessName::new("job").expect("a DNS label")));
@@ -149,7 +158,7 @@ fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Op
     let source = base.map(|(name, _)| format!(", other settings from process {name}")).unwrap_or_default();
     notes.push(format!("job {}: {when}; memory {}{source}", job.name, Bytes(job.process.memory_bytes)));
 
-    name.map(|_| job)
+    name.map(|_| (job, base.map(|(name, _)| name.clone())))
 }
 
 fn read_name(section: &Section<'_>, table: &str) -> Option<ProcessName> {
@@ -381,8 +390,9 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
     if let Some((field, volume)) =
         section.get("volumes").zip(own.mounts.iter().find_map(|mount| mount.volume_name()))
     {
-        field
-            .fail(format_args!("has the named volume {volume:?}; a job can only mount host paths and tmpfs"));
+        field.fail(format_args!(
+            "has the named volume {volume:?}: list it in the job's process, whose volumes the job mounts"
+        ));
     }
 
     if let Some(field) = section.get("stop").filter(|_| own.stop.pre_stop.is_some()) {
@@ -413,6 +423,7 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
         "priority" => priority, "memory" => container.memory_origin
     );
     container::override_for_job(section, &mut spec.container, own.container);
+    spec.container.skips_volumes = super::rollout::release::skips_volumes(section);
 
     spec
 }

@@ -346,13 +346,7 @@ fn release_command_runs_once_with_the_main_process_settings() {
     assert!(release.placement.constraints.len() == 1 && release.volumes().next().is_none());
 
     let said: Vec<_> = resolved.notes.iter().filter(|note| note.starts_with("release_command")).collect();
-    assert_eq!(
-        said,
-        [
-            "release_command: without the volumes of web, which its instances are using",
-            "release_command: environment, secrets and limits of web (default)"
-        ]
-    );
+    assert_eq!(said, ["release_command: environment, secrets and limits of web (default)"]);
 }
 
 #[test]

@@ -171,7 +171,7 @@ async fn converse(
             },
             (_, None) => Response::Refused("the job has no volumes".into()),
             (Request::AreRunning, Some(writers)) => {
-                answer(!writers.host.volume_users(writers.keys).is_empty())
+                answer(!writers.host.volume_writers(writers.keys).is_empty())
             }
             (Request::Pause(limit), Some(writers)) => {
                 tracing::debug!(?limit, "pausing the writers of volumes for a backup");

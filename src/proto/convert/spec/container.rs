@@ -2,10 +2,11 @@
 
 use crate::convert::Error;
 use crate::v1;
-use nodectl_model::app::ContainerOptions;
 use nodectl_model::app::files::{FileMount, FileSource};
 use nodectl_model::app::memory::Origin;
 use nodectl_model::app::restart::Restart;
+use nodectl_model::app::{ContainerOptions, Guest};
+use nodectl_model::ids::ProcessName;
 use std::net::IpAddr;
 
 impl From<&ContainerOptions> for v1::ContainerOptions {
@@ -29,6 +30,12 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
             restart_retries: options.restart.retries(),
             memory_reservation_bytes: options.memory_reservation_bytes,
             is_memory_defaulted: options.memory_origin.map(|origin| origin == Origin::Default),
+            skips_volumes: options.skips_volumes,
+            guest: options.guest.clone().map(|Guest { owner, withheld_paths, refusal }| v1::VolumeGuest {
+                owner: owner.to_string(),
+                withheld_paths,
+                refusal,
+            }),
         }
     }
 }
@@ -53,6 +60,8 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             memory_origin: wire
                 .is_memory_defaulted
                 .map(|is_default| if is_default { Origin::Default } else { Origin::Stated }),
+            skips_volumes: wire.skips_volumes,
+            guest: wire.guest.and_then(guest_from_wire),
         }
     }
 }
@@ -65,6 +74,11 @@ pub(in crate::convert) fn checked(wire: v1::ContainerOptions) -> Result<Containe
         return Err(Error::new("public_udp", "has a port above 65535"));
     }
     Ok(wire.into())
+}
+
+fn guest_from_wire(wire: v1::VolumeGuest) -> Option<Guest> {
+    let owner = ProcessName::new(&wire.owner).ok()?;
+    Some(Guest { owner, withheld_paths: wire.withheld_paths, refusal: wire.refusal })
 }
 
 fn ports_from_wire((port, to): (&u32, &u32)) -> Option<(u16, u16)> {

@@ -292,6 +292,10 @@ impl Api {
         )?);
         state.check_split_in_deploy(&app, &mut resolved.spec, &image_name, request.reset_scale)?;
         state.resolve_shared_volumes(&app, &mut resolved.spec)?;
+        let changes_settings =
+            from == SpecFrom::Edit || request.patch.as_ref().is_some_and(|it| !it.takes_image);
+        state.settle_task_volumes(&mut resolved.spec, current.filter(|_| changes_settings).map(|it| &**it));
+        resolved.notes.extend(super::task_volumes::entrypoint_note(&resolved.spec, &image.entrypoint));
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(
             &state,
@@ -352,6 +356,8 @@ impl Api {
             },
             warnings: keep::warnings(&notes),
             is_port_assumed,
+            tasks_mount_volumes: resolved.spec.metadata.tasks_mount_volumes,
+            job_processes: resolved.spec.metadata.job_processes.clone(),
             ..Metadata::default()
         };
         proposed.metadata = Arc::new(metadata);

@@ -22,4 +22,5 @@ pub(crate) mod releases;
 pub(crate) mod rollback_target;
 pub(super) mod site_rollback;
 pub(super) mod superseded;
+mod task_volumes;
 pub(super) mod waits;

@@ -30,19 +30,17 @@ pub(in crate::manifest::parser) fn add(
         return field
             .fail(format_args!("cannot be combined with once = true in [process.{other}]: an app has one"));
     }
-    let Some((command, entrypoint)) = read_command(&field) else { return };
+    let Some((command, own)) = read_command(&field) else { return };
     let Some(main) = main_process(processes).or_else(|| processes.keys().next()).cloned() else { return };
 
     let spec = &processes[&main].spec;
-    if spec.has_volumes() {
-        notes.push(format!("release_command: without the volumes of {main}, which its instances are using"));
-    }
     if processes.len() > 1 {
         notes.push(format!("release_command: environment, secrets and limits of {main} (default)"));
     }
 
     let mut spec = of_main(spec, command);
-    spec.container.entrypoint = entrypoint.or(spec.container.entrypoint);
+    spec.container.entrypoint = own.entrypoint.or(spec.container.entrypoint);
+    spec.container.skips_volumes = own.skips_volumes;
     let process = Process { spec, defaults: Vec::new(), checks_port: None, line: field.line };
     processes.insert(name, process);
 }
@@ -94,11 +92,12 @@ pub(in crate::manifest::parser) fn check_one_runs_once(
     }
 }
 
-/// A command, or `{ command, entrypoint }` to bypass the main process's entrypoint.
-fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)> {
-    const KEYS: Keys = Keys { known: &["command", "entrypoint"], later: &[], elsewhere: &[] };
+/// A command, or a table with one and with the options that differ from the main process's.
+fn read_command(field: &Field<'_>) -> Option<(Vec<String>, ContainerOptions)> {
+    const KEYS: Keys =
+        Keys { known: &["command", "entrypoint", "mount_volumes"], later: &[], elsewhere: &[] };
     if !field.is_table() {
-        return Some((field.command()?, None));
+        return Some((field.command()?, ContainerOptions::default()));
     }
 
     let section = field.section(field.inside(), "")?;
@@ -108,10 +107,19 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
         return None;
     };
 
-    Some((
-        command.command()?,
-        section.get("entrypoint").and_then(|field| crate::manifest::parser::container::entrypoint(&field)),
-    ))
+    let entrypoint =
+        section.get("entrypoint").and_then(|field| crate::manifest::parser::container::entrypoint(&field));
+    let own = ContainerOptions {
+        entrypoint,
+        skips_volumes: skips_volumes(&section),
+        ..ContainerOptions::default()
+    };
+    Some((command.command()?, own))
+}
+
+/// Reads a task's `mount_volumes` key.
+pub(in crate::manifest::parser) fn skips_volumes(section: &Section<'_>) -> bool {
+    section.get("mount_volumes").and_then(|field| field.boolean()) == Some(false)
 }
 
 /// A copy of the main process's spec without the settings of a long-running process.
@@ -138,7 +146,7 @@ pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         schedule: Vec::new(),
         priority: None,
         container,
-        // A volume belongs to one instance, which may be writing to it at this very moment.
+        // `task::access` adds the volumes when the task starts.
         mounts: main.mounts.iter().filter(|mount| mount.volume_name().is_none()).cloned().collect(),
         backups: Default::default(),
         // Keep the rules that select nodes; rules on counts and spreading do not apply.
