@@ -245,7 +245,7 @@ fn final_notice(operation: &Operation) -> Option<Notice> {
     let kind = match operation.plan {
         _ if operation.is_advancing() => return None,
         Plan::ProjectRollout(_) => return None,
-        Plan::ProjectData(_) => EventKind::VolumeChanged,
+        Plan::ProjectData(_) | Plan::DataRollback(_) => EventKind::VolumeChanged,
         Plan::DatabaseReplacement(_) | Plan::DatabasePassword(_) => EventKind::Database,
         Plan::NodeRestart(_) | Plan::NodeLeave(_) => EventKind::NodeChanged,
         Plan::VolumeMove(_) => EventKind::VolumeChanged,

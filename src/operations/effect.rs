@@ -11,7 +11,7 @@ use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::command::Action;
 use nodectl_model::database::admin::LogicalDatabase;
 use nodectl_model::database::{Database, Engine, Origin};
-use nodectl_model::ids::{AppKey, AppName, Digest, NodeId, NodeName, RaftId};
+use nodectl_model::ids::{AppKey, AppName, Digest, NodeId, NodeName, RaftId, ReleaseNumber};
 use nodectl_model::operation::{Operation, Rollout, SwapTarget};
 use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
@@ -58,6 +58,11 @@ pub enum Effect {
     Roll {
         app: AppKey,
         force: bool,
+    },
+    /// Rolls a suspended app back, with the options in the operation's input. It stays stopped.
+    RollBack {
+        app: AppKey,
+        release: ReleaseNumber,
     },
     Node(NodeEffect),
     Volume(Box<VolumeEffect>),

@@ -3,7 +3,7 @@
 
 use crate::attempt::{Attempt, Progress};
 use crate::database::{password, replacement};
-use crate::{Error, node_leave, node_restart, project_data, project_rollout, volume_move};
+use crate::{Error, data_rollback, node_leave, node_restart, project_data, project_rollout, volume_move};
 use nodectl_model::operation::{Plan, Step};
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ pub(crate) fn steps(plan: &Plan) -> Vec<Step> {
         Plan::NodeRestart(plan) => node_restart::steps(plan),
         Plan::NodeLeave(_) => node_leave::steps(),
         Plan::VolumeMove(_) => volume_move::steps(),
+        Plan::DataRollback(_) => data_rollback::steps(),
     }
 }
 
@@ -46,6 +47,7 @@ pub(crate) fn next(attempt: &mut Attempt, step: Step) -> Result<Progress, Error>
         Plan::NodeRestart(plan) => node_restart::next(attempt, plan, step),
         Plan::NodeLeave(plan) => node_leave::next(attempt, plan, step),
         Plan::VolumeMove(plan) => volume_move::next(attempt, plan, step),
+        Plan::DataRollback(plan) => data_rollback::next(attempt, plan, step),
     }
 }
 
@@ -60,6 +62,7 @@ pub(crate) fn declaration(plan: &Plan, step: Step) -> Option<Declaration> {
         Plan::NodeRestart(plan) => find(&node_restart::declarations(plan)),
         Plan::NodeLeave(_) => find(node_leave::STEPS),
         Plan::VolumeMove(_) => find(volume_move::STEPS),
+        Plan::DataRollback(_) => find(data_rollback::STEPS),
     }
 }
 

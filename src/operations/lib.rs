@@ -12,6 +12,7 @@
 
 mod attempt;
 pub mod backups;
+mod data_rollback;
 pub mod database;
 mod driver;
 pub mod effect;

@@ -56,7 +56,7 @@ pub fn handle_restore(operation: &mut Operation, incarnation: u64, now: Timestam
             operation.go_to(0, now);
             operation.blocked = Some(CAUSE.to_owned());
         }
-        Plan::DatabaseReplacement(_) => {
+        _ if !operation.plan.database_replacements().is_empty() => {
             fail(operation, &Error::Conflict(CAUSE.into()), now);
             operation.blocked.get_or_insert_with(|| "the new database may have newer data".to_owned());
         }

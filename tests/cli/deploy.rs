@@ -67,6 +67,7 @@ fn progress(
         watch_interrupted_by: None,
         command_output: Vec::new(),
         file_conflicts: Vec::new(),
+        restore_point_warning: String::new(),
     })
 }
 

@@ -11,6 +11,7 @@ fn release(number: u64, state: &str) -> ReleaseView {
         commit_subject: String::new(),
         stacks: String::new(),
         warnings: Vec::new(),
+        restore_point: None,
         number,
         hash: format!("{number:064x}"),
         image_digest: format!("sha256:{:064x}", 0xabc_0000_0000 + number),

@@ -144,6 +144,7 @@ fn rollout_progress_is_drawn_live_on_a_tty() {
             watch_interrupted_by: None,
             command_output: Vec::new(),
             file_conflicts: Vec::new(),
+            restore_point_warning: String::new(),
         })
     };
 

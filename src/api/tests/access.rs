@@ -56,7 +56,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,
-        "BackupSources" | "DatabaseArchives" => operators,
+        "BackupSources" | "DataRollbacks" | "DatabaseArchives" => operators,
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "Databases" | "Dependencies" => operators,
         "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),

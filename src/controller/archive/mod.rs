@@ -1,4 +1,4 @@
-//! Backs up Postgres databases continuously, fills their forks and restores, and runs rehearsals.
+//! Backs up Postgres databases continuously, fills their forks and restores, and prepares release commands.
 //!
 //! [`wanted`] derives the work from the state, and each piece runs as a task for as long as it is wanted. The
 //! nodes do the copying, in the jobs of `backup_jobs.proto`.
@@ -8,6 +8,7 @@ pub mod catalogue;
 mod copy;
 mod orphans;
 mod rehearse;
+mod restore_point;
 mod verify;
 mod wal;
 
@@ -38,7 +39,6 @@ use nodectl_model::database::usage::SHORTAGES_PREFIX;
 use nodectl_model::database::{login, parameters, rehearsal};
 use nodectl_model::event::{EventKind, Fact, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
-use nodectl_model::operation::Plan;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +93,7 @@ enum Work {
     Expire,
     Fill(Subject),
     Rehearse(AppKey, DeploymentId),
+    RecordRestorePoint(AppKey, DeploymentId),
     /// Removes the forks and records that have served their purpose.
     CleanUp,
 }
@@ -133,6 +134,11 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
 
     wanted.extend(is_on.then_some(Work::Expire));
     wanted.extend(state.rehearsing().map(|deployment| Work::Rehearse(deployment.app.clone(), deployment.id)));
+    let deployments =
+        state.apps.values().filter_map(|app| state.deployments.get(&(app.key.clone(), app.deployment?)));
+    for deployment in deployments.filter(|deployment| state.awaits_restore_point(deployment)) {
+        wanted.insert(Work::RecordRestorePoint(deployment.app.clone(), deployment.id));
+    }
     let has_waste = !state.spent_forks().is_empty() || !spent_records(state).is_empty();
     wanted.extend(has_waste.then_some(Work::CleanUp));
     wanted
@@ -140,11 +146,9 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
 
 /// Such data is archived once it has its final name.
 fn awaits_swap(state: &ClusterState, database: &Database) -> bool {
-    state.active_operations().any(|operation| match &operation.plan {
-        Plan::DatabaseReplacement(plan) => {
-            plan.keeps_name && plan.target_id == database.id && plan.target == database.key.app
-        }
-        _ => false,
+    state.active_operations().any(|operation| {
+        let mut plans = operation.plan.database_replacements().iter();
+        plans.any(|plan| plan.keeps_name && plan.target_id == database.id && plan.target == database.key.app)
     })
 }
 
@@ -231,6 +235,7 @@ impl Archiver {
             Work::Expire => self.expire_periodically().boxed(),
             Work::Fill(subject) => self.fill(subject).boxed(),
             Work::Rehearse(app, deployment) => self.rehearse(app, deployment).boxed(),
+            Work::RecordRestorePoint(app, deployment) => self.record_restore_point(app, deployment).boxed(),
             Work::CleanUp => self.clean_up().boxed(),
         }
     }

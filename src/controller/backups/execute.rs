@@ -8,7 +8,7 @@ use crate::store::StoreError;
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl_model::backup::{Provenance, Subject, source};
+use nodectl_model::backup::{Provenance, Subject, restore_point, source};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -293,10 +293,15 @@ fn dump_instance(state: &ClusterState, key: &VolumeKey, command: &[String]) -> O
 
 /// The facts that let the catalogue be rebuilt from the store.
 pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTreeMap<String, String> {
-    let is_manual = job.operation.is_some();
+    let is_point = job.operation.as_ref().is_some_and(|id| id.starts_with(restore_point::JOB_PREFIX));
+    let is_manual = job.operation.is_some() && !is_point;
     let earlier = state.catalogue(&state.repository(&job.store, subject));
     let period = state.backup_policy(&job.store, subject).retention;
-    let expires_ms = retention::expiry(&earlier, period, is_manual, job.started_ms);
+    let expires_ms = if is_point {
+        retention::expiry_of_point(&earlier, period, job.started_ms)
+    } else {
+        retention::expiry(&earlier, period, is_manual, job.started_ms)
+    };
 
     let mut labels = BTreeMap::from([(record::EXPIRES_LABEL.to_owned(), expires_ms.to_string())]);
     if is_manual {
@@ -311,7 +316,7 @@ pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTre
             && job.started_ms < created_ms + BLANK_AGE_MAX_MS
             && !earlier.iter().any(|backup| backup.provenance.is_of(record, backup.at_ms))
     };
-    if !is_manual && volume.is_some_and(|record| is_blank(record)) {
+    if job.operation.is_none() && volume.is_some_and(|record| is_blank(record)) {
         labels.insert(record::BLANK_LABEL.to_owned(), "true".to_owned());
     }
 

@@ -8,7 +8,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::cluster::records::Record;
 use nodectl_model::ids::{AppKey, NodeId};
-use nodectl_model::operation::Plan;
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
 use serde::{Deserialize, Serialize};
@@ -275,11 +274,11 @@ impl Planner<'_> {
         next_ms <= self.now_ms && !series.is_lost && !is_settling && !self.is_being_restored(&record.key.app)
     }
 
-    /// Whether a project's restore has the app, so that its node may still be moving the volumes into place.
+    /// Whether an operation restores the app, so that its node may still be moving the volumes into place.
     fn is_being_restored(&self, app: &AppKey) -> bool {
-        self.state.operation_on_app(app).is_some_and(|operation| {
-            operation.is_advancing() && matches!(&operation.plan, Plan::ProjectData(plan) if plan.is_restore)
-        })
+        self.state
+            .operation_on_app(app)
+            .is_some_and(|operation| operation.is_advancing() && operation.plan.restored_backup().is_some())
     }
 
     /// One at a time, since they have no subjects to keep two jobs apart.

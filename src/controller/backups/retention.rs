@@ -21,6 +21,11 @@ const MANUAL_MAX: usize = 100;
 /// A member of a tenant cannot use up these.
 const RESERVED_FOR_ADMINISTRATORS: usize = 100;
 
+/// Hardly anyone would set aside the writes of a longer time.
+const POINT_MS: u64 = 7 * DAY_MS;
+/// Beyond this number of backups, those of restore points are kept only briefly, so that deploys cannot flood a catalogue.
+const LASTING_POINTS_MAX: usize = 200;
+
 /// Covers a weekend.
 const SUPERSEDED_STATE_MS: u64 = 3 * DAY_MS;
 
@@ -51,6 +56,13 @@ pub fn expiry(earlier: &[Backup], retention: Duration, is_manual: bool, now_ms: 
     };
     let tier = TIERS.into_iter().find(|(period_ms, longest_ms)| is_first(*period_ms, *longest_ms));
     until(tier.map_or(SHORTEST_MS, |(_, longest_ms)| longest_ms))
+}
+
+/// The expiry of a restore point's backup that begins now.
+pub(super) fn expiry_of_point(earlier: &[Backup], retention: Duration, now_ms: u64) -> u64 {
+    let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+    let longest_ms = if earlier.len() < LASTING_POINTS_MAX { POINT_MS } else { SHORTEST_MS };
+    now_ms.saturating_add(retention_ms.min(longest_ms))
 }
 
 /// The limit on manual backups of one repository, if it is reached.
@@ -118,6 +130,14 @@ mod tests {
         let expired: Vec<Backup> =
             expendable(backups).filter(|old| old.expires_at_ms <= at_ms).cloned().collect();
         backups.retain(|backup| !expired.contains(backup));
+    }
+
+    #[test]
+    fn restore_point_lasts_a_week_within_the_retention_unless_deploys_flood_the_catalogue() {
+        let days = |count: u64| Duration::from_millis(count * DAY_MS);
+        assert_eq!(expiry_of_point(&[], days(30), 5), 604_800_005);
+        assert_eq!(expiry_of_point(&[], days(1), 5), 86_400_005);
+        assert_eq!(expiry_of_point(&vec![Backup::default(); 200], days(30), 5), 7_200_005);
     }
 
     #[test]

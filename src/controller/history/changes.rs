@@ -28,11 +28,12 @@ const SHARED_METHODS: [&str; 4] =
     ["Ingress/RemoveCertificate", "Ingress/SetOptions", "Network/SetOptions", "Tenants/SetQuota"];
 
 /// The descriptions of calls, with `{}` for the target. Any other call has its name from the audit log.
-const PHRASES: [(&str, &str); 28] = [
+const PHRASES: [(&str, &str); 29] = [
     ("Apps/CancelDeployment", "deployment cancelled"),
     ("Apps/Deploy", "deployed"),
     ("Apps/Scale", "scaled"),
     ("Backups/Restore", "backup of {} restored"),
+    ("DataRollbacks/Start", "rolled back with its data"),
     ("DatabaseAdmin/AddUser", "database user added"),
     ("DatabaseAdmin/ChangePassword", "database password changed"),
     ("DatabaseAdmin/RemoveUser", "database user removed"),

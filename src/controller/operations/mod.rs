@@ -61,6 +61,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, performer: Arc<dyn Performer>, te
 async fn expire(store: &dyn Store) {
     let state = store.view().state;
     let mut changes = state.expired_operations(store.now());
+    changes.extend(state.forgotten_restore_points());
     if !crate::backups::is_reading_store(&state) {
         changes.extend(state.expired_project_backups(store.now().unix_ms));
     }

@@ -159,6 +159,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
         discard_edits: is_checked(context, "discard_edits"),
         with_secrets: is_checked(context, "with_secrets"),
         run_release_command: is_checked(context, "run_release_command"),
+        restore_point: String::new(),
     };
     Ok(started(context, context.client.write(rpc::apps::ROLLBACK, request).await?).await)
 }

@@ -28,6 +28,11 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             }
             td class="wrap dim" {
                 (widgets::prose(&release.message))
+                @match &release.restore_point {
+                    Some(point) if point.problem.is_empty() => { div { "restore point: " (widgets::time(point.at_ms)) } }
+                    Some(point) => { div { "no restore point: " (widgets::prose(&point.problem)) } }
+                    None => {}
+                }
                 @for warning in &release.warnings { div { "warning: " (widgets::prose(warning)) } }
             }
             td class="end" {

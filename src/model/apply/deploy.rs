@@ -238,6 +238,9 @@ impl ClusterState {
         // It is not watched: a revert would return to the release that the user wants to leave.
         let start = Start { has_served, config_change, skips_command, keeps_secrets, ..Start::default() };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
+        if self.is_restoring_release(key) {
+            self.end_stopped(fx, key, deployment);
+        }
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }
 

@@ -15,6 +15,7 @@ mod images;
 mod lineage;
 pub mod project;
 mod repository;
+pub mod restore_point;
 pub mod source;
 mod store;
 

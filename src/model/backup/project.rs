@@ -6,7 +6,6 @@ use crate::ClusterState;
 use crate::cluster::records::{PROJECT_BACKUP, Record};
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, Digest};
-use crate::operation::Plan;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,13 +102,11 @@ impl ClusterState {
         backups.iter().any(|it| it.id == volume.backup_id && !it.is_damaged).then_some(subject)
     }
 
-    /// Whether a project's restore reads the repository at `path`, which must not be pruned meanwhile.
+    /// Whether an operation reads the repository at `path`, which must not be pruned meanwhile.
     pub fn is_restoring_project_from(&self, path: &str) -> bool {
-        self.active_operations().any(|operation| match &operation.plan {
-            Plan::ProjectData(plan) if plan.is_restore => {
-                plan.backup.volumes.iter().any(|it| it.repository == path)
-            }
-            _ => false,
+        self.active_operations().any(|operation| {
+            let backup = operation.plan.restored_backup();
+            backup.is_some_and(|backup| backup.volumes.iter().any(|it| it.repository == path))
         })
     }
 

@@ -100,6 +100,7 @@ records! {
         pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
         pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;
         pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED;
+        pub RESTORE_POINT: backup::restore_point::RestorePoint = backup::restore_point::RECORDS;
         pub(super) SERVICE_HEALTH: services::Record = services::RECORDS;
         pub(crate) UNNAMED_IMAGE: tenant::images::Unnamed = tenant::images::UNNAMED;
         pub UPTEST: uptest::UptestRun = uptest::KEY_PREFIX;

@@ -154,7 +154,10 @@ impl Operation {
                 self.tenant.as_ref() == Some(&id.tenant)
                     && restore.is_some_and(|plan| plan.secrets.contains(id.name.as_str()))
             }
-            Subject::Backup(id) => restore.is_some_and(|plan| plan.needs_backup(id)),
+            Subject::Backup(id) => match &self.plan {
+                Plan::DataRollback(plan) => plan.backup.volumes.iter().any(|it| it.backup_id == *id),
+                _ => restore.is_some_and(|plan| plan.needs_backup(id)),
+            },
             Subject::Cordon(node) => self.is_at_node(node),
             Subject::Mode(..) => false,
         }
@@ -166,14 +169,8 @@ impl Operation {
         }
         match &self.plan {
             Plan::ProjectData(plan) => aspect != Aspect::Stop && plan.needs_apps_stopped(step),
-            Plan::DatabaseReplacement(plan) if self.status == Status::Running => {
-                plan.holds(step, app, aspect)
-            }
-            Plan::DatabaseReplacement(plan) => match aspect {
-                Aspect::Contents => *app == plan.target,
-                Aspect::Stop => step == Step::RestartDatabase && *app == plan.source,
-                _ => false,
-            },
+            Plan::DatabaseReplacement(plan) => plan.holds(self.status, step, app, aspect),
+            Plan::DataRollback(plan) => plan.holds(self.status, step, app, aspect),
             Plan::VolumeMove(_) => {
                 aspect == Aspect::Contents && matches!(step, Step::StopInstances | Step::SwitchVolumes)
             }
@@ -187,7 +184,8 @@ impl Operation {
     fn yields(&self, app: &AppKey, aspect: Aspect) -> bool {
         let yields_aspect = matches!(
             (&self.plan, aspect),
-            (Plan::ProjectRollout(_), Aspect::Code | Aspect::Stop) | (Plan::ProjectData(_), Aspect::Stop)
+            (Plan::ProjectRollout(_), Aspect::Code | Aspect::Stop)
+                | (Plan::ProjectData(_) | Plan::DataRollback(_), Aspect::Stop)
         );
         yields_aspect && self.concerns(app)
     }
@@ -213,8 +211,16 @@ impl ProjectData {
 }
 
 impl DatabaseReplacement {
-    fn holds(&self, step: Step, database: &AppName, aspect: Aspect) -> bool {
+    pub(super) fn holds(&self, status: Status, step: Step, database: &AppName, aspect: Aspect) -> bool {
         let is_source = *database == self.source;
+        if status != Status::Running {
+            return match aspect {
+                Aspect::Contents => *database == self.target,
+                Aspect::Stop => step == Step::RestartDatabase && is_source,
+                _ => false,
+            };
+        }
+
         match aspect {
             Aspect::Start => matches!(step, Step::StopDatabases | Step::SwapData),
             // The last steps would start it again.

@@ -10,6 +10,7 @@
 //! This file has the record and its transitions. The crate `operations` has the steps of each kind, and decides
 //! which transition is due.
 
+mod data_rollback;
 mod holds;
 mod plan;
 pub mod project_rollout;
@@ -23,6 +24,7 @@ mod tests;
 mod volume_move;
 mod volume_swap;
 
+pub use data_rollback::DataRollback;
 pub use holds::Actor;
 pub use plan::{
     CopyProgress, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave, NodeRestart, Plan,
@@ -168,6 +170,7 @@ impl Operation {
     pub fn can_undo(&self) -> bool {
         let has_changed_data = match &self.plan {
             Plan::VolumeMove(plan) => plan.has_moved,
+            Plan::DataRollback(plan) => plan.swap.has_swapped,
             Plan::ProjectData(plan) => plan.swap.as_ref().is_some_and(VolumeSwap::has_changed_data),
             _ => false,
         };

@@ -2,7 +2,7 @@
 
 use super::project_rollout::ProjectRollout;
 use super::start_order::Dependencies;
-use super::{VolumeMove, VolumeSwap};
+use super::{DataRollback, VolumeMove, VolumeSwap};
 use crate::backup::project::ProjectBackup;
 use crate::database::admin::LogicalDatabase;
 use crate::database::{Database, origin};
@@ -22,6 +22,8 @@ pub enum Plan {
     NodeRestart(NodeRestart),
     NodeLeave(NodeLeave),
     VolumeMove(VolumeMove),
+    /// Since level 8.
+    DataRollback(Box<DataRollback>),
 }
 
 /// An upgrade or a restore: `target` is created with the new data, and takes the place of `source`.
@@ -202,6 +204,7 @@ impl Plan {
             Plan::NodeRestart(_) => "node-reboot",
             Plan::NodeLeave(_) => "node-leave",
             Plan::VolumeMove(_) => "volume-move",
+            Plan::DataRollback(_) => "data-rollback",
         }
     }
 
@@ -214,6 +217,7 @@ impl Plan {
             Plan::NodeRestart(restart) => restart.node(),
             Plan::NodeLeave(leave) => leave.name.as_str(),
             Plan::VolumeMove(plan) => &plan.name,
+            Plan::DataRollback(plan) => plan.app.as_str(),
         }
     }
 
@@ -240,6 +244,9 @@ impl Plan {
             (Plan::ProjectData(old), Plan::ProjectData(new)) => {
                 old.name == new.name && old.is_restore == new.is_restore && old.backup.id == new.backup.id
             }
+            (Plan::DataRollback(old), Plan::DataRollback(new)) => {
+                old.app == new.app && old.release == new.release && old.point == new.point
+            }
             (Plan::NodeLeave(old), Plan::NodeLeave(new)) => old.node == new.node,
             (Plan::VolumeMove(old), Plan::VolumeMove(new)) => {
                 old.destination == new.destination && new.keys().all(|key| old.contains(key))
@@ -255,6 +262,7 @@ impl Plan {
             Plan::ProjectData(plan) => plan.services.values().chain(&plan.removed).collect(),
             Plan::ProjectRollout(project) => project.apps(),
             Plan::VolumeMove(plan) => plan.apps.iter().collect(),
+            Plan::DataRollback(plan) => plan.apps(),
             Plan::NodeRestart(_) | Plan::NodeLeave(_) => Vec::new(),
         }
     }

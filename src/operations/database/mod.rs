@@ -38,7 +38,7 @@ impl Attempt {
     }
 
     /// Archives the latest commits. Returns the reason if some are not archived.
-    fn flush(&mut self, database: &Arc<Database>) -> Result<Option<String>, Error> {
+    pub(crate) fn flush(&mut self, database: &Arc<Database>) -> Result<Option<String>, Error> {
         self.query(Effect::Database(database.clone(), DatabaseEffect::Flush))
     }
 

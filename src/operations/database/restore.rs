@@ -13,7 +13,7 @@ use nodectl_model::database::admin::LogicalDatabase;
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::{Database, Origin};
-use nodectl_model::operation::{DatabaseReplacement, Plan};
+use nodectl_model::operation::DatabaseReplacement;
 use std::sync::Arc;
 
 pub(super) fn restore_data(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress, Error> {
@@ -91,10 +91,8 @@ fn keep_settings(
         Ok(()) | Err(Error::Invalid(_)) => {}
         Err(error) => return Err(error),
     }
-    attempt.save_plan(Plan::DatabaseReplacement(DatabaseReplacement {
-        has_sent_settings: true,
-        ..plan.clone()
-    }))?;
+    let sent = DatabaseReplacement { has_sent_settings: true, ..plan.clone() };
+    attempt.save_plan(attempt.operation.plan.with_replacement(sent))?;
     waiting("")
 }
 

@@ -2,7 +2,7 @@
 
 mod order;
 mod placement;
-mod swap;
+pub(crate) mod swap;
 
 pub use placement::{needed_bytes, targets, undo_entry};
 pub use swap::check_target_node;
@@ -92,7 +92,7 @@ pub(crate) fn next(attempt: &mut Attempt, mut plan: Box<ProjectData>, step: Step
         Step::BackUpVolumes => back_up(attempt, &project, &mut plan),
         Step::DeleteVolumes => swap::delete_replaced(attempt, &mut plan),
         Step::SwapVolumes => swap::swap_volumes(attempt, &project, &mut plan),
-        Step::DiscardCopies => swap::discard(attempt, &plan),
+        Step::DiscardCopies => swap::swap_of(&plan).and_then(|swap| swap::discard(attempt, &swap)),
         Step::RestoreVolumes => restore_volume(attempt, &mut plan),
         Step::CreateServices | Step::RestoreReleases => install(attempt, &project, &plan, step),
         Step::StartServices => start(attempt, &plan),

@@ -162,7 +162,7 @@ pub(super) fn swap_volumes(
 ) -> Result<Progress, Error> {
     let swap = swap_of(plan)?;
     if !swap.has_swapped {
-        match stage_all(attempt, plan, &swap) {
+        match stage_all(attempt, &plan.backup, &swap) {
             Err(Error::Conflict(cause)) if swap.has_deleted => {
                 let id = &attempt.operation.id;
                 let program = program(project);
@@ -189,9 +189,12 @@ pub(super) fn swap_volumes(
     Ok(Progress::Done)
 }
 
-fn stage_all(attempt: &mut Attempt, plan: &ProjectData, swap: &VolumeSwap) -> Result<(), Error> {
-    let all: Vec<(Volume, SwapTarget)> =
-        plan.backup.volumes.iter().cloned().zip(swap.targets.clone()).collect();
+pub(crate) fn stage_all(
+    attempt: &mut Attempt,
+    backup: &ProjectBackup,
+    swap: &VolumeSwap,
+) -> Result<(), Error> {
+    let all: Vec<(Volume, SwapTarget)> = backup.volumes.iter().cloned().zip(swap.targets.clone()).collect();
     for (position, (volume, target)) in all.iter().cloned().enumerate() {
         attempt.announce(format!("restoring {}", target.key))?;
         check_target_node(attempt.local_state(), &target, attempt.now())?;
@@ -202,9 +205,16 @@ fn stage_all(attempt: &mut Attempt, plan: &ProjectData, swap: &VolumeSwap) -> Re
             attempt.operation.note(format!("warning: {warning}"));
         }
     }
+    renew_all(attempt, backup, swap)
+}
 
-    // Renews the copies, so that none expires before the swap.
-    for (volume, target) in all {
+/// Renews the copies, so that none expires before the swap.
+pub(crate) fn renew_all(
+    attempt: &mut Attempt,
+    backup: &ProjectBackup,
+    swap: &VolumeSwap,
+) -> Result<(), Error> {
+    for (volume, target) in backup.volumes.iter().cloned().zip(swap.targets.clone()) {
         attempt.perform(VolumeEffect::Stage { volume, target, earlier: Vec::new() })?;
     }
     Ok(())
@@ -250,7 +260,7 @@ fn is_in_use(state: &ClusterState, key: &VolumeKey) -> bool {
         .is_some_and(|it| !state.is_volume_lost(it) && state.check_volume_unused(it).is_err())
 }
 
-fn swap_actions(
+pub(crate) fn swap_actions(
     state: &ClusterState,
     backup: &ProjectBackup,
     swap: &VolumeSwap,
@@ -339,9 +349,9 @@ fn is_undone_from_trash(swap: &VolumeSwap, key: &VolumeKey) -> bool {
 }
 
 /// A node that cannot be reached deletes its copies later by itself.
-pub(super) fn discard(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
+pub(crate) fn discard(attempt: &mut Attempt, swap: &VolumeSwap) -> Result<Progress, Error> {
     attempt.perform(Effect::Sleep(EXIT_WAIT))?;
-    for target in swap_of(plan)?.targets {
+    for target in &swap.targets {
         if is_up(&attempt.state, target.node) {
             attempt.perform(VolumeEffect::DiscardStaged(target.record()))?;
         }
@@ -349,7 +359,7 @@ pub(super) fn discard(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progr
     Ok(Progress::Done)
 }
 
-fn swap_of(plan: &ProjectData) -> Result<VolumeSwap, Error> {
+pub(super) fn swap_of(plan: &ProjectData) -> Result<VolumeSwap, Error> {
     plan.swap.clone().ok_or_else(|| Error::Internal("this operation swaps no volumes".into()))
 }
 

@@ -37,8 +37,7 @@ pub(crate) enum Part<'a> {
     Whole,
     /// Enough instances for the release's share of the traffic.
     Share(&'a Split),
-    /// The release command, run once. It waits for its rehearsal, and for an earlier deployment's command,
-    /// because migrations are not written to run concurrently.
+    /// The release command, run once.
     Command {
         is_due: bool,
     },
@@ -51,18 +50,6 @@ enum Scope {
     Rest(BTreeSet<ReleaseNumber>),
     Only(ReleaseNumber),
     Nothing,
-}
-
-/// Whether another deployment's release command is still running on a node that is up.
-fn has_other_command(state: &ClusterState, deployment: &Deployment) -> bool {
-    let is_command = |i: &Instance| {
-        let release = state.release(&i.app, i.release);
-        release.and_then(|release| release.spec.release_command()).is_some_and(|(name, _)| *name == i.process)
-    };
-    let is_heard = |i: &Instance| state.nodes.get(&i.node).is_some_and(|node| node.status == NodeStatus::Up);
-    state.instances_of(&deployment.app).any(|i| {
-        Some(i.id) != deployment.command && i.observed.phase != Phase::Stopped && is_command(i) && is_heard(i)
-    })
 }
 
 impl<'a> Goal<'a> {
@@ -98,10 +85,7 @@ impl<'a> Goal<'a> {
         let serving = Goal { place: whole.previous, deployment: None, previous: None, ..whole.clone() };
         match deployment.stage {
             Stage::Preparing => {
-                let is_rehearsed = state.rehearsal_outcome(deployment) == Some(Ok(()));
-                let is_due =
-                    is_rehearsed && !deployment.skips_command && !has_other_command(state, deployment);
-                let part = Part::Command { is_due };
+                let part = Part::Command { is_due: state.is_command_due(deployment) };
                 let command = Goal { part, scope: Scope::Nothing, ..whole };
                 vec![serving, command]
             }

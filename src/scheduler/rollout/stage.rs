@@ -69,10 +69,12 @@ impl<'s, 'a> Deploying<'s, 'a> {
     /// The times at which to replan even if nothing changes.
     pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
         let deadline = Some(self.deployment.deadline_at).filter(|_| !self.is_paused());
-        let judged = self.is_judged().then(|| ctx.now.saturating_add(JUDGED_EVERY));
+        // Turning backups off ends the wait for a restore point, without a change to the app.
+        let is_polled = self.is_judged() || ctx.state.awaits_restore_point(self.deployment);
+        let polled = is_polled.then(|| ctx.now.saturating_add(JUDGED_EVERY));
         let command = self.command(ctx).filter(|_| self.deployment.stage == Stage::Preparing);
         let lost = command.and_then(|instance| self.lost_at(ctx, instance)).filter(|at| *at > ctx.now);
-        deadline.into_iter().chain(judged).chain(lost).chain(eviction::next_decision(ctx, self.deployment))
+        deadline.into_iter().chain(polled).chain(lost).chain(eviction::next_decision(ctx, self.deployment))
     }
 
     fn command(&self, ctx: &Context<'a>) -> Option<&'a Instance> {
@@ -230,6 +232,9 @@ impl<'s, 'a> Deploying<'s, 'a> {
             }
             Stage::Preparing if ctx.state.rehearsal_outcome(self.deployment).is_none() => {
                 ("its release command is being rehearsed on a fork of its database".to_owned(), None)
+            }
+            Stage::Preparing if ctx.state.awaits_restore_point(self.deployment) => {
+                ("a restore point is being recorded before its release command".to_owned(), None)
             }
             Stage::Preparing if self.command(ctx).is_some_and(|i| i.observed.phase == Phase::Running) => {
                 ("its release command is running".to_owned(), None)

@@ -2,6 +2,7 @@
 //!
 //! The leader stops at a failpoint between each step's effect and its record, so its successor repeats the step.
 
+use super::data_rollbacks;
 use super::database_identity::await_backup;
 use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
 use crate::harness::wait_for;
@@ -113,6 +114,25 @@ const KEPT_NAME_CASES: [Case; 3] = [
                 start-previous",
         end: "done",
         databases: &["main", "main-old", "main-old-2"],
+    },
+];
+
+const DATA_ROLLBACK_CASES: [Case; 2] = [
+    Case {
+        command: "rollback shop --with-data --yes",
+        disturbance: Disturbance::CancelAt("stop-databases"),
+        steps: "restore-data copy-volumes stop-services back-up-volumes stop-databases restart-database \
+                start-services discard-copies remove-copy",
+        end: "undone",
+        databases: &["main"],
+    },
+    Case {
+        command: "rollback shop --with-data --yes",
+        disturbance: Disturbance::None,
+        steps: "restore-data copy-volumes stop-services back-up-volumes stop-databases swap-volumes swap-data \
+                restore-releases start-database start-services start-previous",
+        end: "done",
+        databases: &["main", "main-old"],
     },
 ];
 
@@ -290,6 +310,30 @@ fn soak_database_keeps_its_name_when_the_client_and_leader_are_killed_at_every_s
         for (index, case) in KEPT_NAME_CASES.iter().enumerate() {
             cluster.run(case);
             cluster.check(case, index + 1);
+        }
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn soak_code_and_data_roll_back_when_the_client_and_leader_are_killed_at_every_step() {
+    let Some(image) = postgres_image::archive() else { return };
+    if !cfg!(debug_assertions) {
+        return crate::skipped::skipped("only a debug build has failpoints");
+    }
+
+    with_lab(move |lab| {
+        let mut cluster = Cluster::start(lab, Some(&image));
+        cluster.first().ok("backups set --store store");
+        await_backup(cluster.first(), "main");
+        data_rollbacks::migrate(lab, cluster.first());
+
+        for (case, expected) in
+            DATA_ROLLBACK_CASES.iter().zip([data_rollbacks::MIGRATED, data_rollbacks::ORIGINAL])
+        {
+            cluster.run(case);
+            cluster.first().wait_for(data_rollbacks::READ, expected);
+            assert_eq!(cluster.json("db ls")["databases"].as_array().unwrap().len(), case.databases.len());
         }
     });
 }

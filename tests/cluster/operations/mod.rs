@@ -2,6 +2,7 @@
 
 mod accidents;
 pub mod addresses;
+mod data_rollbacks;
 mod database_identity;
 mod disk_floor;
 mod handovers;

@@ -286,6 +286,10 @@ impl Operations {
             Plan::NodeRestart(plan) => {
                 plan.sha256.as_ref().is_none_or(|new| self.binaries.values().any(|it| it == new))
             }
+            Plan::DataRollback(plan) => {
+                let serving = state.app(&operation.app_key(&plan.app)).and_then(|app| app.serving);
+                serving.is_some_and(|release| release.0 == plan.release)
+            }
             Plan::NodeLeave(plan) => !state.nodes.contains_key(&plan.node),
             Plan::VolumeMove(plan) => plan.keys().all(|key| self.checks.has_replaced(id, |it| it == key)),
         }

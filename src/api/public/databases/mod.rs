@@ -11,6 +11,7 @@ mod image;
 mod login;
 mod newer;
 mod release;
+mod restore_point;
 mod show;
 pub(crate) mod sql;
 mod swap;

@@ -1,6 +1,7 @@
 //! Stored operations: the RPCs that start them, and the effects that their steps request. The crate `operations` has
 //! the decisions, and `controller::operations` the loop that calls [`Performer::perform`].
 
+mod data_rollback;
 mod database_effects;
 mod database_password;
 mod database_restore;
@@ -52,6 +53,9 @@ impl Performer for Api {
             }
             (Effect::Rollout(effect), Some(operation)) => {
                 project_rollout::perform(self, &state, operation, effect).boxed()
+            }
+            (Effect::RollBack { app, release }, Some(operation)) => {
+                data_rollback::roll_back(self, &state, operation, app, release).boxed()
             }
             (Effect::Roll { app, force }, _) => database_effects::roll(self, &state, app, force).boxed(),
             (Effect::Node(effect), _) => node_restart::perform(self, &state, effect).boxed(),

@@ -62,6 +62,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viewer deployer app owner", "Databases/List"),
     ("viewer deployer app owner", "Operations/List Operations/Get Operations/Watch"),
     ("deployer app owner", "Operations/Cancel Operations/Resume ProjectRollouts/Start"),
+    ("deployer owner", "DataRollbacks/Plan DataRollbacks/Start"),
     ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/Restore DatabaseAdmin/ChangePassword"),
     (
         "deployer app owner",

@@ -257,6 +257,13 @@ impl<'a> Watch<'a> {
 
             self.screen.show(&progress);
             if progress.over {
+                if !progress.restore_point_warning.is_empty() {
+                    self.screen.clear();
+                    crate::confirm::warn(&[format!(
+                        "{}: {}",
+                        self.rollout.app, progress.restore_point_warning
+                    )]);
+                }
                 for conflict in &progress.file_conflicts {
                     self.screen.clear();
                     say(Tone::Warn, &format!("warning: conflict in {}: {conflict}", self.rollout.app));

@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 mod build_plan;
+mod data_rollback;
 pub(crate) mod deploy;
 pub(crate) mod deploy_end;
 pub(crate) mod deploy_method;

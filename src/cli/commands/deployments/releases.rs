@@ -1,5 +1,6 @@
 //! `nodectl releases` and `nodectl rollback`.
 
+use super::data_rollback;
 use super::deploy::follow_started;
 use crate::client::{Client, request};
 use crate::confirm;
@@ -7,7 +8,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
-use nodectl_proto::v1::{AppRequest, ReleaseView, RollbackRequest};
+use nodectl_proto::v1::{AppRequest, ReleaseView, RestorePointView, RollbackRequest};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -47,7 +48,13 @@ pub struct RollbackArguments {
     /// Run the release command, which is skipped for a release that has served
     #[arg(long)]
     pub run_release_command: bool,
-    /// Do not ask if the release does not mount a volume that is in use
+    /// Also return the Postgres databases and volumes to the restore point after that release
+    #[arg(long, conflicts_with = "run_release_command")]
+    pub with_data: bool,
+    /// Use this restore point, and by default the release that served then
+    #[arg(long, value_name = "ID", requires = "with_data")]
+    pub point: Option<String>,
+    /// Do not ask before writes are set aside, or a volume in use is left unmounted
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -111,6 +118,20 @@ struct Release {
     message: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restore_point: Option<RestorePoint>,
+    /// The reason that its release command has no restore point.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_restore_point: Option<String>,
+}
+
+/// The data before the release's command.
+#[derive(Serialize)]
+struct RestorePoint {
+    id: String,
+    at: String,
+    /// The release that was serving.
+    release: Option<u64>,
 }
 
 impl Release {
@@ -130,6 +151,12 @@ impl Release {
             state: (!view.state.is_empty()).then(|| view.state.clone()),
             message: view.message.clone(),
             warnings: view.warnings.clone(),
+            restore_point: usable_point(view).map(|point| RestorePoint {
+                id: point.id.clone(),
+                at: units::rfc3339(point.at_ms),
+                release: point.release,
+            }),
+            no_restore_point: point_problem(view).map(str::to_owned),
         }
     }
 }
@@ -148,8 +175,18 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         return out.json(&Releases { app: reply.app, releases });
     }
 
-    let mut table =
-        Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "STACK", "DIGEST", "BY", "AGE", "CHANGES"]);
+    let mut table = Table::new(&[
+        "RELEASE",
+        "STATE",
+        "HASH",
+        "IMAGE",
+        "STACK",
+        "DIGEST",
+        "BY",
+        "AGE",
+        "RESTORE POINT",
+        "CHANGES",
+    ]);
     // On a terminal, the changes need the width that the hashes would take. Empty columns are left out.
     let short = |hash: &str| if out.is_terminal { String::new() } else { short(hash).to_owned() };
     for view in &reply.releases {
@@ -168,6 +205,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),
             units::age(view.created_at_ms).into(),
+            restore_point(view).into(),
             changes(view).into(),
         ]);
     }
@@ -179,6 +217,13 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         for warning in view.warnings.iter().filter(|warning| shown.insert(warning.as_str())) {
             out.line(format!("v{}: warning: {}", view.number, crate::output::plain(warning)))?;
         }
+    }
+
+    let newest_command = reply.releases.iter().find(|view| view.restore_point.is_some());
+    if let Some(view) = newest_command
+        && let Some(problem) = point_problem(view)
+    {
+        out.line(format!("v{}: no restore point: {}", view.number, crate::output::plain(problem)))?;
     }
 
     let mut numbers: Vec<u64> = reply.releases.iter().map(|view| view.number).collect();
@@ -204,6 +249,22 @@ fn changes(view: &ReleaseView) -> String {
     let again = (!view.redeployed_by.is_empty()).then(|| format!("deployed again by {}", view.redeployed_by));
     let commit = (!view.commit_subject.is_empty()).then(|| format!("commit \"{}\"", view.commit_subject));
     crate::output::plain(&changes.into_iter().chain(again).chain(commit).collect::<Vec<_>>().join("; "))
+}
+
+fn usable_point(view: &ReleaseView) -> Option<&RestorePointView> {
+    view.restore_point.as_ref().filter(|point| point.problem.is_empty())
+}
+
+fn point_problem(view: &ReleaseView) -> Option<&str> {
+    view.restore_point.as_ref().map(|point| point.problem.as_str()).filter(|problem| !problem.is_empty())
+}
+
+fn restore_point(view: &ReleaseView) -> String {
+    match usable_point(view) {
+        Some(point) => format!("{} ({})", point.id, units::rfc3339(point.at_ms)),
+        None if view.restore_point.is_some() => "none".to_owned(),
+        None => String::new(),
+    }
 }
 
 fn state(view: &ReleaseView) -> Cell {
@@ -233,8 +294,17 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
         discard_edits: args.discard_edits,
         with_secrets: args.with_secrets,
         run_release_command: args.run_release_command,
+        restore_point: args.point.unwrap_or_default(),
         ..RollbackRequest::default()
     };
+    if args.with_data {
+        for note in &notes {
+            out.note(note);
+        }
+        let options = data_rollback::Options { has_consent: args.yes, detaches: args.detach };
+        return Box::pin(data_rollback::run(&out, &client, message, options)).await;
+    }
+
     let confirmed = match !args.yes && confirm::is_interactive(&out) {
         true => confirm_unmounts(&message, &client).await?,
         false => Vec::new(),

@@ -16,6 +16,7 @@ mod outside;
 mod platforms;
 mod projections;
 mod projects;
+mod restore_points;
 mod reverts;
 mod rewinds;
 mod secrets;

@@ -36,6 +36,10 @@ impl Operations {
                 self.commit(cluster, &by, *action).map(|_| Reply::Done)
             }
             Effect::Roll { app, force } => Ok(Reply::Rolled(self.roll(cluster, &by, &app, force))),
+            Effect::RollBack { app, release } => {
+                let rollback = Action::Rollback { app, release, force: false };
+                self.commit(cluster, &by, rollback).map(|_| Reply::Done)
+            }
             Effect::Node(effect) => self.perform_on_node(cluster, effect),
             Effect::Volume(effect) => self.perform_on_volume(cluster, *effect),
             Effect::Standby(standby, effect) => self

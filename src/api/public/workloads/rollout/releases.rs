@@ -2,11 +2,13 @@
 
 use super::plan::{image_difference, to_plan_differences};
 use super::rollback_target::{Choice, is_current, is_current_except_for_hash, kept_notes};
-use super::{privileges, release_changes};
+use super::site_rollback::ExtendedSite;
+use super::{privileges, release_changes, restore_points};
 use crate::public::edits::keep;
 use crate::public::workloads::status::show;
 use crate::public::workloads::{redact, target};
 use crate::{Api, Fault, tenant};
+use nodectl_images::Pin;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
@@ -15,6 +17,16 @@ use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
 use std::sync::Arc;
+
+pub(crate) struct PreparedRollback {
+    /// The release that it returns to, and the form in which that runs.
+    number: ReleaseNumber,
+    release: Arc<Release>,
+    action: Action,
+    pub notes: Vec<String>,
+    site: Option<ExtendedSite>,
+    _pins: Vec<Pin>,
+}
 
 impl Api {
     pub(crate) async fn list_releases(&self, request: v1::AppRequest) -> Result<v1::ReleasesReply, Fault> {
@@ -31,13 +43,51 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+        if !request.restore_point.is_empty() {
+            return Err(Fault::Invalid("only DataRollbacks/Start takes a restore_point".into()));
+        }
+        let PreparedRollback { number, release, action, mut notes, site, _pins } =
+            Box::pin(self.prepare_rollback(&state, app, &request)).await?;
+        notes.extend(restore_points::rollback_note(&state, &app.key, number));
+
+        let reply = self.propose_or_join(&action, None).await?;
+        if let Some(site) = &site
+            && let Err(error) = self.record_holders(&site.replicas).await
+        {
+            // The rollback has started, and nodes also look for an image on the servers.
+            tracing::warn!(app = %app.key, %error, "could not record the holders of a rollback's image");
+        }
+
+        match reply {
+            Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
+                app: app.key.to_string(),
+                release: number.0,
+                deployment: deployment.0,
+                reused,
+                notes,
+                urls: self.ingress_report(&state).urls(&app.key, &release.spec),
+                inside: show::tcp_names(app, &release.spec),
+            }),
+            Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
+                Err(Fault::Internal("the store returned no release for the rollback".into()))
+            }
+        }
+    }
+
+    /// Makes all checks of a rollback, and changes nothing.
+    pub(crate) async fn prepare_rollback(
+        &self,
+        state: &ClusterState,
+        app: &App,
+        request: &v1::RollbackRequest,
+    ) -> Result<PreparedRollback, Fault> {
         // The app's edits are applied with the help of the image's configuration.
-        let _named_pins =
-            match request.release.and_then(|number| state.release(&app.key, ReleaseNumber(number))) {
-                Some(named) => Box::pin(self.restore_images(named)).await?,
-                None => Vec::new(),
-            };
-        let Choice { old, release, kept } = Box::pin(self.choose_rollback(&state, app, &request)).await?;
+        let mut pins = match request.release.and_then(|number| state.release(&app.key, ReleaseNumber(number)))
+        {
+            Some(named) => Box::pin(self.restore_images(named)).await?,
+            None => Vec::new(),
+        };
+        let Choice { old, release, kept } = Box::pin(self.choose_rollback(state, app, request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
         let mut notes = Vec::new();
         if request.release.is_none() {
@@ -46,11 +96,11 @@ impl Api {
             notes.push(format!("v{number} ({what})"));
         }
 
-        privileges::check_confinement(&state, &app.key, &release.spec)?;
+        privileges::check_confinement(state, &app.key, &release.spec)?;
 
         // Check the target too: while a failed release is held, rolling back to the serving one is valid.
         let is_same =
-            is_current(&state, app, release) || is_edited && is_current_except_for_hash(&state, app, release);
+            is_current(state, app, release) || is_edited && is_current_except_for_hash(state, app, release);
         if is_same && app.serving != Some(number) {
             return Err(Fault::Conflict(format!(
                 "v{number} differs from the current release only in edits or databases, which a rollback keeps \
@@ -60,9 +110,9 @@ impl Api {
             )));
         }
 
-        let site = Box::pin(self.extend_site(&state, &old, release)).await;
+        let site = Box::pin(self.extend_site(state, &old, release)).await;
         let release = site.as_ref().map_or(release, |site| &site.release);
-        if is_current(&state, app, release) {
+        if is_current(state, app, release) {
             return Err(Fault::Conflict(format!(
                 "v{number} is already the current release: choose another (`nodectl \
                  releases {0}`), or run `nodectl restart {0}` to replace its instances",
@@ -71,7 +121,7 @@ impl Api {
         }
 
         // Check that the image is still available before anything is stopped.
-        let _pins = Box::pin(self.restore_images(release)).await?;
+        pins.extend(Box::pin(self.restore_images(release)).await?);
 
         if !app.scale.is_empty() {
             let counts: Vec<String> =
@@ -79,14 +129,14 @@ impl Api {
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
         notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(
-            &state,
+            state,
             &app.key,
             &release.spec,
         ));
         notes.extend(
-            self.replacement_notes(&state, &app.key, Some(&*release.spec), &|it| it.release != number).await,
+            self.replacement_notes(state, &app.key, Some(&*release.spec), &|it| it.release != number).await,
         );
-        notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
+        notes.extend(crate::public::databases::check_rollback(state, app, release)?);
 
         let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
         present.retain(|edit| !edit.is_image());
@@ -103,11 +153,11 @@ impl Api {
         };
         let skips_command = has_choices && !options.runs_command && state.has_served(&app.key, number);
         let action = match is_edited || site.is_some() || options.runs_command || options.restores_secrets {
-            true => edited_rollback(&state, release, request.force, options),
+            true => edited_rollback(state, release, request.force, options),
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
         if !skips_command {
-            Box::pin(super::capacity::check_before_release_command(&state, &app.key, &release.spec, &action))
+            Box::pin(super::capacity::check_before_release_command(state, &app.key, &release.spec, &action))
                 .await?;
         } else if release.spec.release_command().is_some() {
             notes.push(format!(
@@ -132,30 +182,9 @@ impl Api {
             (false, _) => "with the current values from its dependencies",
         };
         notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
-        notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
+        notes.extend(release_changes::rollback_notes(state, &after, updated.unwrap_or(release)));
 
-        let reply = self.propose_or_join(&action, None).await?;
-        if let Some(site) = &site
-            && let Err(error) = self.record_holders(&site.replicas).await
-        {
-            // The rollback has started, and nodes also look for an image on the servers.
-            tracing::warn!(app = %app.key, %error, "could not record the holders of a rollback's image");
-        }
-
-        match reply {
-            Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
-                app: app.key.to_string(),
-                release: number.0,
-                deployment: deployment.0,
-                reused,
-                notes,
-                urls: self.ingress_report(&state).urls(&app.key, &release.spec),
-                inside: show::tcp_names(app, &release.spec),
-            }),
-            Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
-                Err(Fault::Internal("the store returned no release for the rollback".into()))
-            }
-        }
+        Ok(PreparedRollback { number, release: release.clone(), action, notes, site, _pins: pins })
     }
 
     pub(crate) async fn compare_releases(
@@ -229,6 +258,7 @@ fn has_part(app: &App, release: &Release) -> bool {
 }
 
 fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
+    let restore_point = restore_points::view(state, release);
     let last = state.deployments_of(&app.key).filter(|d| d.release == release.number).last();
     let changes = release_changes::of_release(state, release);
     let redeployed = last.filter(|deployment| deployment.started_at > release.created_at);
@@ -256,6 +286,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         created_by: release.created_by.clone(),
         state: state.to_owned(),
         changes,
+        restore_point,
         warnings: release.spec.metadata.all_warnings(),
         redeployed_by: redeployed.map(|deployment| deployment.by.clone()).unwrap_or_default(),
         message: last.map(|deployment| deployment.message.clone()).unwrap_or_default(),

@@ -53,7 +53,9 @@ impl Api {
                 Arc::make_mut(&mut release).hash = hash;
             }
             let choice = Choice { old, release, kept };
-            if changes_nothing(state, app, &choice, purpose) {
+            // A rollback with data stops the app, whose code may have returned already.
+            let starts_app = app.stopped && request.release.is_some();
+            if !starts_app && changes_nothing(state, app, &choice, purpose) {
                 only_kept.get_or_insert(choice);
                 continue;
             }

@@ -3,8 +3,7 @@
 use super::findings::Findings;
 use super::{show, why};
 use crate::host::Host;
-use crate::public::workloads::rollout::exposed_routes;
-use crate::public::workloads::rollout::kills;
+use crate::public::workloads::rollout::{exposed_routes, kills, restore_points};
 use crate::public::workloads::{redact, target};
 use crate::stream::stopped;
 use crate::{Api, Fault, View, Watch, auth};
@@ -218,6 +217,7 @@ impl Progress {
         let state = &view.state;
         let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
         let over = deployment.status.is_over();
+        let warning = over.then(|| restore_points::warning(state, deployment)).flatten();
         let instances: Vec<_> = state.instances_of(&self.key).map(|i| show::instance(state, i)).collect();
 
         Some(v1::DeploymentProgress {
@@ -229,6 +229,7 @@ impl Progress {
             index: state.index,
             command_output: Vec::new(),
             file_conflicts: Vec::new(),
+            restore_point_warning: warning.unwrap_or_default(),
             watch_interrupted_by: state.watch_interrupted_by(deployment).map(|release| release.0),
         })
     }
