@@ -12,6 +12,7 @@ mod pause;
 mod peers;
 mod pre_stop;
 mod probe;
+mod revert_trial;
 mod scratch;
 mod shutdown;
 mod tasks;
@@ -55,7 +56,7 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -124,6 +125,8 @@ struct WatchedContainer {
     link: member::Link,
     listeners: Arc<listeners::Listeners>,
     has_answered: Arc<AtomicBool>,
+    /// The status of its latest response to a health check's `GET /`; 0 before the first.
+    last_status: Arc<AtomicU16>,
     restraint: Arc<writers::Restraint>,
     /// The failure of its `pre_stop` command, once that has run.
     pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
@@ -366,7 +369,12 @@ impl Containers for Host {
         // The address of an attempt that has ended may belong to another container.
         let Some(watched) = self.get(instance, attempt) else { return PageOutcome::Closed };
         let outcome = crate::front_page::request::send(address, page).await;
-        watched.has_answered.fetch_or(matches!(outcome, PageOutcome::Status(_)), Ordering::Relaxed);
+        if let Some(status) = outcome.status() {
+            watched.has_answered.store(true, Ordering::Relaxed);
+            if page.path == "/" {
+                watched.last_status.store(status, Ordering::Relaxed);
+            }
+        }
         outcome
     }
 

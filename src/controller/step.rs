@@ -177,6 +177,7 @@ fn app_of(state: &ClusterState, change: &Change) -> Option<AppKey> {
         | ChangeKind::Advance { app, .. }
         | ChangeKind::Judged { app, .. }
         | ChangeKind::Warn { app, .. }
+        | ChangeKind::ExtendWatch { app }
         | ChangeKind::AdoptPort { app, .. }
         | ChangeKind::ShareRequests { app }
         | ChangeKind::OpenPeriods { app, .. }

@@ -476,6 +476,10 @@ pub enum ChangeKind {
         /// The hash of its release with that port.
         hash: String,
     },
+    /// Restarts the app's watch, which must outlast the trial of the previous release.
+    ExtendWatch {
+        app: AppKey,
+    },
     /// Makes the app's desired traffic split live.
     ShareRequests {
         app: AppKey,

@@ -108,9 +108,7 @@ impl Observed {
 
     /// Whether it accepts connections, and is unready only because its first response is outstanding.
     pub fn is_loading(&self) -> bool {
-        self.phase == Phase::Starting
-            && crate::reason::Reason::PageStarting.is_in(&self.message)
-            && self.message.ends_with(&crate::app::front_page::PageOutcome::Silent.to_string())
+        self.phase == Phase::Starting && crate::app::front_page::PageOutcome::Silent.is_in(&self.message)
     }
 
     /// Whether it [has exited](Self::has_exited) because its work is done.

@@ -70,6 +70,8 @@ pub enum Reason {
     RequestsFail,
     /// An instance accepts connections, but answers nothing.
     Hung,
+    /// A release fails, but a revert might not help. This begins its deployment's warning.
+    Kept,
 }
 
 impl Reason {
@@ -94,6 +96,7 @@ impl Reason {
             Reason::PageFails => "its front page fails",
             Reason::RequestsFail => "its requests failed after its rollout",
             Reason::Hung => "not responding",
+            Reason::Kept => "kept although",
         }
     }
 }

@@ -9,6 +9,7 @@ use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_runtime::{ExecSpec, State};
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// An app may log an error just after its response.
@@ -28,7 +29,9 @@ impl Host {
             tokio::time::sleep(LOG_DELAY).await;
             log_tail = self.last_words_of(&container);
         }
-        Some(PageReply { outcome, log_tail })
+        let watched = self.get(instance, container.attempt());
+        let last_status = watched.map(|it| it.last_status.load(Ordering::Relaxed)).filter(|it| *it != 0);
+        Some(PageReply { outcome, log_tail, last_status })
     }
 
     pub(super) async fn run_probe(

@@ -252,7 +252,7 @@ async fn load_dump(container: &Container, dump: &Dump) -> Option<(i32, String)> 
 }
 
 /// Renews the container's lease until it exits.
-async fn hold_lease(container: &Container) -> nodectl_runtime::Exit {
+pub(super) async fn hold_lease(container: &Container) -> nodectl_runtime::Exit {
     loop {
         let _ = container.renew(BootTime::now()).await;
         if let Ok(exit) = tokio::time::timeout(RENEW_INTERVAL, container.wait()).await {

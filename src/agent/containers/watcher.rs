@@ -53,6 +53,7 @@ impl Host {
             link: Arc::default(),
             listeners: Arc::default(),
             has_answered: Arc::default(),
+            last_status: Arc::default(),
             pre_stop: Arc::default(),
         };
         self.running.lock().expect("no panic while it is held").insert(key, watched);

@@ -56,7 +56,7 @@ async fn until_served(
     let Some(address) = probe.address else { return };
     let report_outcome = |outcome: PageOutcome| {
         let reason = if outcome.is_starting() { Reason::PageStarting } else { Reason::PageFails };
-        report(Seen::Probed(Answer::Unwell(format!("{reason}: {outcome}"))));
+        report(Seen::Probed(Answer::Unwell(format!("{reason}: {}", page.describe(outcome)))));
     };
 
     let mut outcome = PageOutcome::Silent;

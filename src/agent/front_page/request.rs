@@ -1,4 +1,4 @@
-//! Sends one `GET /` as a visitor would. Nobody chose this check, so it accepts any response with a status line,
+//! Requests a page as a visitor would. Nobody chose this check, so it accepts any response with a status line,
 //! and reads the body: a simple server may crash if its client leaves early.
 
 use crate::visitor::add_forwarded_headers;
@@ -12,6 +12,8 @@ use tokio::net::TcpStream;
 
 const HEAD_BYTES_MAX: u64 = 64 << 10;
 const BODY_BYTES_MAX: u64 = 4 << 20;
+/// A working app answers 404 here, even if its front page needs a parameter.
+const UNKNOWN_PATH: &str = "/nodectl-health";
 
 #[derive(Debug, PartialEq, Eq)]
 struct Head {
@@ -22,22 +24,33 @@ struct Head {
 
 /// Waits for the response without a time limit.
 pub(crate) async fn send(address: SocketAddr, page: &FrontPage) -> PageOutcome {
+    const BAD_REQUEST: PageOutcome = PageOutcome::Status(400);
+
+    let outcome = get(address, page).await;
+    let is_rejected = page.was_accepted
+        && outcome == BAD_REQUEST
+        && get(address, &page.at(UNKNOWN_PATH)).await == BAD_REQUEST;
+    if is_rejected { PageOutcome::Rejected } else { outcome }
+}
+
+async fn get(address: SocketAddr, page: &FrontPage) -> PageOutcome {
     let scheme = if page.is_https { Scheme::Https } else { Scheme::Http };
-    let mut head = exchange(address, &page.host, scheme).await;
+    let mut head = exchange(address, page, scheme).await;
 
     // An app that forces HTTPS redirects before its own code runs.
     if !page.is_https && head.as_ref().is_ok_and(|head| head.redirects_to_https) {
-        head = exchange(address, &page.host, Scheme::Https).await;
+        head = exchange(address, page, Scheme::Https).await;
     }
     head.map_or(PageOutcome::Closed, |head| head.outcome)
 }
 
-async fn exchange(address: SocketAddr, host: &str, scheme: Scheme) -> io::Result<Head> {
+async fn exchange(address: SocketAddr, page: &FrontPage, scheme: Scheme) -> io::Result<Head> {
+    let FrontPage { host, path, .. } = page;
     let mut stream = TcpStream::connect(address).await?;
     let mut target = ProbeTarget::default();
     add_forwarded_headers(&mut target, scheme, host, stream.local_addr()?.ip());
 
-    let mut request = format!("GET / HTTP/1.1\r\nHost: {host}\r\n");
+    let mut request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n");
     for (name, value) in &target.headers {
         request.push_str(&format!("{name}: {value}\r\n"));
     }
@@ -114,6 +127,35 @@ mod tests {
         ] {
             let head = read_head(&mut response.as_bytes()).await.unwrap();
             assert_eq!(head, Head { outcome, redirects_to_https, content_length: None }, "{response:?}");
+        }
+    }
+
+    /// Answers `/` with `front`, and every other path with `other`.
+    async fn serve(listener: &tokio::net::TcpListener, front: u16, other: u16) {
+        loop {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let is_front = read_line(&mut stream).await.unwrap().starts_with("get / ");
+            while read_line(&mut stream).await.unwrap().len() > 2 {}
+            let status = if is_front { front } else { other };
+            stream.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_new_400_on_every_path_is_a_fault() {
+        for (was_accepted, front, other, expected) in [
+            (true, 400, 400, PageOutcome::Rejected),
+            (true, 400, 404, PageOutcome::Status(400)),
+            (false, 400, 400, PageOutcome::Status(400)),
+            (true, 401, 401, PageOutcome::Status(401)),
+            (true, 404, 404, PageOutcome::Status(404)),
+        ] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let page = FrontPage { was_accepted, ..FrontPage::new("shop.test", false) };
+            tokio::select! {
+                outcome = send(listener.local_addr().unwrap(), &page) => assert_eq!(outcome, expected),
+                () = serve(&listener, front, other) => unreachable!(),
+            }
         }
     }
 }

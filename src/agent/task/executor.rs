@@ -74,6 +74,19 @@ impl Executor {
         if is_detached { finished.boxed() } else { ReceiverStream::new(output).chain(finished).boxed() }
     }
 
+    /// Runs the process of a task as an instance that gets no visitors, and requests pages from it.
+    pub async fn try_release(&self, request: v1::TryReleaseRequest) -> Result<v1::TryReleaseReply> {
+        let task = request.task.unwrap_or_default();
+        let record = Task { id: task.id.clone(), ..Task::default() };
+        let run = to_run(task)?;
+        let assignment = run.assignment(&record);
+        let secrets = Arc::new(super::run::SentSecrets(run.secrets.unwrap_or_default()));
+
+        let pages = request.pages.into_iter().map(Into::into).collect();
+        let containers = self.runner.containers.clone().with_secrets(secrets);
+        Ok(v1::TryReleaseReply { failure: containers.try_release(assignment, pages).await.err() })
+    }
+
     pub fn is_running(&self, id: &str) -> bool {
         self.running().contains_key(id)
     }

@@ -145,7 +145,7 @@ async fn instance_that_listens_early_outlasts_its_grace_and_is_ready_below_500()
         reports.lock().unwrap().push(seen);
         true
     };
-    let page = FrontPage { host: "shop.test".into(), is_https: false };
+    let page = FrontPage::new("shop.test", false);
     readiness::wait(&server, &probe(), &page, std::future::pending(), &report).await;
     assert_eq!(server.requests.load(Relaxed), 3);
 

@@ -3,6 +3,7 @@
 use super::super::Answer;
 use super::{SAID_FOR, State, Track, Uptests};
 use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::front_page::PageOutcome;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::reason::{LISTENERS_SEPARATOR, Reason, awaits_page};
 use nodectl_model::time::Timestamp;
@@ -60,9 +61,9 @@ impl Track {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);
         // The user is waiting to learn of a wrong port.
         let is_urgent = reason.contains(LISTENERS_SEPARATOR) && !self.message.contains(LISTENERS_SEPARATOR);
-        let has_begun_to_listen = awaits_page(reason) && !awaits_page(&self.message);
-        if self.message != reason
-            && (self.message.is_empty() || is_urgent || has_begun_to_listen || !is_fresh)
+        let has_begun_to_serve =
+            awaits_page(reason) && (!awaits_page(&self.message) || PageOutcome::Silent.is_in(&self.message));
+        if self.message != reason && (self.message.is_empty() || is_urgent || has_begun_to_serve || !is_fresh)
         {
             reason.clone_into(&mut self.message);
             self.said_at = Some(now);

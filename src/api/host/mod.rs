@@ -16,6 +16,7 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::manifest::ImageFacts;
+use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::pipe::Chunks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -100,6 +101,9 @@ pub trait Host: Send + Sync + 'static {
     /// data is missing. The volume may be in the trash.
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
 
+    /// Whether a file in the volume has been created, modified or removed since that time.
+    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError>;
+
     /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
     async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError>;
 
@@ -153,7 +157,7 @@ pub trait Host: Send + Sync + 'static {
         address: std::net::SocketAddr,
     ) -> Result<nodectl_proto::v1::HostPortReply, HostError>;
 
-    /// Sends `GET /` to an instance.
+    /// Requests a page from an instance.
     async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError>;
 
     /// The data in the writable layer of an instance.

@@ -16,6 +16,7 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::absence::Contact;
 use nodectl_model::ids::{AppKey, AppName, InstanceId, ProcessName, TenantName};
+use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::probe;
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::{EXIT_STATUS_KEY, v1};
@@ -128,6 +129,25 @@ impl v1::machine_server::Machine for Machine {
         let page = FrontPage::from(page.ok_or_else(|| Fault::Invalid("the request names no page".into()))?);
         let reply = self.host.request_page(InstanceId(instance), &page).await.map_err(Fault::from)?;
         Ok(Response::new(reply.into()))
+    }
+
+    async fn try_release(
+        &self,
+        request: Request<v1::TryReleaseRequest>,
+    ) -> Result<Response<v1::TryReleaseReply>, Status> {
+        Ok(Response::new(self.tasks.try_release(request.into_inner()).await?))
+    }
+
+    async fn find_volume_write(
+        &self,
+        request: Request<v1::VolumeWriteRequest>,
+    ) -> Result<Response<v1::VolumeWriteReply>, Status> {
+        let v1::VolumeWriteRequest { volume, since_ms } = request.into_inner();
+        let volume = VolumeRecord::try_from(volume.unwrap_or_default())
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let since = Timestamp::from_unix_ms(since_ms);
+        let is_written = self.host.is_volume_written(&volume, since).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::VolumeWriteReply { is_written }))
     }
 
     async fn scan_layer(
@@ -328,6 +348,17 @@ impl Remote {
         let reply = self.client.clone().request_page(request).await;
         let reply = reply.map_err(|status| self.to_host_error(&status))?.into_inner();
         PageReply::try_from(reply).map_err(|error| HostError::Unable(error.to_string()))
+    }
+
+    /// The caller sets the deadline.
+    pub async fn is_volume_written(
+        &self,
+        volume: &VolumeRecord,
+        since: Timestamp,
+    ) -> Result<bool, HostError> {
+        let request = v1::VolumeWriteRequest { volume: Some(volume.into()), since_ms: since.unix_ms };
+        let reply = self.client.clone().find_volume_write(request).await;
+        Ok(reply.map_err(|status| self.to_host_error(&status))?.into_inner().is_written)
     }
 
     pub async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError> {

@@ -12,6 +12,7 @@ use nodectl_model::app::layer_files::LayerFiles;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
+use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1::{self, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 use sha2::{Digest as _, Sha256};
@@ -193,6 +194,10 @@ impl Host for TestHost {
             Some((Ok(LogItem::Line(line)), (lines, next + 1)))
         });
         Ok(Box::pin(kept.chain(caught_up).chain(live)))
+    }
+
+    async fn is_volume_written(&self, _: &VolumeRecord, _: Timestamp) -> Result<bool, HostError> {
+        Ok(false)
     }
 
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {

@@ -1,86 +1,51 @@
-//! The leader's loop that judges a release without a health check by its responses.
+//! The leader's loop that judges a new release by its responses. It reverts only on evidence that a revert will help,
+//! and otherwise keeps the release and warns.
 //!
-//! `rollout.rs` decides about new instances that do not serve their front page, and `watch.rs` about a release whose
-//! requests fail afterwards. Both are pure; this file makes their requests.
+//! `rollout.rs` decides about new instances that do not serve their page, `watch.rs` about a release whose requests
+//! fail afterwards, and `volumes.rs` names the volumes that a release may have migrated. They are pure: `evidence.rs`
+//! makes their requests.
 
+mod evidence;
 mod rollout;
 #[cfg(test)]
 mod tests;
+mod volumes;
 mod watch;
 
-use crate::EffectError;
-use crate::history::reliance::named_apps;
+pub use evidence::{Inspector, Target};
+
 use crate::store::Store;
 use crate::usage::{History, INTERVAL, RequestTotals};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
-use nodectl_model::app::front_page::{FrontPage, PageReply, REQUEST_TIMEOUT};
 use nodectl_model::command::{Action, Change, ChangeKind, Expect};
-use nodectl_model::ids::{AppKey, InstanceId, ProcessName, ReleaseNumber};
-use nodectl_model::instance::Desired;
+use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::reason::Reason;
+use nodectl_model::time::Timestamp;
+use nodectl_scheduler::{crash_loop_revert, may_have_migrated};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, sleep};
 
-/// The pause before an app is examined again.
+/// The pause before an app is examined again, and the time that a new release gets to notice the end of an outage.
 const PAUSE: Duration = Duration::from_secs(3);
-/// The time for the call to the instance's node, beyond that of the request.
-const CALL_MARGIN: Duration = Duration::from_secs(1);
-
-/// Requests a page on the instance's node.
-#[tonic::async_trait]
-pub trait Pages: Send + Sync + 'static {
-    async fn request(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, EffectError>;
-}
-
-/// One process of a release.
-#[derive(Clone, Copy)]
-pub struct Target<'a> {
-    pub state: &'a ClusterState,
-    pub app: &'a AppKey,
-    pub release: ReleaseNumber,
-    pub process: &'a ProcessName,
-}
-
-impl Target<'_> {
-    /// Requests the front page from the ready instance that `turn` selects. `None` if none could be asked.
-    pub async fn request(self, pages: &dyn Pages, turn: usize) -> Option<PageReply> {
-        let Target { state, app, release, process } = self;
-        let page = state.front_page(app, &state.release(app, release)?.spec, process)?;
-        let ready: Vec<InstanceId> = state
-            .instances_of(app)
-            .filter(|it| it.release == release && it.process == *process && state.serves(it))
-            .map(|it| it.id)
-            .collect();
-        let instance = ready[turn.checked_rem(ready.len())?];
-
-        let reply = tokio::time::timeout(REQUEST_TIMEOUT + CALL_MARGIN, pages.request(instance, &page)).await;
-        reply
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .inspect_err(|error| tracing::info!(%error, %app, %instance, "could not request a front page"))
-            .ok()
-    }
-
-    /// As [`Self::request`], but an error counts only if a second request fails too.
-    async fn request_twice(self, pages: &dyn Pages) -> Option<PageReply> {
-        match self.request(pages, 0).await {
-            Some(reply) if reply.outcome.serves() => Some(reply),
-            _ => self.request(pages, 1).await,
-        }
-    }
-}
+/// The pause after a trial that the previous release failed. Each trial runs the app's start-up code.
+const TRIAL_PAUSE: Duration = Duration::from_secs(15);
 
 /// A reason to examine a deployment.
 enum Suspicion {
     Stalled(rollout::Stalled),
     Regressed(RequestTotals),
+    /// A crash loop that the scheduler leaves to this loop, because of a volume.
+    Crashing,
 }
 
 /// Never returns.
-pub(crate) async fn run(store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: History, term: u64) {
+pub(crate) async fn run(store: Arc<dyn Store>, inspector: Arc<dyn Inspector>, usage: History, term: u64) {
+    let examiner = Examiner { store: &*store, inspector: &*inspector, term };
     let mut poll = tokio::time::interval(INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut waits = rollout::Waits::default();
@@ -108,6 +73,9 @@ pub(crate) async fn run(store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: His
         for (deployment, stalled) in waits.find_stalled(&state, store.now()) {
             suspects.push((deployment, Suspicion::Stalled(stalled)));
         }
+        for deployment in find_crashing(&state, store.now()) {
+            suspects.push((deployment, Suspicion::Crashing));
+        }
         for (app, totals) in usage.regressions(&state) {
             suspects
                 .extend(state.watched_deployment(&app).map(|it| (it.clone(), Suspicion::Regressed(totals))));
@@ -115,79 +83,132 @@ pub(crate) async fn run(store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: His
 
         for (deployment, suspicion) in suspects {
             if examined.insert(deployment.app.clone()) {
-                examinations.push(handle_suspicion(&*store, &*pages, term, deployment, suspicion));
+                examinations.push(examiner.handle_suspicion(deployment, suspicion));
             }
         }
     }
 }
 
-/// Returns the app once it may be examined again.
-async fn handle_suspicion(
-    store: &dyn Store,
-    pages: &dyn Pages,
+fn find_crashing(state: &ClusterState, now: Timestamp) -> Vec<Arc<Deployment>> {
+    let crashing = state.apps.values().filter(|app| crash_loop_revert(state, app, now).is_some());
+    let watched = crashing.filter_map(|app| state.watched_deployment(&app.key));
+    watched.filter(|deployment| may_have_migrated(state, deployment)).cloned().collect()
+}
+
+/// Gathering evidence takes time, so each decision reads the state again.
+struct Examiner<'a> {
+    store: &'a dyn Store,
+    inspector: &'a dyn Inspector,
     term: u64,
-    deployment: Arc<Deployment>,
-    suspicion: Suspicion,
-) -> AppKey {
-    let app = deployment.app.clone();
-    if let Some(kind) = examine(store, pages, &deployment, suspicion).await {
+}
+
+impl Examiner<'_> {
+    /// Returns the app once it may be examined again.
+    async fn handle_suspicion(&self, deployment: Arc<Deployment>, suspicion: Suspicion) -> AppKey {
+        match suspicion {
+            Suspicion::Stalled(stalled) => self.examine_stalled(&deployment, stalled).await,
+            Suspicion::Regressed(totals) => self.examine_errors(&deployment, totals).await,
+            Suspicion::Crashing => self.examine_crashes(&deployment).await,
+        };
+        sleep(PAUSE).await;
+        deployment.app.clone()
+    }
+
+    async fn examine_stalled(&self, deployment: &Deployment, stalled: rollout::Stalled) -> Option<()> {
+        let state = &self.store.view().state;
+        let process = &state.instance(stalled.instance)?.process;
+        let target = Target { state, app: &deployment.app, release: deployment.previous?, process };
+        let page = target.own_page(deployment.baselines.get(process)?);
+
+        let old = target.request_twice(self.inspector, &page).await.map(|reply| reply.outcome);
+        if old.is_some_and(|outcome| outcome.serves()) {
+            sleep(PAUSE).await;
+        }
+        let written = evidence::find_written_volume(self.inspector, state, deployment).await;
+
+        let verdict = rollout::decide(&self.store.view().state, deployment, stalled, old, written.as_ref())?;
+        self.propose(deployment, verdict).await
+    }
+
+    async fn examine_errors(&self, deployment: &Deployment, totals: RequestTotals) -> Option<()> {
+        let state = &self.store.view().state;
+        let Some(failure) = evidence::find_failure(self.inspector, state, deployment).await else {
+            return self.propose(deployment, watch::unconfirmed(deployment, totals)?).await;
+        };
+        let previous = match watch::release_to_try(state, deployment) {
+            Ok(previous) => previous,
+            Err(obstacle) => {
+                return self.propose(deployment, watch::keep(deployment, totals, &failure, &obstacle)?).await;
+            }
+        };
+
+        self.propose(deployment, ChangeKind::ExtendWatch { app: deployment.app.clone() }).await;
+        if let Err(cause) = evidence::try_previous(self.inspector, state, &previous, &failure).await {
+            let deployment = self.still_serving(deployment)?;
+            if let Some(warning) = watch::keep(&deployment, totals, &failure, &cause) {
+                self.propose(&deployment, warning).await;
+            }
+            sleep(TRIAL_PAUSE).await;
+            return None;
+        }
+
+        // An outage may have ended during the trial.
+        sleep(PAUSE).await;
+        let latest = evidence::find_failure(self.inspector, &self.store.view().state, deployment).await?;
+        let deployment = self.still_serving(deployment)?;
+        let verdict = watch::decide_after_trial(&deployment, totals, &failure, &latest, self.store.now())?;
+        self.propose(&deployment, verdict).await
+    }
+
+    async fn examine_crashes(&self, deployment: &Deployment) -> Option<()> {
+        let written =
+            evidence::find_written_volume(self.inspector, &self.store.view().state, deployment).await;
+
+        let deployment = self.still_serving(deployment)?;
+        let state = &self.store.view().state;
+        let revert = crash_loop_revert(state, state.app(&deployment.app)?, self.store.now())?;
+        let verdict = match written {
+            Some(volume) => keep(&deployment, "it keeps crashing", &volumes::describe(&volume), None)?,
+            None => revert,
+        };
+        self.propose(&deployment, verdict).await
+    }
+
+    /// The present record of a finished deployment, unless another has taken its place.
+    fn still_serving(&self, deployment: &Deployment) -> Option<Arc<Deployment>> {
+        self.store
+            .view()
+            .state
+            .watched_deployment(&deployment.app)
+            .filter(|it| it.id == deployment.id)
+            .cloned()
+    }
+
+    async fn propose(&self, deployment: &Deployment, kind: ChangeKind) -> Option<()> {
+        let app = &deployment.app;
         let expects = vec![Expect::Deployment(app.clone(), deployment.id, deployment.modified)];
-        let action = Action::Apply { term, changes: vec![Change { expects, kind }] };
-        if let Err(error) = store.propose("controller", action).await {
+        let action = Action::Apply { term: self.term, changes: vec![Change { expects, kind }] };
+        if let Err(error) = self.store.propose("controller", action).await {
             tracing::warn!(%error, %app, "could not record the verdict on a release");
         }
+        Some(())
     }
-    tokio::time::sleep(PAUSE).await;
-    app
 }
 
-/// The requests take time, so each decision reads the state again.
-async fn examine(
-    store: &dyn Store,
-    pages: &dyn Pages,
+/// The warning for a release that stays despite its `fault`, which raises an alert. `None` if it has one already, and
+/// no process is `waived` from its baseline.
+fn keep(
     deployment: &Deployment,
-    suspicion: Suspicion,
+    fault: &str,
+    cause: &str,
+    waived: Option<&ProcessName>,
 ) -> Option<ChangeKind> {
-    let state = &store.view().state;
     let app = &deployment.app;
-    match suspicion {
-        Suspicion::Stalled(stalled) => {
-            let process = &state.instance(stalled.instance)?.process;
-            let old =
-                Target { state, app, release: deployment.previous?, process }.request_twice(pages).await;
-            rollout::decide(&store.view().state, deployment, stalled, old.map(|reply| reply.outcome))
-        }
-        Suspicion::Regressed(totals) => {
-            let mut failure = None;
-            for process in deployment.baselines.keys() {
-                let reply =
-                    Target { state, app, release: deployment.release, process }.request_twice(pages).await;
-                failure =
-                    failure.or(reply.filter(|reply| reply.outcome.is_error()).map(|reply| (process, reply)));
-            }
-            let is_watched = deployment.is_watched(store.now());
-            watch::decide(&store.view().state, deployment, totals, failure).filter(|_| is_watched)
-        }
-    }
-}
-
-/// An app, database or outside service that is down, and that both releases use.
-fn failed_dependency(state: &ClusterState, deployment: &Deployment) -> Option<AppKey> {
-    let app = state.app(&deployment.app)?;
-    let used_by = |release| Some(named_apps(state, app, &state.release(&app.key, release)?.spec));
-    let earlier = used_by(deployment.previous?)?;
-    used_by(deployment.release)?
-        .into_iter()
-        .find(|key| *key != app.key && earlier.contains(key) && is_down(state, key))
-}
-
-fn is_down(state: &ClusterState, key: &AppKey) -> bool {
-    let Some(app) = state.app(key) else {
-        return state.is_declared_service(key)
-            && state.outside_status(key).servers.iter().all(|server| server.error.is_some());
-    };
-    let wanted =
-        || state.instances_of(key).filter(|it| it.desired == Desired::Run && !it.observed.has_completed());
-    let serving: BTreeSet<_> = wanted().filter(|it| state.serves(it)).map(|it| &it.process).collect();
-    app.stopped || wanted().any(|it| Some(it.release) == app.serving && !serving.contains(&it.process))
+    let is_news = waived.is_some() || !Reason::Kept.is_in(&deployment.warning);
+    is_news.then(|| ChangeKind::Warn {
+        app: app.clone(),
+        deployment: deployment.id,
+        warning: format!("{} {fault}, because {cause}; see `nodectl why {app}`", Reason::Kept),
+        waived: waived.cloned(),
+    })
 }

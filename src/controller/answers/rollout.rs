@@ -1,16 +1,18 @@
 //! Decides about a new instance that listens, but does not serve the page of its baseline. Pure.
 
-use super::failed_dependency;
+use super::volumes;
+use crate::history::reliance::named_apps;
 use nodectl_model::ClusterState;
-use nodectl_model::app::front_page::{PageOutcome, advice};
-use nodectl_model::app::{Deployment, DeploymentStatus, Stage};
+use nodectl_model::app::front_page::{PageOutcome, UNAVAILABLE, advice};
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Stage};
 use nodectl_model::command::ChangeKind;
-use nodectl_model::ids::{DeploymentId, InstanceId};
+use nodectl_model::ids::{AppKey, DeploymentId, InstanceId};
 use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::reason::{Reason, awaits_page};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{on_node, quote_log};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,12 +20,14 @@ use std::time::Duration;
 const DEADLINE_MARGIN: Duration = Duration::from_secs(30);
 /// A long `health.grace`, such as that of a Compose service, is for a slow start and not for errors.
 const ERRORS_MAX: Duration = Duration::from_secs(30);
+/// A 503 may also be a short start. Visitors wait in the proxy's queue meanwhile, which holds them for 10 seconds.
+const MAINTENANCE_MIN: Duration = Duration::from_secs(5);
 
 /// An instance that is about to fail its deployment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stalled {
     pub instance: InstanceId,
-    /// It has answered with errors for too long. Otherwise the deadline is near.
+    /// It has answered with errors, or with a maintenance page, for too long. Otherwise the deadline is near.
     has_failed: bool,
 }
 
@@ -47,13 +51,11 @@ impl Waits {
 
             for instance in state.instances_of(&deployment.app).filter(|it| is_waiting(deployment, it)) {
                 let mut has_failed = false;
-                if Reason::PageFails.is_in(&instance.observed.message) {
+                if let Some(patience) = patience(state, deployment, instance) {
                     let key = (deployment.id, instance.id);
                     let since = earlier.get(&key).copied().unwrap_or(now);
                     self.0.insert(key, since);
-                    let process = release.spec.processes.get(&instance.process);
-                    has_failed = process
-                        .is_some_and(|process| now.since(since) >= process.health.grace.min(ERRORS_MAX));
+                    has_failed = now.since(since) >= patience;
                 }
                 if has_failed || is_late {
                     stalled.push((deployment.clone(), Stalled { instance: instance.id, has_failed }));
@@ -71,32 +73,69 @@ fn is_waiting(deployment: &Deployment, instance: &Instance) -> bool {
         && awaits_page(&instance.observed.message)
 }
 
-/// `old` is the previous release's response now, if it could be asked. The scheduler enforces the deadline.
+/// How long the instance may go on answering as it does. `None` while it is starting, which the deadline limits.
+fn patience(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> Option<Duration> {
+    if is_in_maintenance(state, deployment, instance) {
+        return Some(MAINTENANCE_MIN);
+    }
+    let process = state.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)?;
+    Reason::PageFails.is_in(&instance.observed.message).then(|| process.health.grace.min(ERRORS_MAX))
+}
+
+/// Whether a change of only variables has made the instance answer 503, and no old one is left to serve instead.
+fn is_in_maintenance(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
+    let app = &deployment.app;
+    let is_old = |it: &Instance| it.release != instance.release && it.process == instance.process;
+    if !UNAVAILABLE.is_in(&instance.observed.message)
+        || state.instances_of(app).any(|it| is_old(it) && it.desired == Desired::Run)
+    {
+        return false;
+    }
+
+    let previous = deployment.previous.and_then(|number| state.release(app, number));
+    state.release(app, deployment.release).zip(previous).is_some_and(|(new, previous)| {
+        new.image == previous.image && without_variables(&new.spec) == without_variables(&previous.spec)
+    })
+}
+
+fn without_variables(spec: &AppSpec) -> AppSpec {
+    let mut spec = AppSpec {
+        env: BTreeMap::new(),
+        secrets: BTreeMap::new(),
+        config: None,
+        metadata: Arc::default(),
+        ..spec.clone()
+    };
+    for process in spec.processes.values_mut() {
+        process.env.clear();
+        process.secrets.clear();
+        process.secret_files.clear();
+    }
+    spec
+}
+
+/// `old` is the previous release's response now, if it could be asked, and `written` a volume that the new release
+/// has written to. The scheduler enforces the deadline.
 pub(super) fn decide(
     state: &ClusterState,
     deployment: &Deployment,
     stalled: Stalled,
     old: Option<PageOutcome>,
+    written: Option<&VolumeKey>,
 ) -> Option<ChangeKind> {
     let instance = state.instance(stalled.instance).filter(|it| is_waiting(deployment, it))?;
     let process = &instance.process;
     let previous = deployment.previous?;
     let app = deployment.app.clone();
 
-    let release = state.release(&app, deployment.release)?;
-    let may_migrate = release.spec.processes.get(process)?.has_volumes()
-        && release.image != state.release(&app, previous)?.image;
-    let other_cause = match old {
-        Some(outcome) if outcome.serves() => None,
-        // Silence may only be load, and so does not explain errors.
-        Some(outcome) if outcome.is_error() || !stalled.has_failed => {
-            Some(format!("v{previous} now fails too ({outcome})"))
-        }
-        None if !stalled.has_failed && may_migrate => Some("it may be migrating its volume".to_owned()),
-        _ => failed_dependency(state, deployment).map(|key| format!("{key} is down")),
-    };
-    if let Some(cause) = other_cause {
-        let warning = format!("{process} does not serve GET /, but was deployed because {cause}");
+    let page = deployment.baselines.get(process)?;
+    let fault = format!("{process} does not serve GET {}", page.path);
+
+    if is_in_maintenance(state, deployment, instance) {
+        let warning = format!(
+            "{}, but {process} gets the requests because only variables changed",
+            page.describe(UNAVAILABLE)
+        );
         return Some(ChangeKind::Warn {
             app,
             deployment: deployment.id,
@@ -105,6 +144,19 @@ pub(super) fn decide(
         });
     }
 
+    let other_cause = match old {
+        Some(outcome) if outcome.serves() => None,
+        // Silence may only be load, and so does not explain errors.
+        Some(outcome) if outcome.is_error() || !stalled.has_failed => {
+            Some(format!("v{previous} now fails too ({})", page.describe(outcome)))
+        }
+        _ => failed_dependency(state, deployment).map(|key| format!("{key} is down")),
+    };
+    if let Some(cause) = written.map(volumes::describe).or(other_cause) {
+        return super::keep(deployment, &fault, &cause, Some(process));
+    }
+
+    let release = state.release(&app, deployment.release)?;
     let reverts = deployment.stage != Stage::Rollout || release.spec.deploy.auto_revert;
     let status = if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed };
     let message = format!(
@@ -114,10 +166,27 @@ pub(super) fn decide(
         advice(process),
         quote_log(&instance.observed.log_tail)
     );
-    stalled.has_failed.then_some(ChangeKind::EndDeployment {
-        app,
-        deployment: deployment.id,
-        status,
-        message,
-    })
+    let has_failed = stalled.has_failed && Reason::PageFails.is_in(&instance.observed.message);
+    has_failed.then_some(ChangeKind::EndDeployment { app, deployment: deployment.id, status, message })
+}
+
+/// An app, database or outside service that is down, and that both releases use.
+fn failed_dependency(state: &ClusterState, deployment: &Deployment) -> Option<AppKey> {
+    let app = state.app(&deployment.app)?;
+    let used_by = |release| Some(named_apps(state, app, &state.release(&app.key, release)?.spec));
+    let earlier = used_by(deployment.previous?)?;
+    used_by(deployment.release)?
+        .into_iter()
+        .find(|key| *key != app.key && earlier.contains(key) && is_down(state, key))
+}
+
+fn is_down(state: &ClusterState, key: &AppKey) -> bool {
+    let Some(app) = state.app(key) else {
+        return state.is_declared_service(key)
+            && state.outside_status(key).servers.iter().all(|server| server.error.is_some());
+    };
+    let wanted =
+        || state.instances_of(key).filter(|it| it.desired == Desired::Run && !it.observed.has_completed());
+    let serving: BTreeSet<_> = wanted().filter(|it| state.serves(it)).map(|it| &it.process).collect();
+    app.stopped || wanted().any(|it| Some(it.release) == app.serving && !serving.contains(&it.process))
 }

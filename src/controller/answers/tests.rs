@@ -1,8 +1,11 @@
 //! The verdicts on a release, applied to a real state.
 
 use super::*;
-use nodectl_model::app::front_page::PageOutcome;
-use nodectl_model::app::{AppSpec, DeploymentStatus};
+use crate::EffectError;
+use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
+use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use nodectl_model::instance::Phase;
 use nodectl_model::resources::Resources;
 use nodectl_scheduler::testing::{World, key};
@@ -28,14 +31,19 @@ fn settle(world: &mut World) {
 
 /// The app `shop` uses `db`, and its v2 is being deployed with a baseline.
 fn deploying(rest: &str) -> World {
+    deploying_spec(rest, spec(2, rest))
+}
+
+fn deploying_spec(rest: &str, new: AppSpec) -> World {
     let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 });
     world.deploy("db", spec(1, ""), false).into_result().unwrap();
     world.deploy("shop", spec(1, rest), false).into_result().unwrap();
     settle(&mut world);
 
-    let baselines = [(web(), FrontPage { host: "shop.localhost".into(), is_https: false })].into();
-    world.deploy("shop", AppSpec { baselines, ..spec(2, rest) }, false).into_result().unwrap();
+    let page = FrontPage { other_paths: vec!["/api".into()], ..FrontPage::new("shop.localhost", false) };
+    world.advance(Duration::from_secs(100));
+    world.deploy("shop", AppSpec { baselines: [(web(), page)].into(), ..new }, false).into_result().unwrap();
     world.apply(&world.plan());
     world
 }
@@ -78,7 +86,8 @@ fn errors_fail_a_rollout_unless_the_old_release_fails_too() {
         assert!(waits.find_stalled(&world.state, world.now).is_empty());
         world.advance(Duration::from_secs(seconds));
         for (deployment, stalled) in waits.find_stalled(&world.state, world.now) {
-            let change = rollout::decide(&world.state, &deployment, stalled, old.map(PageOutcome::Status));
+            let change =
+                rollout::decide(&world.state, &deployment, stalled, old.map(PageOutcome::Status), None);
             apply(&mut world, change);
         }
 
@@ -100,26 +109,105 @@ fn rollback_and_readiness_end_the_wait_for_a_page() {
     }
 }
 
+/// Nodes on which the new release fails one path.
+struct Nodes {
+    failing_path: &'static str,
+    /// The failure of the previous release's trial.
+    trial: Result<Option<&'static str>, &'static str>,
+    is_written: Result<bool, &'static str>,
+}
+
+const NODES: Nodes = Nodes { failing_path: "/", trial: Ok(None), is_written: Ok(false) };
+const TOTALS: RequestTotals = RequestTotals { requests: 40, errors: 30 };
+const DATA: &str = "volumes = ['data:/data']";
+
+#[tonic::async_trait]
+impl Inspector for Nodes {
+    async fn request(&self, _: InstanceId, page: &FrontPage) -> Result<PageReply, EffectError> {
+        let outcome = PageOutcome::Status(if page.path == self.failing_path { 500 } else { 200 });
+        Ok(PageReply { outcome, log_tail: Vec::new(), last_status: None })
+    }
+
+    async fn try_release(
+        &self,
+        _: &Release,
+        _: &ProcessName,
+        _: &[FrontPage],
+    ) -> Result<Option<String>, EffectError> {
+        Ok(self.trial?.map(str::to_owned))
+    }
+
+    async fn is_written(&self, _: &VolumeRecord, _: Timestamp) -> Result<bool, EffectError> {
+        Ok(self.is_written?)
+    }
+}
+
+async fn failure_on(world: &World, failing_path: &'static str) -> Option<watch::Failure> {
+    evidence::find_failure(&Nodes { failing_path, ..NODES }, &world.state, &deployment(world)).await
+}
+
+#[tokio::test]
+async fn watch_asks_only_the_paths_of_the_baseline() {
+    let mut world = deploying("");
+    settle(&mut world);
+    assert_eq!(failure_on(&world, "/api").await.unwrap().pages[0].path, "/api");
+    assert!(failure_on(&world, "/rare").await.is_none());
+}
+
 #[test]
-fn watch_reverts_only_a_confirmed_fault_that_a_revert_can_fix() {
-    for (rest, page_fails, is_db_down, serving, text) in [
-        ("", true, false, 1, "after its rollout: 30 of 40 requests failed, and GET / answered 500"),
-        ("", false, false, 2, "no check confirms the fault"),
-        ("", true, true, 2, "db is down"),
-        ("volumes = ['data:/data']", true, false, 2, "it may have migrated data"),
+fn previous_release_is_not_tried_where_that_could_do_harm() {
+    for (rest, expected) in [
+        ("", Ok(1)),
+        (DATA, Err("it may have migrated data")),
+        ("exclusive = true", Err("v1 must not run beside it for a comparison")),
+        ("[deploy]\nstrategy = 'recreate'", Err("v1 must not run beside it for a comparison")),
     ] {
         let mut world = deploying(rest);
         settle(&mut world);
-        if is_db_down {
-            let db = world.state.instances_of(&key("db")).next().unwrap().id;
-            world.make_unready(db, "nothing listens");
-        }
+        let tried = watch::release_to_try(&world.state, &deployment(&world)).map(|release| release.number.0);
+        assert_eq!(tried, expected.map_err(str::to_owned), "{rest}");
+    }
+}
 
-        let process = web();
-        let reply = PageReply { outcome: PageOutcome::Status(500), log_tail: Vec::new() };
-        let totals = RequestTotals { requests: 40, errors: 30 };
-        let change =
-            watch::decide(&world.state, &deployment(&world), totals, page_fails.then_some((&process, reply)));
+#[tokio::test]
+async fn trial_passes_only_if_the_previous_release_serves() {
+    let mut world = deploying("");
+    settle(&mut world);
+    let failure = failure_on(&world, "/").await.unwrap();
+    let previous = world.state.release(&key("shop"), ReleaseNumber(1)).unwrap();
+
+    for (trial, expected) in [
+        (Ok(None), Ok(())),
+        (Ok(Some("now fails too")), Err("v1 now fails too")),
+        (Err("no node has memory"), Err("v1 could not be tried: no node has memory")),
+    ] {
+        let result =
+            evidence::try_previous(&Nodes { trial, ..NODES }, &world.state, previous, &failure).await;
+        assert_eq!(result, expected.map_err(str::to_owned));
+    }
+}
+
+#[tokio::test]
+async fn passed_trial_reverts_the_same_failure_within_the_extended_watch() {
+    for (latest_path, trial_seconds, serving, text) in [
+        ("/", 50, 1, "30 of 40 requests failed, and GET / answered 500, but v1 serves that page"),
+        (
+            "/",
+            61,
+            2,
+            "kept although 30 of 40 requests failed, and GET / answered 500, because its watch ended",
+        ),
+        ("/api", 5, 2, ""),
+    ] {
+        let mut world = deploying("");
+        settle(&mut world);
+        let tried = failure_on(&world, "/").await.unwrap();
+        world.advance(Duration::from_secs(50));
+        apply(&mut world, Some(ChangeKind::ExtendWatch { app: key("shop") }));
+        world.advance(Duration::from_secs(trial_seconds));
+
+        let latest = failure_on(&world, latest_path).await.unwrap();
+        let change = watch::decide_after_trial(&deployment(&world), TOTALS, &tried, &latest, world.now);
         apply(&mut world, change);
 
         let ended = deployment(&world);
@@ -170,7 +258,7 @@ fn stall(world: &mut World, message: &str) -> rollout::Stalled {
 fn slow_old_release_does_not_excuse_errors() {
     let mut world = deploying("");
     let stalled = stall(&mut world, "its front page fails: GET / answered 500");
-    let change = rollout::decide(&world.state, &deployment(&world), stalled, Some(PageOutcome::Silent));
+    let change = rollout::decide(&world.state, &deployment(&world), stalled, Some(PageOutcome::Silent), None);
     assert!(matches!(change, Some(ChangeKind::EndDeployment { .. })), "{change:?}");
 }
 
@@ -182,15 +270,89 @@ fn each_warm_up_gets_the_whole_deadline() {
     assert_eq!(deployment(&world).deadline_at.since(world.now), Duration::from_secs(300));
 }
 
-#[test]
-fn new_image_that_still_starts_on_a_volume_is_not_reverted() {
-    let mut world = deploying("volumes = ['data:/data']");
-    let stalled = stall(&mut world, "still starting: GET / answered 503");
-    assert!(rollout::decide(&world.state, &deployment(&world), stalled, None).is_none());
+#[tokio::test]
+async fn release_that_has_written_to_its_volume_is_kept() {
+    use DeploymentStatus::{Reverted, Running};
 
-    let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(2))).unwrap();
-    Arc::make_mut(release).image =
-        nodectl_model::ids::Digest::new(&format!("sha256:{}", "b".repeat(64))).unwrap();
-    let change = rollout::decide(&world.state, &deployment(&world), stalled, None);
-    assert!(matches!(change, Some(ChangeKind::Warn { waived: Some(_), .. })), "{change:?}");
+    for (is_written, status, is_kept) in
+        [(Ok(true), Running, true), (Err("no answer"), Running, true), (Ok(false), Reverted, false)]
+    {
+        let mut world = deploying(DATA);
+        let stalled = stall(&mut world, "its front page fails: GET / answered 500");
+        let nodes = Nodes { is_written, ..NODES };
+        let written = evidence::find_written_volume(&nodes, &world.state, &deployment(&world)).await;
+        let change = rollout::decide(&world.state, &deployment(&world), stalled, None, written.as_ref());
+        apply(&mut world, change);
+
+        let ended = deployment(&world);
+        assert_eq!((ended.status, Reason::Kept.is_in(&ended.warning)), (status, is_kept), "{is_written:?}");
+    }
+}
+
+#[test]
+fn writes_of_the_old_instance_do_not_count() {
+    let mut world = deploying(DATA);
+    assert!(volumes::used_by(&world.state, &deployment(&world)).is_empty());
+
+    world.advance(Duration::from_secs(7));
+    stall(&mut world, "still starting: GET / answered 503");
+    let deployment = deployment(&world);
+    let (_, since) = volumes::used_by(&world.state, &deployment)[0];
+    assert_eq!(since.since(deployment.started_at), Duration::from_secs(7));
+}
+
+#[test]
+fn maintenance_page_is_kept_if_only_variables_changed_and_no_old_instance_is_left() {
+    const UNAVAILABLE: &str = "still starting: GET / answered 503";
+
+    for (rest, version, message, is_kept) in [
+        (DATA, 1, UNAVAILABLE, true),
+        ("[deploy]\nstrategy = 'recreate'", 1, UNAVAILABLE, true),
+        ("", 1, UNAVAILABLE, false),
+        (DATA, 2, UNAVAILABLE, false),
+        (DATA, 1, "still starting: GET / answered 502", false),
+        (DATA, 1, "its front page fails: GET / answered 500", false),
+    ] {
+        let new = AppSpec { env: [("MAINTENANCE".into(), "1".into())].into(), ..spec(version, rest) };
+        let mut world = deploying_spec(rest, new);
+        for _ in 0..3 {
+            world.all_gone();
+            world.apply(&world.plan());
+        }
+        let id = world.state.instances().find(|it| it.awaited_page.is_some()).unwrap().id;
+        world.report(id, |seen| seen.message = message.into());
+
+        let mut waits = rollout::Waits::default();
+        assert!(waits.find_stalled(&world.state, world.now).is_empty());
+        world.advance(Duration::from_secs(5));
+        for (deployment, stalled) in waits.find_stalled(&world.state, world.now) {
+            let change = rollout::decide(&world.state, &deployment, stalled, None, None);
+            apply(&mut world, change);
+        }
+
+        assert_eq!(world.state.instance(id).unwrap().awaited_page.is_none(), is_kept, "{rest}: {message}");
+        assert_eq!(deployment(&world).status, DeploymentStatus::Running);
+    }
+}
+
+#[test]
+fn crash_loop_of_a_new_image_on_a_volume_waits_for_the_search_for_writes() {
+    for (rest, is_left_to_the_search) in [(DATA, true), ("", false)] {
+        let mut world = deploying(rest);
+        settle(&mut world);
+        let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(2))).unwrap();
+        Arc::make_mut(release).image =
+            nodectl_model::ids::Digest::new(&format!("sha256:{}", "b".repeat(64))).unwrap();
+        let id = world.state.instances_of(&key("shop")).next().unwrap().id;
+        world.report(id, |seen| {
+            seen.phase = Phase::Backoff;
+            seen.ready = false;
+            seen.failures = 3;
+            seen.last_exit = Some(nodectl_model::instance::Exit::Code(1));
+        });
+
+        assert_eq!(find_crashing(&world.state, world.now).len(), usize::from(is_left_to_the_search));
+        world.apply(&world.plan());
+        assert_eq!(deployment(&world).status == DeploymentStatus::Done, is_left_to_the_search);
+    }
 }

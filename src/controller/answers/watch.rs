@@ -1,58 +1,117 @@
-//! Decides about a watched release whose requests fail: a revert, or only a warning. Pure.
+//! Decides about a watched release whose requests fail. Pure.
+//!
+//! It is reverted only if a page of its baseline fails, a fresh instance of the previous release serves that page,
+//! and the page then still fails.
 
-use super::failed_dependency;
 use crate::usage::RequestTotals;
 use nodectl_model::ClusterState;
-use nodectl_model::app::front_page::{PageReply, advice};
-use nodectl_model::app::{Deployment, DeploymentStatus};
+use nodectl_model::app::front_page::{FrontPage, PageReply, advice};
+use nodectl_model::app::volume::Source;
+use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Release, Strategy};
 use nodectl_model::command::ChangeKind;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::reason::Reason;
+use nodectl_model::time::Timestamp;
 use nodectl_scheduler::quote_log;
+use std::sync::Arc;
 
-/// `failure` is a process that no longer serves the page of its baseline. Without one, the errors may all come from
-/// a visitor who repeats one failing URL.
-pub(super) fn decide(
-    state: &ClusterState,
-    deployment: &Deployment,
-    totals: RequestTotals,
-    failure: Option<(&ProcessName, PageReply)>,
-) -> Option<ChangeKind> {
-    let app = deployment.app.clone();
-    let counts = format!("{} of {} requests failed", totals.errors, totals.requests);
+/// A process that no longer serves pages of its baseline.
+pub(super) struct Failure {
+    pub process: ProcessName,
+    /// Not empty.
+    pub pages: Vec<FrontPage>,
+    /// For the first page.
+    pub reply: PageReply,
+}
 
-    let obstacle = match (obstacle(state, deployment), failure) {
-        (None, Some((process, PageReply { outcome, log_tail }))) => {
-            let message = format!(
-                "{}: {counts}, and {outcome}; {}{}",
-                Reason::RequestsFail,
-                advice(process),
-                quote_log(&log_tail)
-            );
-            let status = DeploymentStatus::Reverted;
-            return Some(ChangeKind::EndDeployment { app, deployment: deployment.id, status, message });
-        }
-        (Some(obstacle), _) => obstacle,
-        (None, None) => "no check confirms the fault".to_owned(),
-    };
+impl Failure {
+    fn describe(&self, totals: RequestTotals) -> String {
+        format!("{}, and {}", counts(totals), self.pages[0].describe(self.reply.outcome))
+    }
+}
 
-    let warning = format!("{counts}, but it is not reverted because {obstacle}; see `nodectl why {app}`");
-    deployment.warning.is_empty().then_some(ChangeKind::Warn {
-        app,
+/// The warning for errors without a [`Failure`]. They may all come from a visitor who repeats one failing URL.
+pub(super) fn unconfirmed(deployment: &Deployment, totals: RequestTotals) -> Option<ChangeKind> {
+    let app = &deployment.app;
+    deployment.warning.is_empty().then(|| ChangeKind::Warn {
+        app: app.clone(),
         deployment: deployment.id,
-        warning,
+        warning: format!(
+            "{}, but it is not reverted because no check confirms the fault; see `nodectl why {app}`",
+            counts(totals)
+        ),
         waived: None,
     })
 }
 
-/// The reason that a revert may do harm, or cannot help.
-fn obstacle(state: &ClusterState, deployment: &Deployment) -> Option<String> {
-    let spec = &state.release(&deployment.app, deployment.release)?.spec;
-    if spec.release_command().is_some() || spec.processes.values().any(|process| process.has_volumes()) {
-        return Some("it may have migrated data".to_owned());
+/// The release as a revert would run it, or the reason that it must not run beside the new one.
+pub(super) fn release_to_try(state: &ClusterState, deployment: &Deployment) -> Result<Arc<Release>, String> {
+    let previous = state.revert_target(deployment).filter(|_| state.reverted_app(deployment).is_some());
+    let releases = state.release(&deployment.app, deployment.release).zip(previous.map(|it| it.release));
+    let (new, previous) = releases.ok_or("the previous release can no longer run")?;
+
+    if new.spec.release_command().is_some() || has_files(&new.spec) {
+        return Err("it may have migrated data".into());
     }
-    if state.reverted_app(deployment).is_none() {
-        return Some("the previous release can no longer run".to_owned());
+    if runs_alone(&new.spec) || runs_alone(&previous.spec) {
+        return Err(format!("v{} must not run beside it for a comparison", previous.number));
     }
-    failed_dependency(state, deployment).map(|key| format!("{key} is down"))
+    Ok(previous)
+}
+
+pub(super) fn keep(
+    deployment: &Deployment,
+    totals: RequestTotals,
+    failure: &Failure,
+    cause: &str,
+) -> Option<ChangeKind> {
+    super::keep(deployment, &failure.describe(totals), cause, None)
+}
+
+/// The verdict once the previous release has served the pages of `tried`. `latest` is the failure after that.
+pub(super) fn decide_after_trial(
+    deployment: &Deployment,
+    totals: RequestTotals,
+    tried: &Failure,
+    latest: &Failure,
+    now: Timestamp,
+) -> Option<ChangeKind> {
+    if latest.process != tried.process || !latest.pages.iter().all(|page| tried.pages.contains(page)) {
+        return None;
+    }
+    let previous = deployment.previous?;
+    if !deployment.is_watched(now) {
+        return keep(deployment, totals, latest, &format!("its watch ended before v{previous} had started"));
+    }
+
+    let message = format!(
+        "{}: {}, but v{previous} serves that page; {}{}",
+        Reason::RequestsFail,
+        latest.describe(totals),
+        advice(&latest.process),
+        quote_log(&latest.reply.log_tail)
+    );
+    let status = DeploymentStatus::Reverted;
+    Some(ChangeKind::EndDeployment {
+        app: deployment.app.clone(),
+        deployment: deployment.id,
+        status,
+        message,
+    })
+}
+
+fn counts(totals: RequestTotals) -> String {
+    format!("{} of {} requests failed", totals.errors, totals.requests)
+}
+
+/// Whether it keeps data in a volume, or in a directory of the host.
+fn has_files(spec: &AppSpec) -> bool {
+    let mut mounts = spec.processes.values().flat_map(|process| &process.mounts);
+    mounts.any(|mount| {
+        mount.volume_name().is_some() || (matches!(mount.source, Source::Host { .. }) && !mount.read_only)
+    })
+}
+
+fn runs_alone(spec: &AppSpec) -> bool {
+    spec.deploy.strategy == Strategy::Recreate || spec.processes.values().any(|it| it.placement.exclusive)
 }

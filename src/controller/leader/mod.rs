@@ -8,7 +8,7 @@ mod supervise;
 mod tests;
 
 use crate::addresses::{self, Hosts};
-use crate::answers::{self, Pages};
+use crate::answers::{self, Inspector};
 use crate::archive::Archiver;
 use crate::backups::Backups;
 use crate::counts::Ledger;
@@ -242,9 +242,14 @@ pub fn spawn_repository_loop<F>(
 }
 
 /// Starts the loop that judges new releases by their responses.
-pub fn spawn_answer_loop(tasks: &mut Tasks, store: Arc<dyn Store>, pages: Arc<dyn Pages>, usage: History) {
+pub fn spawn_answer_loop(
+    tasks: &mut Tasks,
+    store: Arc<dyn Store>,
+    inspector: Arc<dyn Inspector>,
+    usage: History,
+) {
     let leader = LeaderWatch::of_store(store.clone());
-    let start = move |term| answers::run(store.clone(), pages.clone(), usage.clone(), term);
+    let start = move |term| answers::run(store.clone(), inspector.clone(), usage.clone(), term);
     spawn_while_leader(tasks, "release answers", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 

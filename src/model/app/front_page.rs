@@ -1,13 +1,15 @@
 //! The request of the default health check: a visitor's `GET /`. Start at [`FrontPage::of`].
 //!
 //! Nothing says that `/` must work, so a release is only compared with the one that it replaces. A process has a
-//! *baseline* if the old release served the page just before the deploy. See docs/design/0009.
+//! *baseline* if the old release served the page before the deploy. Where `/` says little, as in an API, the page is
+//! a path that visitors often request. See docs/design/0009.
 
 use super::{AppSpec, Check};
 use crate::ClusterState;
 use crate::ids::{AppKey, ProcessName};
 use crate::manifest::protocol_of;
 use crate::project::routing::rules;
+use crate::reason::awaits_page;
 use crate::routes::Rule;
 use crate::routes::options::{Protocol, TlsMode};
 use crate::tenant::hosts::LOCALHOST;
@@ -15,8 +17,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The limit of a request that a server makes. A slower page gives no baseline.
+/// The limit of a request that a server makes.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The status of a maintenance page, and of many apps that are still starting.
+pub const UNAVAILABLE: PageOutcome = PageOutcome::Status(503);
+const PATH_BYTES_MAX: usize = 200;
 
 /// For each process with a baseline, the page that its new instances must serve.
 pub type Baselines = BTreeMap<ProcessName, FrontPage>;
@@ -25,6 +31,11 @@ pub type Baselines = BTreeMap<ProcessName, FrontPage>;
 pub struct FrontPage {
     pub host: String,
     pub is_https: bool,
+    pub path: String,
+    /// The old release did not answer 400, so a release that answers 400 to everything fails.
+    pub was_accepted: bool,
+    /// More paths that the old release often served. Only the watch requests them.
+    pub other_paths: Vec<String>,
 }
 
 /// The end of one request.
@@ -36,6 +47,8 @@ pub enum PageOutcome {
     /// The connection was refused, or closed without a byte.
     Closed,
     Silent,
+    /// The app answered 400, also for a path that does not exist. See [`FrontPage::was_accepted`].
+    Rejected,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,9 +56,32 @@ pub struct PageReply {
     pub outcome: PageOutcome,
     /// The instance's last log lines, if the outcome is an error.
     pub log_tail: Vec<String>,
+    /// The status of the instance's latest response to a health check's `GET /`.
+    pub last_status: Option<u16>,
 }
 
 impl FrontPage {
+    /// `GET /` at `host`.
+    pub fn new(host: &str, is_https: bool) -> Self {
+        Self {
+            host: host.to_owned(),
+            is_https,
+            path: "/".into(),
+            was_accepted: false,
+            other_paths: Vec::new(),
+        }
+    }
+
+    /// The same request for another path.
+    pub fn at(&self, path: &str) -> Self {
+        Self { path: path.to_owned(), other_paths: Vec::new(), ..self.clone() }
+    }
+
+    /// `GET / answered 500`.
+    pub fn describe(&self, outcome: PageOutcome) -> String {
+        format!("GET {} {outcome}", self.path)
+    }
+
     /// The page of a process. `None` if the process has a check of its own, or if no anonymous visitor can send it
     /// this request. [`ClusterState::front_page`] also knows the cluster's domain.
     pub fn of(key: &AppKey, spec: &AppSpec, name: &ProcessName) -> Option<Self> {
@@ -76,12 +112,27 @@ impl FrontPage {
             let mut of_root = rules.iter().filter(|rule| rule.host == host && rule.path == "/");
             let rule =
                 of_root.find(|rule| !rule.options.has_conditions() || rule.options.restricts_access())?;
-            (rule.to.process == *name && forwards_unchanged(rule, port)).then(|| Self {
-                host: host.as_deref().unwrap_or(LOCALHOST).replace('*', "health"),
-                is_https: rule.options.tls != TlsMode::Off,
-            })
+            let host = host.as_deref().unwrap_or(LOCALHOST).replace('*', "health");
+            (rule.to.process == *name && forwards_unchanged(rule, port))
+                .then(|| Self::new(&host, rule.options.tls != TlsMode::Off))
         })
     }
+}
+
+/// Whether `path` may take the place of `/` in the page of a process. It must have no query and only one spelling,
+/// and no route may treat it differently: the request bypasses the proxy.
+pub fn is_open_path(key: &AppKey, spec: &AppSpec, name: &ProcessName, path: &str) -> bool {
+    let Some(port) = spec.processes.get(name).and_then(|process| process.port) else { return false };
+    let is_plain = path.starts_with('/')
+        && path.len() <= PATH_BYTES_MAX
+        && path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte))
+        && !path.contains("//")
+        && !path.contains("/.");
+
+    let path = path.to_ascii_lowercase();
+    let applies = |rule: &&Rule| rule.path != "/" && path.starts_with(&rule.path.to_ascii_lowercase());
+    let is_open = |rule: &Rule| rule.to.process == *name && forwards_unchanged(rule, port);
+    is_plain && rules(key, spec).iter().filter(applies).all(is_open)
 }
 
 /// Whether the rule passes everybody's request to `port`, as it is and over HTTP/1.
@@ -103,13 +154,26 @@ impl ClusterState {
 }
 
 impl PageOutcome {
+    pub fn status(self) -> Option<u16> {
+        match self {
+            Self::Status(status) => Some(status),
+            Self::Rejected => Some(400),
+            Self::NotHttp | Self::Closed | Self::Silent => None,
+        }
+    }
+
+    /// Whether an instance's message says that it waits for its page, and that this was the latest outcome.
+    pub fn is_in(self, message: &str) -> bool {
+        awaits_page(message) && message.ends_with(&self.to_string())
+    }
+
     pub fn serves(self) -> bool {
         matches!(self, Self::Status(..500))
     }
 
     /// Whether the page has certainly failed. Silence may only be load, and other bytes may be gRPC.
     pub fn is_error(self) -> bool {
-        matches!(self, Self::Status(500..) | Self::Closed)
+        matches!(self, Self::Status(500..) | Self::Closed | Self::Rejected)
     }
 
     /// Whether it is usual for a server that listens before its app has loaded.
@@ -121,10 +185,11 @@ impl PageOutcome {
 impl fmt::Display for PageOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Status(status) => write!(f, "GET / answered {status}"),
-            Self::NotHttp => f.write_str("GET / got a response that is not HTTP/1"),
-            Self::Closed => f.write_str("GET / was closed without a response"),
-            Self::Silent => f.write_str("GET / has no response"),
+            Self::Status(status) => write!(f, "answered {status}"),
+            Self::NotHttp => f.write_str("got a response that is not HTTP/1"),
+            Self::Closed => f.write_str("was closed without a response"),
+            Self::Silent => f.write_str("has no response"),
+            Self::Rejected => f.write_str("answered 400, as did another path"),
         }
     }
 }
@@ -132,6 +197,15 @@ impl fmt::Display for PageOutcome {
 /// Names the setting that turns the requests off.
 pub fn advice(process: &ProcessName) -> String {
     format!("if that is intended, set health = {{ tcp = true }} in [process.{process}]")
+}
+
+/// The way forward for a new instance whose `message` may be about a maintenance page. The rollout still waits.
+pub fn maintenance_advice(app: &str, process: &str, message: &str) -> Option<String> {
+    UNAVAILABLE.is_in(message).then(|| {
+        format!(
+            "if that is a maintenance page, run `nodectl app set {process}.health.tcp=true --force -a {app}`"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -165,5 +239,30 @@ mod tests {
             let page = FrontPage::of(&key, &crate::manifest::parse("f", &text).unwrap().spec, &web);
             assert_eq!(page.as_ref().map(|page| (page.host.as_str(), page.is_https)), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn other_path_is_requested_only_if_it_is_plain_and_unprotected() {
+        let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        let web = ProcessName::new("web").unwrap();
+        let text = "app = 'shop'\n[process.web]\nport = 80\n[[route]]\nhost = 'a.test'\n\
+                    [[route]]\nhost = 'a.test'\npath = '/admin'\nallow = ['10.0.0.0/8']";
+        let spec = crate::manifest::parse("f", text).unwrap().spec;
+
+        assert!(is_open_path(&key, &spec, &web, "/api/v1/items.json"));
+        for path in ["/admin", "/Admin/x", "//admin", "/x/../admin", "/%61dmin", "/a?key=1", "/a b", "*"] {
+            assert!(!is_open_path(&key, &spec, &web, path), "{path}");
+        }
+    }
+
+    #[test]
+    fn way_forward_is_offered_only_for_a_503() {
+        let advice = |message| maintenance_advice("shop", "web", message);
+        assert_eq!(
+            advice("still starting: GET / answered 503").unwrap(),
+            "if that is a maintenance page, run `nodectl app set web.health.tcp=true --force -a shop`"
+        );
+        assert_eq!(advice("still starting: GET / answered 502"), None);
+        assert_eq!(advice("GET /up on port 80 answered 503"), None);
     }
 }

@@ -123,6 +123,12 @@ impl ClusterState {
             ChangeKind::AdoptPort { app, process, port, hash } => {
                 self.adopt_port(fx, app, process, *port, hash)
             }
+            ChangeKind::ExtendWatch { app } => {
+                if let Some(release) = self.app(app).and_then(|app| app.serving) {
+                    self.extend_watch(fx, app, release);
+                    fx.touch(app);
+                }
+            }
             ChangeKind::ShareRequests { app } => self.share_requests(fx, app),
         }
     }
@@ -283,7 +289,7 @@ impl ClusterState {
             self.renew_deadline(fx, &old);
         }
         if seen.phase == Phase::Backoff && old.observed.phase != Phase::Backoff {
-            self.extend_watch(fx, &instance);
+            self.extend_watch(fx, &instance.app, instance.release);
         }
         self.touch_instance(fx, &instance);
 

@@ -13,7 +13,6 @@ use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, UserNamesp
 use crate::cluster::features::{LEVEL_3, LEVEL_7, LEVEL_8};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, ReleaseNumber};
-use crate::instance::Instance;
 use crate::reason::Reason;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
@@ -86,11 +85,11 @@ impl ClusterState {
         self.deployments_of(&deployment.app).find(interrupts).map(|later| later.release)
     }
 
-    /// Restarts the watch after a crash, so that a slow crash loop that began in time is still seen.
-    pub(crate) fn extend_watch(&mut self, fx: &mut Effects<'_>, crashed: &Instance) {
+    /// Restarts the watch of `release`, so that a slow crash loop or a trial that began in time still counts.
+    pub(crate) fn extend_watch(&mut self, fx: &mut Effects<'_>, key: &AppKey, release: ReleaseNumber) {
         let at = fx.command.at;
-        let watched = self.watched_deployment(&crashed.app);
-        let Some(old) = watched.filter(|old| old.release == crashed.release && old.is_watched(at)) else {
+        let watched = self.watched_deployment(key);
+        let Some(old) = watched.filter(|old| old.release == release && old.is_watched(at)) else {
             return;
         };
         let Some((release, finished_at)) = self.release(&old.app, old.release).zip(old.finished_at) else {

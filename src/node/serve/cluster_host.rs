@@ -15,6 +15,7 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
+use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
@@ -277,6 +278,13 @@ impl Host for ClusterHost {
     async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         let fetched = self.images.bring(image, &[], Default::default()).await?;
         Ok(crate::storage::transfer::export_image(&self.images.store, &fetched))
+    }
+
+    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError> {
+        match volume.node == self.node {
+            true => self.here.is_volume_written(volume, since).await,
+            false => self.remote(volume.node).is_volume_written(volume, since).await,
+        }
     }
 
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {

@@ -15,6 +15,7 @@ use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::front_page::{FrontPage, PageReply};
 use nodectl_model::app::{layer_files::LayerFiles, uptest::UptestResult, volume::VolumeRecord};
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
+use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::v1::{
     AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest,
@@ -346,6 +347,13 @@ impl Host for LocalHost {
 
     async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
         crate::storage::transfer::discard_staged(self.containers.volumes().clone(), volume).await
+    }
+
+    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError> {
+        let volumes = self.containers.volumes().clone();
+        let record = volume.clone();
+        let search = move || crate::storage::writes::is_written(&volumes, &record, since);
+        background::blocking(search, HostError::Failed).await
     }
 
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {

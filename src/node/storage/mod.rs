@@ -8,6 +8,7 @@ pub(crate) mod jobs;
 pub(crate) mod moves;
 mod replicas;
 pub(crate) mod transfer;
+pub(crate) mod writes;
 
 use crate::run::Context;
 use images::Images;

@@ -82,6 +82,7 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
             port: u32::from(*port),
             hash: hash.clone(),
         }),
+        ChangeKind::ExtendWatch { app } => Kind::ExtendWatch(v1::ExtendWatch { app: Some(app.into()) }),
         ChangeKind::ShareRequests { app } => Kind::ShareRequests(v1::ShareRequests { app: Some(app.into()) }),
     }
 }
@@ -136,6 +137,7 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             port: narrow(a.port, "adopt_port.port")?,
             hash: a.hash,
         },
+        Kind::ExtendWatch(e) => ChangeKind::ExtendWatch { app: required(e.app, "extend_watch.app")? },
         Kind::ShareRequests(s) => ChangeKind::ShareRequests { app: required(s.app, "share_requests.app")? },
     })
 }

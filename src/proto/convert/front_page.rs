@@ -9,13 +9,25 @@ use std::collections::BTreeMap;
 
 impl From<&FrontPage> for v1::FrontPage {
     fn from(page: &FrontPage) -> Self {
-        Self { host: page.host.clone(), is_https: page.is_https }
+        Self {
+            host: page.host.clone(),
+            is_https: page.is_https,
+            path: if page.path == "/" { String::new() } else { page.path.clone() },
+            was_accepted: page.was_accepted,
+            other_paths: page.other_paths.clone(),
+        }
     }
 }
 
 impl From<v1::FrontPage> for FrontPage {
     fn from(page: v1::FrontPage) -> Self {
-        Self { host: page.host, is_https: page.is_https }
+        Self {
+            host: page.host,
+            is_https: page.is_https,
+            path: if page.path.is_empty() { "/".into() } else { page.path },
+            was_accepted: page.was_accepted,
+            other_paths: page.other_paths,
+        }
     }
 }
 
@@ -26,8 +38,14 @@ impl From<PageReply> for v1::PageReply {
             PageOutcome::NotHttp => (Outcome::NotHttp, 0),
             PageOutcome::Closed => (Outcome::Closed, 0),
             PageOutcome::Silent => (Outcome::Silent, 0),
+            PageOutcome::Rejected => (Outcome::Rejected, 0),
         };
-        Self { outcome: outcome.into(), status: status.into(), log_tail: reply.log_tail }
+        Self {
+            outcome: outcome.into(),
+            status: status.into(),
+            log_tail: reply.log_tail,
+            last_status: reply.last_status.map(u32::from),
+        }
     }
 }
 
@@ -39,8 +57,10 @@ impl TryFrom<v1::PageReply> for PageReply {
             Outcome::NotHttp => PageOutcome::NotHttp,
             Outcome::Closed => PageOutcome::Closed,
             Outcome::Silent => PageOutcome::Silent,
+            Outcome::Rejected => PageOutcome::Rejected,
         };
-        Ok(Self { outcome, log_tail: reply.log_tail })
+        let last_status = reply.last_status.map(|status| narrow(status, "last_status")).transpose()?;
+        Ok(Self { outcome, log_tail: reply.log_tail, last_status })
     }
 }
 

@@ -14,7 +14,7 @@ pub(super) mod starts;
 pub(super) mod succession;
 pub(super) mod successor;
 pub(super) mod verdict;
-mod watch;
+pub(super) mod watch;
 
 use super::context::Context;
 use super::placement::spread::{Among, Candidate, Removal, Spread};

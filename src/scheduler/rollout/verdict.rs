@@ -383,10 +383,13 @@ fn describe_unready(state: &ClusterState, instance: &Instance, is_over: bool) ->
         Phase::Pending => format!("{place} is not yet acknowledged by its node"),
         Phase::Preparing => format!("{place} is being prepared: {}", reason("fetching its image")),
         Phase::Starting | Phase::Running => {
+            let app = instance.app.app.as_str();
+            let advice = front_page::maintenance_advice(app, instance.process.as_str(), &seen.message);
+            let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
             format!(
                 "{place} is running but not ready: {}{}{}",
                 reason("its health check has not succeeded"),
-                if is_over { to_check(state, instance) } else { String::new() },
+                if is_over { to_check(state, instance) } else { advice },
                 last_lines(instance)
             )
         }

@@ -3,13 +3,29 @@
 
 use super::verdict::{CRASHES_TO_FAIL, describe_crashes, is_up};
 use crate::context::Context;
+use nodectl_model::ClusterState;
 use nodectl_model::app::{App, Deployment, DeploymentStatus};
 use nodectl_model::command::ChangeKind;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::time::Timestamp;
+
+/// The revert of a crash loop, unless the controller must first look at the app's volumes.
+pub(super) fn plan_revert(ctx: &Context<'_>, app: &App) -> Option<ChangeKind> {
+    let revert = crash_loop_revert(ctx.state, app, ctx.now)?;
+    (!may_have_migrated(ctx.state, ctx.state.watched_deployment(&app.key)?)).then_some(revert)
+}
+
+/// Whether the deployment ran new code in a server with a volume.
+pub fn may_have_migrated(state: &ClusterState, deployment: &Deployment) -> bool {
+    let previous = deployment.previous.and_then(|number| state.release(&deployment.app, number));
+    state.release(&deployment.app, deployment.release).zip(previous).is_some_and(|(new, previous)| {
+        (new.image != previous.image || new.spec.release_command().is_some())
+            && new.spec.processes.values().any(|process| process.port.is_some() && process.has_volumes())
+    })
+}
 
 /// The change that reverts the app's serving release, if it crash-loops while it is watched.
-pub(super) fn plan_revert(ctx: &Context<'_>, app: &App) -> Option<ChangeKind> {
-    let state = ctx.state;
+pub fn crash_loop_revert(state: &ClusterState, app: &App, now: Timestamp) -> Option<ChangeKind> {
     // An instance on a node that is down is no evidence, whatever it last reported.
     let live = || {
         let running = state.instances_of(&app.key).map(|instance| &**instance);
@@ -17,7 +33,7 @@ pub(super) fn plan_revert(ctx: &Context<'_>, app: &App) -> Option<ChangeKind> {
     };
     live().find(|instance| is_looping(instance))?;
 
-    let deployment = state.watched_deployment(&app.key).filter(|watched| watched.is_watched(ctx.now))?;
+    let deployment = state.watched_deployment(&app.key).filter(|watched| watched.is_watched(now))?;
     let live: Vec<&Instance> = live().collect();
     let looping = live.iter().find(|i| is_looping(i) && is_widespread(deployment, &live, i))?;
     state.reverted_app(deployment)?;

@@ -340,6 +340,7 @@ impl Script {
             ChangeKind::Warn { app, warning, .. } => format!("warning for {app}: {warning}"),
             ChangeKind::Judged { app, judgement, .. } => format!("judged {app}: {}", judgement.reason),
             ChangeKind::AdoptPort { app, port, .. } => format!("{app} takes port {port}"),
+            ChangeKind::ExtendWatch { app } => format!("extend the watch of {app}"),
             ChangeKind::ShareRequests { app } => format!("share the requests of {app}"),
         }
     }

@@ -182,7 +182,7 @@ impl Api {
     }
 
     /// A client for `node`, or `None` for this node.
-    fn machine_peer(&self, node: NodeId) -> Option<MachineClient<Channel>> {
+    pub(super) fn machine_peer(&self, node: NodeId) -> Option<MachineClient<Channel>> {
         let dialer = self.dialer.as_ref().filter(|_| self.node != Some(node))?;
         Some(MachineClient::new(dialer.channel(node)))
     }

@@ -55,6 +55,13 @@ impl NodeTasks {
         Ok(read_log(file, may_grow).map_err(Status::from).boxed())
     }
 
+    pub(crate) async fn try_release(
+        &self,
+        request: v1::TryReleaseRequest,
+    ) -> Result<v1::TryReleaseReply, Fault> {
+        self.executor()?.try_release(request).await.map_err(|failure| Fault::Invalid(failure.0))
+    }
+
     pub(crate) async fn sweep(&self, request: v1::SweepTasksRequest) -> Result<v1::SweepTasksReply, Fault> {
         let executor = self.executor()?.clone();
         let reply = tokio::task::spawn_blocking(move || executor.sweep(request)).await;

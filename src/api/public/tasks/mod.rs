@@ -15,6 +15,7 @@ mod inputs;
 pub mod machine;
 mod prepare;
 mod reservation;
+mod revert_trial;
 mod start;
 mod volumes;
 

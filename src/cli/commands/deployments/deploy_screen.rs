@@ -214,7 +214,11 @@ fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
             Some(format!("  {name} on {place} {exit} (attempt {})", seen.attempt))
         }
         Phase::Starting if nodectl_model::reason::awaits_page(&seen.message) => {
-            Some(format!("  {name} on {place}: {}", seen.message))
+            let app = instance.app.as_ref().map_or("", |key| key.app.as_str());
+            let advice =
+                nodectl_model::app::front_page::maintenance_advice(app, &instance.process, &seen.message);
+            let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
+            Some(format!("  {name} on {place}: {}{advice}", seen.message))
         }
         _ => wrong_port(instance).map(|warning| format!("  {warning}")),
     }

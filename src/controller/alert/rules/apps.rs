@@ -20,6 +20,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const OOM_KEPT: Duration = Duration::from_secs(600);
 /// The previous release serves after a revert, so that alert need not wait for another deploy.
 const REVERT_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// The cause may have been a short outage. Errors that last have their own alert.
+const KEPT_RELEASE_PERIOD: Duration = Duration::from_secs(3600);
 /// A project may deploy an authenticator just after the app that it protects.
 const AUTHENTICATOR_DELAY: Duration = Duration::from_secs(15);
 const OUTPUT_LINES: usize = 10;
@@ -29,7 +31,8 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
     let state = inputs.state;
     let defaults = AlertSpec::default();
     for app in state.apps.values().filter(|app| !app.stopped && !app.removing) {
-        found.extend(failed_deployment(inputs, app).map(Observation::from));
+        let deploy_alert = failed_deployment(inputs, app).or_else(|| kept_release(inputs, app));
+        found.extend(deploy_alert.map(Observation::from));
         let releases: Vec<&Release> = state.current_releases(app).map(|release| &**release).collect();
         let Some(target) = releases.first() else { continue };
 
@@ -244,4 +247,19 @@ fn failed_deployment(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
     let summary = format!("the deployment of {} release {} failed{outcome}", app.key, last.release);
     let alert = Alert::new(DEPLOY_FAILED, Some(&app.key), app.key.app.as_str(), &summary);
     Some(Alert { incident: last.id.0, ..alert.with_details(&last.message) })
+}
+
+/// Fires for a serving release that failed, but that a revert might not have fixed.
+fn kept_release(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
+    let deployments = inputs.state.deployments_of(&app.key);
+    let last = deployments.filter(|deployment| deployment.status == DeploymentStatus::Done).last()?;
+    let is_recent = inputs.now.since(last.finished_at?) < last.watch.saturating_add(KEPT_RELEASE_PERIOD);
+    if !is_recent || !Reason::Kept.is_in(&last.warning) {
+        return None;
+    }
+
+    let summary =
+        format!("{} release {} failed after its deploy, but was not reverted", app.key, last.release);
+    let alert = Alert::new(DEPLOY_FAILED, Some(&app.key), app.key.app.as_str(), &summary);
+    Some(Alert { incident: last.id.0, ..alert.with_details(&last.warning) })
 }

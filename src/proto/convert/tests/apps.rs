@@ -419,7 +419,11 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 changed_variables: ["POOL".to_owned()].into(),
                 baselines: [(
                     ProcessName::new("web").unwrap(),
-                    nodectl_model::app::front_page::FrontPage { host: "shop.test".into(), is_https: true },
+                    nodectl_model::app::front_page::FrontPage {
+                        was_accepted: true,
+                        other_paths: vec!["/items".into()],
+                        ..nodectl_model::app::front_page::FrontPage::new("shop.test", true).at("/api")
+                    },
                 )]
                 .into(),
                 warning: "it fails".into(),

@@ -116,10 +116,8 @@ pub(super) fn instance() -> impl Strategy<Value = Instance> {
                 cause: Cause { index, reason },
                 superseded,
                 checks_hangs: !superseded,
-                awaited_page: superseded.then(|| nodectl_model::app::front_page::FrontPage {
-                    host: "shop.test".into(),
-                    is_https: true,
-                }),
+                awaited_page: superseded
+                    .then(|| nodectl_model::app::front_page::FrontPage::new("shop.test", true)),
                 observed,
                 modified,
             }
@@ -317,6 +315,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         }),
         app_key().prop_map(|app| ChangeKind::ForgetApp { app }),
         app_key().prop_map(|app| ChangeKind::ShareRequests { app }),
+        app_key().prop_map(|app| ChangeKind::ExtendWatch { app }),
         (app_key(), any::<u64>(), stage()).prop_map(|(app, id, stage)| ChangeKind::Advance {
             app,
             deployment: DeploymentId(id),

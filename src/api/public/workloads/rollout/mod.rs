@@ -24,4 +24,5 @@ pub(crate) mod rollback_target;
 pub(super) mod site_rollback;
 pub(super) mod superseded;
 mod task_volumes;
+mod visits;
 pub(super) mod waits;

@@ -1,0 +1,115 @@
+//! Runs one instance of a previous release before a revert, to learn whether the revert would help.
+//!
+//! The container reaches what its app reaches, but is in no routing table. It holds a lease, so its shim kills it if
+//! this process dies.
+
+use super::scratch::hold_lease;
+use super::tasks::TASK_BIT;
+use super::{Host, exit_of, remove, start_failure};
+use crate::front_page::request;
+use nodectl_base::{background, clock};
+use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
+use nodectl_runtime::{BootTime, Container, Launch};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// The times that each page must be served in a row. A service that fails now and then could pass once by luck.
+const ROUNDS: usize = 5;
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The watch would not outlast a longer start.
+const START_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// `Err` completes the sentence "the release …".
+type Verdict = Result<(), String>;
+
+impl Host {
+    /// Returns as soon as the verdict is known; the instance then stops in the background. So it does if the future
+    /// is dropped.
+    pub(crate) async fn try_release(self, assignment: Assignment, pages: Vec<FrontPage>) -> Verdict {
+        let (mut reply, verdict) = oneshot::channel();
+        background::spawn(async move {
+            let is_closed = self.is_closed.read().await;
+            let started = match *is_closed {
+                true => Err("its node is stopping".to_owned()),
+                false => self.start_trial(&assignment).await,
+            };
+            let container = match started {
+                Ok(container) => container,
+                Err(cause) => return drop(reply.send(Err(format!("could not be started: {cause}")))),
+            };
+
+            let run = async {
+                let verdict = tokio::select! {
+                    verdict = request_pages(&container, &assignment, &pages) => Some(verdict),
+                    exit = container.wait() => Some(Err(format!("now fails too ({})", exit_of(exit)))),
+                    () = reply.closed() => None,
+                };
+                let _ = verdict.map(|verdict| reply.send(verdict));
+                // The process may have taken a background job.
+                container.stop(None, None).await;
+            };
+            let lease = async {
+                hold_lease(&container).await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                () = run => {}
+                () = lease => {}
+                () = self.closing.cancelled() => {}
+            }
+
+            remove(&container).await;
+            if let Some(log_dir) = self.runtime.log_dir(container.name()) {
+                let _ = tokio::fs::remove_dir_all(log_dir).await;
+            }
+        });
+        verdict.await.unwrap_or_else(|_| Err("could not be tried: its node is stopping".into()))
+    }
+
+    async fn start_trial(&self, assignment: &Assignment) -> Result<Container, String> {
+        let launch = self.prepare_task(assignment).await?;
+        let id = clock::random_u64() | TASK_BIT;
+        // No app can have this name, so `nodectl logs` never lists the container.
+        let name = format!("_tasks/trial.{}", id as u32);
+        let launch = Launch { instance: InstanceId(id), name, lease: Some(BootTime::now()), ..launch };
+        self.runtime.start(launch).await.map_err(start_failure)
+    }
+}
+
+async fn request_pages(container: &Container, assignment: &Assignment, pages: &[FrontPage]) -> Verdict {
+    let process = assignment.process();
+    let address = process.and_then(|process| container.socket_address(process.port?));
+    let (process, address) = process.zip(address).ok_or("could not be tried: it has no address")?;
+    let deadline = Instant::now() + process.health.start_time_limit().min(START_TIME_MAX);
+
+    for round in 0..ROUNDS {
+        for page in pages {
+            let outcome = request_page(address, page, round == 0, deadline).await;
+            if !outcome.serves() {
+                return Err(format!("now fails too ({})", page.describe(outcome)));
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Repeats the request while the instance `may_be_starting` and looks like it.
+async fn request_page(
+    address: SocketAddr,
+    page: &FrontPage,
+    may_be_starting: bool,
+    deadline: Instant,
+) -> PageOutcome {
+    loop {
+        let outcome = timeout_at(deadline, request::send(address, page)).await.unwrap_or(PageOutcome::Silent);
+        if !may_be_starting || !outcome.is_starting() || Instant::now() + INTERVAL >= deadline {
+            return outcome;
+        }
+        sleep(INTERVAL).await;
+    }
+}
