@@ -67,8 +67,10 @@ pub struct DatabasePoint {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Missing {
-    #[error("the app has no managed Postgres database, and no volume with backups")]
+    #[error("the app has no managed Postgres database, and no volume")]
     NoData,
+    #[error("the app's volumes are new, or have backup = false")]
+    NoBackups,
     #[error("backups are off; an administrator turns them on with `nodectl backups set --store STORE`")]
     BackupsOff,
     #[error("restore points need version 0.8 on every node")]
@@ -238,8 +240,11 @@ impl ClusterState {
     fn obstacle_to_point(&self, deployment: &Deployment) -> Option<Missing> {
         let release = self.release(&deployment.app, deployment.release);
         let has_command = release.is_some_and(|release| release.spec.release_command().is_some());
-        if !has_command || self.restore_point_scope(deployment).is_empty() {
+        if !has_command {
             Some(Missing::NoData)
+        } else if self.restore_point_scope(deployment).is_empty() {
+            let has_volumes = release.is_some_and(|release| release.spec.has_volumes());
+            Some(if has_volumes { Missing::NoBackups } else { Missing::NoData })
         } else if self.backup_store().is_none_or(|store| !store.is_on) {
             Some(Missing::BackupsOff)
         } else if self.feature_level < LEVEL_8 {

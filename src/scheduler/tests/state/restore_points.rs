@@ -78,7 +78,7 @@ fn release_command_does_not_wait_for_a_point_that_cannot_be_made() {
         (LEVEL_8, false, VOLUME, Missing::BackupsOff),
         (LEVEL_7, true, VOLUME, Missing::OldNodes),
         (LEVEL_8, true, "", Missing::NoData),
-        (LEVEL_8, true, "volumes = [{ name = 'data', path = '/data', backup = false }]", Missing::NoData),
+        (LEVEL_8, true, "volumes = [{ name = 'data', path = '/data', backup = false }]", Missing::NoBackups),
     ] {
         let world = deploying(level, has_backups, process);
         let point = world.state.point_before_command(&latest(&world)).expect("the command has started");

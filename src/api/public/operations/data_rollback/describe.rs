@@ -6,9 +6,10 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::backup::restore_point::RestorePoint;
-use nodectl_model::ids::{AppKey, AppName};
+use nodectl_model::ids::{AppKey, AppName, ReleaseNumber};
 use nodectl_model::operation::{DataRollback, Operation, SwapTarget};
 use nodectl_model::task::{Kind, State};
+use nodectl_operations::backups::project::stored;
 use nodectl_operations::database::replacement::named_by;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
@@ -57,6 +58,7 @@ pub(super) fn of_plan(
         }
     }
 
+    notes.extend(doubts(state, app, plan));
     notes.extend(untouched(state, app, plan));
     let stopped: Vec<&str> = plan.writers().map(AppName::as_str).collect();
     notes.push(format!("the instances and jobs of {} stop during the swap", stopped.join(", ")));
@@ -88,6 +90,26 @@ fn users_of(state: &ClusterState, database: &AppKey) -> BTreeSet<AppName> {
     let mut users: BTreeSet<AppName> = named_by(state, database).into_iter().map(|key| key.app).collect();
     users.extend(state.database(database).into_iter().flat_map(|it| state.users_of_database(it).into_keys()));
     users
+}
+
+/// The reasons that the rollback may not give what the user expects.
+fn doubts(state: &ClusterState, app: &App, plan: &DataRollback) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (volume, target) in plan.backup.volumes.iter().zip(&plan.swap.targets) {
+        if stored(state, volume).is_some_and(|backup| !backup.consistency.is_consistent()) {
+            notes.push(format!("warning: the files of volume {} changed while they were copied", target.key));
+        }
+    }
+
+    // A change of config runs the release command again, so the migration may be an earlier one.
+    let release = ReleaseNumber(plan.release);
+    let image = |number| state.release(&app.key, number).map(|release| &release.image);
+    if app.serving.is_some_and(|serving| serving != release && image(serving) == image(release)) {
+        notes.push(format!(
+            "v{release} has the present image; to undo an earlier migration, name the release before it"
+        ));
+    }
+    notes
 }
 
 /// The app's data that the point lacks, and its one-off commands.
