@@ -104,7 +104,7 @@ pub struct Deps {
 }
 
 /// The name that events record for a Unix socket caller: only the operator can open the socket (0600).
-const OPERATOR: &str = "operator";
+const OPERATOR: &str = nodectl_model::tenant::departures::LOCAL_AUTHOR;
 
 tokio::task_local! {
     /// The caller of the request being handled.

@@ -148,6 +148,8 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         uses_left: None,
         login_lifetime: None,
         sponsor: None,
+        owners: Vec::new(),
+        ended_sessions: Vec::new(),
         used: 0,
         grant: None,
     };
@@ -422,6 +424,8 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             uses_left: None,
             login_lifetime: None,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
             used: 0,
             grant: None,
         };

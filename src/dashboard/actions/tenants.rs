@@ -67,7 +67,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             (
                 format!("Change the role of {name}"),
                 command,
-                html! { (role_field("Role", role)) (last_owner_field()) },
+                html! { (role_field("Role", role)) (keep_tokens_field()) (last_owner_field()) },
             )
         }
         "user-remove" => {
@@ -81,7 +81,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             (
                 format!("Remove {name}"),
                 command,
-                html! { p { (effect) " Open connections are closed." } (last_owner_field()) },
+                html! { p { (effect) " Open connections are closed." } (keep_tokens_field()) (last_owner_field()) },
             )
         }
         _ => return Err(unknown_action()),
@@ -116,15 +116,26 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         "invite" => return invite(context).await,
         "user-role" => {
             let role = role(context)?;
-            let request =
-                v1::SetRoleRequest { tenant: field("tenant"), user: field("id"), role: role.into(), force };
+            let request = v1::SetRoleRequest {
+                tenant: field("tenant"),
+                user: field("id"),
+                role: role.into(),
+                force,
+                keep_tokens: keep_tokens(context),
+            };
             let reply = client.write(rpc::tenants::SET_ROLE, request).await?;
-            with_warnings(format!("{name} now has the role {}.", role_name(role)), &reply.warnings)
+            let message = format!("{name} now has the role {}.", role_name(role));
+            with_warnings(with_departure(message, reply.departure), &reply.warnings)
         }
         "user-remove" => {
-            let request = v1::RemoveUserRequest { tenant: field("tenant"), user: field("id"), force };
+            let request = v1::RemoveUserRequest {
+                tenant: field("tenant"),
+                user: field("id"),
+                force,
+                keep_tokens: keep_tokens(context),
+            };
             let reply = client.write(rpc::tenants::REMOVE_USER, request).await?;
-            with_warnings(format!("Removed {name}."), &reply.warnings)
+            with_warnings(with_departure(format!("Removed {name}."), reply.departure), &reply.warnings)
         }
         _ => return Err(unknown_action()),
     };
@@ -195,6 +206,29 @@ fn login_lifetime_s(context: &Context) -> Result<Option<u64>, Status> {
             _ => Err(Status::invalid_argument(format!("days must be a whole number from 1, not {text:?}"))),
         },
     }
+}
+
+fn keep_tokens_field() -> Markup {
+    html! { label {
+        "An owner's tokens are revoked, except those that you take over (--keep-token)"
+        input name="keep_tokens" placeholder="token IDs, separated by spaces" spellcheck="false";
+    } }
+}
+
+fn keep_tokens(context: &Context) -> Vec<String> {
+    context.field("keep_tokens").split_whitespace().map(str::to_owned).collect()
+}
+
+fn with_departure(message: String, departure: Option<v1::UserDeparture>) -> String {
+    let departure = departure.unwrap_or_default();
+    let lists = [
+        ("Revoked tokens and invitations", departure.revoked_tokens),
+        ("Ended logins", departure.ended_logins),
+        ("Invited users who stay", departure.invited_users),
+        ("Tokens taken over", departure.kept_tokens),
+    ];
+    let filled = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    filled.fold(message, |message, (heading, names)| format!("{message}\n{heading}: {}", names.join(", ")))
 }
 
 pub(super) fn last_owner_field() -> Markup {

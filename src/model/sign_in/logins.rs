@@ -119,7 +119,7 @@ impl ClusterState {
         if let Some(known) = &known {
             self.operators.remove(&known.id);
         }
-        let kept = known.filter(|known| known.memberships.is_none() == memberships.is_none());
+        let kept = known.clone().filter(|known| known.memberships.is_none() == memberships.is_none());
         let login = Operator {
             id: kept.as_ref().map_or(new_id, |kept| kept.id),
             name: profile.name.clone(),
@@ -136,23 +136,24 @@ impl ClusterState {
             let message = format!("{} signed in, with the roles of their groups", login.label());
             fx.event(EventKind::AccessChanged, None, login.label(), message);
         }
+        let left_tokens = known.map(|known| self.tokens_left_by(&known, Some(&login))).unwrap_or_default();
         self.operators.insert(login.id, Arc::new(login));
+        self.withdraw_tokens(fx, &left_tokens);
 
         Ok(Reply::Done)
     }
 
     /// Ends the browser session of a login that would last until `expires_at_ms`.
     pub(crate) fn end_session(&mut self, id: u128, expires_at_ms: u64) -> Reply {
-        let now_ms = self.now.unix_ms;
         let Some(login) = self.operators.get_mut(&id) else { return Reply::Unchanged };
+        add_ended_session(&mut Arc::make_mut(login).ended_sessions, expires_at_ms, self.now);
+        Reply::Done
+    }
 
-        let ended = &mut Arc::make_mut(login).ended_sessions;
-        ended.retain(|other| *other > now_ms && *other != expires_at_ms);
-        if ended.len() >= ENDED_SESSIONS_MAX {
-            ended.remove(0);
-        }
-        ended.push(expires_at_ms);
-
+    /// As [`Self::end_session`], for a session that was opened with an operator token.
+    pub(crate) fn end_token_session(&mut self, id: &str, expires_at_ms: u64) -> Reply {
+        let Some(token) = self.tokens.get_mut(id) else { return Reply::Unchanged };
+        add_ended_session(&mut Arc::make_mut(token).ended_sessions, expires_at_ms, self.now);
         Reply::Done
     }
 
@@ -165,11 +166,17 @@ impl ClusterState {
 
         let (provider, mapping) = (self.identity_provider(), Mapping::of(self));
         let logins: Vec<Arc<Operator>> = self.operators.values().cloned().collect();
+        let mut left_tokens = BTreeSet::new();
         for login in logins {
             let Some(External { profile, .. }) = &login.external else { continue };
             let memberships = mapping.memberships(profile, Some(&*login));
             let is_admitted = provider.as_ref().is_some_and(|provider| provider.admits(profile));
 
+            // Replacing the provider says nothing about a user, so only a lower role revokes tokens.
+            if is_admitted && memberships != login.memberships {
+                let after = Operator { memberships: memberships.clone(), ..Operator::clone(&login) };
+                left_tokens.extend(self.tokens_left_by(&login, Some(&after)));
+            }
             if !is_admitted || memberships.is_none() != login.memberships.is_none() {
                 self.operators.remove(&login.id);
             } else if memberships != login.memberships {
@@ -177,6 +184,7 @@ impl ClusterState {
                     .insert(login.id, Arc::new(Operator { memberships, ..Operator::clone(&login) }));
             }
         }
+        self.withdraw_tokens(fx, &left_tokens);
         fx.touched.members = true;
     }
 
@@ -186,6 +194,14 @@ impl ClusterState {
             self.operators.remove(&id);
         }
     }
+}
+
+fn add_ended_session(ended: &mut Vec<u64>, expires_at_ms: u64, now: Timestamp) {
+    ended.retain(|other| *other > now.unix_ms && *other != expires_at_ms);
+    if ended.len() >= ENDED_SESSIONS_MAX {
+        ended.remove(0);
+    }
+    ended.push(expires_at_ms);
 }
 
 #[cfg(test)]

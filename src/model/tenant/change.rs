@@ -65,6 +65,16 @@ pub enum TenantChange {
         user: u128,
         expires_at_ms: u64,
     },
+    /// Ends one browser session of an operator token.
+    EndTokenSession {
+        token: String,
+        expires_at_ms: u64,
+    },
+    /// Gives a token new owners, so that it outlasts the user who created it.
+    TakeOverToken {
+        id: String,
+        owners: Vec<u128>,
+    },
     /// The change, unless a tenant would lose its last owner. Two owners may step down at the same time,
     /// so the check cannot be left to the API.
     KeepingOwner(Box<TenantChange>),
@@ -76,7 +86,8 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         change: &TenantChange,
     ) -> Result<Reply, Rejection> {
-        match change {
+        let left_tokens = self.tokens_left_after(change);
+        let reply = match change {
             TenantChange::Create { tenant, quota } => self.create_tenant(fx, tenant, *quota, None),
             TenantChange::CreateOwn { tenant, user } => self.create_own_tenant(fx, tenant, *user),
             TenantChange::SetQuota { tenant, quota } => self.set_quota(fx, tenant, *quota),
@@ -89,11 +100,18 @@ impl ClusterState {
             TenantChange::RevokeToken { id } => self.revoke_token(fx, id),
             TenantChange::SignIn { new_id, external } => self.sign_in(fx, *new_id, external),
             TenantChange::EndSession { user, expires_at_ms } => Ok(self.end_session(*user, *expires_at_ms)),
+            TenantChange::EndTokenSession { token, expires_at_ms } => {
+                Ok(self.end_token_session(token, *expires_at_ms))
+            }
+            TenantChange::TakeOverToken { id, owners } => self.take_over_token(fx, id, owners),
             TenantChange::KeepingOwner(change) => {
                 self.check_owner_remains(change, self.now)?;
                 self.change_tenant(fx, change)
             }
-        }
+        }?;
+
+        self.withdraw_tokens(fx, &left_tokens);
+        Ok(reply)
     }
 
     pub(crate) fn require_tenant(&self, tenant: &TenantName) -> Result<(), Rejection> {

@@ -3,6 +3,7 @@
 pub mod change;
 pub mod credential;
 mod dashboard_host;
+pub mod departures;
 pub(crate) mod handover;
 pub mod hosts;
 pub(crate) mod images;

@@ -3,6 +3,7 @@
 use super::change::TenantChange;
 use super::rights::{Membership, Role};
 use crate::ClusterState;
+use crate::cluster::features::LEVEL_8;
 use crate::cluster::members::TokenKind;
 use crate::command::Rejection;
 use crate::ids::TenantName;
@@ -21,6 +22,12 @@ enum Durability {
 impl ClusterState {
     /// The tenants that `change` would take the last owner from.
     pub fn tenants_losing_last_owner(&self, change: &TenantChange, now: Timestamp) -> Vec<TenantName> {
+        let mut revoked = self.tokens_left_after(change);
+        revoked.retain(|id| self.feature_level >= LEVEL_8 && !self.tokens[id].is_invitation());
+        if let TenantChange::RevokeToken { id } = change {
+            revoked.insert(id.clone());
+        }
+
         let mut owners = Vec::new();
         // An expired sign-in leaves its memberships in place, but its user may never be admitted again.
         for user in self.operators.values().filter(|user| user.rights(now).is_some()) {
@@ -28,7 +35,8 @@ impl ClusterState {
             for held in user.memberships.iter().flatten().filter(is_owner) {
                 let kind =
                     if held.expires_at.is_some() { Durability::ExpiringLogin } else { Durability::Login };
-                owners.push((&held.grant.tenant, kind, !ends_ownership(change, user.id, held)));
+                let ends = ends_ownership(change, user.id, held) || revoked.contains(&held.token);
+                owners.push((&held.grant.tenant, kind, !ends));
             }
         }
 
@@ -37,8 +45,7 @@ impl ClusterState {
                 && token.uses_left.is_none()
                 && token.expires_at.is_none_or(|at| now < at);
             if let Some(grant) = token.grant.as_ref().filter(|grant| is_usable && grant.role == Role::Owner) {
-                let is_revoked = matches!(change, TenantChange::RevokeToken { id } if *id == token.id);
-                owners.push((&grant.tenant, Durability::Token, !is_revoked));
+                owners.push((&grant.tenant, Durability::Token, !revoked.contains(&token.id)));
             }
         }
 
@@ -70,7 +77,6 @@ fn ends_ownership(change: &TenantChange, id: u128, held: &Membership) -> bool {
         TenantChange::RemoveUser { user, tenant } => {
             *user == id && tenant.as_ref().is_none_or(|tenant| *tenant == held.grant.tenant)
         }
-        TenantChange::RevokeToken { id: token } => *token == held.token,
         _ => false,
     }
 }
@@ -104,6 +110,8 @@ mod tests {
             grant: Some(Grant { tenant: TenantName::default_tenant(), role: Role::Owner, app: None }),
             login_lifetime,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));
     }

@@ -19,6 +19,8 @@ impl From<&Token> for v1::Token {
             grant: token.grant.as_ref().map(Into::into),
             login_lifetime_s: token.login_lifetime.map(|lifetime| lifetime.as_secs()),
             sponsor: token.sponsor.map(|account| account.0),
+            owners: owners_to_wire(&token.owners),
+            ended_sessions: token.ended_sessions.clone(),
         }
     }
 }
@@ -38,8 +40,18 @@ impl TryFrom<v1::Token> for Token {
             grant: token.grant.map(TryInto::try_into).transpose().within("grant")?,
             login_lifetime: token.login_lifetime_s.map(std::time::Duration::from_secs),
             sponsor: token.sponsor.map(Account),
+            owners: owners_from_wire(&token.owners)?,
+            ended_sessions: token.ended_sessions,
         })
     }
+}
+
+pub(super) fn owners_to_wire(owners: &[u128]) -> Vec<String> {
+    owners.iter().map(|id| format!("{id:032x}")).collect()
+}
+
+pub(super) fn owners_from_wire(owners: &[String]) -> Result<Vec<u128>, Error> {
+    owners.iter().map(|id| hex_u128(id, "owners")).collect()
 }
 
 pub(super) fn hash(bytes: &[u8], field: &str) -> Result<[u8; 32], Error> {

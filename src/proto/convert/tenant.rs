@@ -1,10 +1,11 @@
 //! Protobuf conversions for grants and tenant commands.
 
-use super::members::hash;
+use super::members::{hash, owners_from_wire, owners_to_wire};
 use super::{Error, hex_u128, known, name, required};
 use crate::v1;
 use crate::v1::tenant_change::{
-    Authentication, Kind, Limits, OwnCreation, Redemption, RoleChange, SessionEnd, UserRemoval,
+    Authentication, Kind, Limits, OwnCreation, Redemption, RoleChange, SessionEnd, TokenSessionEnd,
+    TokenTakeover, UserRemoval,
 };
 use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::sign_in::{External, Profile};
@@ -149,6 +150,15 @@ impl From<&TenantChange> for v1::TenantChange {
                 user_id: format!("{user:032x}"),
                 expires_at_ms: *expires_at_ms,
             }),
+            TenantChange::EndTokenSession { token, expires_at_ms } => {
+                Kind::EndTokenSession(TokenSessionEnd {
+                    token_id: token.clone(),
+                    expires_at_ms: *expires_at_ms,
+                })
+            }
+            TenantChange::TakeOverToken { id, owners } => {
+                Kind::TakeOverToken(TokenTakeover { token_id: id.clone(), owners: owners_to_wire(owners) })
+            }
             TenantChange::KeepingOwner(change) => return Self { keeps_owner: true, ..Self::from(&**change) },
         };
 
@@ -200,6 +210,12 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                     signed_in.identity.ok_or_else(|| Error::missing("identity"))?,
                 )),
             },
+            Kind::EndTokenSession(end) => {
+                Self::EndTokenSession { token: end.token_id, expires_at_ms: end.expires_at_ms }
+            }
+            Kind::TakeOverToken(taken) => {
+                Self::TakeOverToken { id: taken.token_id, owners: owners_from_wire(&taken.owners)? }
+            }
             Kind::EndSession(end) => Self::EndSession {
                 user: hex_u128(&end.user_id, "user_id")?,
                 expires_at_ms: end.expires_at_ms,
@@ -235,6 +251,8 @@ mod tests {
             TenantChange::RemoveUser { user: 7, tenant: None },
             TenantChange::SignIn { new_id: 7, external },
             TenantChange::EndSession { user: 7, expires_at_ms: 5 },
+            TenantChange::EndTokenSession { token: "t".into(), expires_at_ms: 5 },
+            TenantChange::TakeOverToken { id: "t".into(), owners: vec![7, u128::MAX] },
             TenantChange::KeepingOwner(Box::new(TenantChange::RevokeToken { id: "t".into() })),
         ] {
             assert_eq!(TenantChange::try_from(v1::TenantChange::from(&change)), Ok(change));

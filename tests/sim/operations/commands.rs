@@ -219,6 +219,8 @@ fn housekeeping(state: &ClusterState, node: NodeId) -> Vec<Action> {
         grant: None,
         login_lifetime: None,
         sponsor: None,
+        owners: Vec::new(),
+        ended_sessions: Vec::new(),
     };
     let image = ImageRecord {
         digest: apps::image(0),

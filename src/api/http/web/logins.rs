@@ -191,12 +191,9 @@ impl Api {
     }
 
     /// Makes every server and proxy refuse a copy of the cookie.
-    pub(super) async fn end_session(&self, cookie: &str, host: &str) {
-        let Some((login, expires_at_ms)) = self.login_of_session(cookie, host) else { return };
-        let action = Action::ChangeTenant(TenantChange::EndSession { user: login.id, expires_at_ms });
-
-        let user = login.label();
-        let ended = tokio::time::timeout(LOG_OUT_TIMEOUT, self.store.propose(&user, action)).await;
+    pub(super) async fn end_session(&self, user: &str, change: TenantChange) {
+        let proposal = self.store.propose(user, Action::ChangeTenant(change));
+        let ended = tokio::time::timeout(LOG_OUT_TIMEOUT, proposal).await;
         if !matches!(ended, Ok(Ok(_))) {
             tracing::warn!(%user, "could not record a logout; the session stays valid until it expires");
         }

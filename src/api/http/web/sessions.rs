@@ -12,7 +12,9 @@ use nodectl_dashboard::sign_in::{LoginForm, Session};
 use nodectl_dashboard::{PREFIX, SESSION_LIFETIME, Sessions, Viewer};
 use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::sign_in::PROVIDER;
+use nodectl_model::tenant::change::TenantChange;
 use nodectl_pki::mesh::Caller;
+use std::sync::Arc;
 
 const INVALID: &str = "this is not a valid invitation or operator token; it may have expired or been revoked: \
     ask for a new invitation, or create a token with `nodectl user token add --kind operator`";
@@ -56,6 +58,20 @@ impl TokenSessions {
         Ok(Session { cookie, lifetime: SESSION_LIFETIME, location: PREFIX.to_owned() })
     }
 
+    /// The token of a session that is still open, and the session's expiry.
+    fn token_of_session(&self, cookie: &str, host: &str) -> Option<(Arc<Token>, u64)> {
+        let (id, rest) = cookie.split_once('.')?;
+        let (expires_at_ms, mac) = rest.split_once('.')?;
+        let expires_at_ms: u64 = expires_at_ms.parse().ok()?;
+        let token = self.api.store.view().state.tokens.get(id)?.clone();
+
+        // Hashes compare in constant time.
+        let is_authentic = self.mac(&token, expires_at_ms, host)? == blake3::Hash::from_hex(mac).ok()?;
+        let is_open =
+            expires_at_ms > self.api.store.now().unix_ms && !token.ended_sessions.contains(&expires_at_ms);
+        (is_authentic && is_open).then_some((token, expires_at_ms))
+    }
+
     /// Covers the host, so that a session is valid only under the name for which it was opened.
     fn mac(&self, token: &Token, expires_at_ms: u64, host: &str) -> Option<blake3::Hash> {
         let mut hasher = blake3::Hasher::new_keyed(&self.api.signing_key("nodectl dashboard session")?.0);
@@ -97,21 +113,22 @@ impl Sessions for TokenSessions {
             return is_current.then(|| Viewer { name, client: self.api.client_for(principal, request) });
         }
 
-        let (id, rest) = cookie.split_once('.')?;
-        let (expires_at_ms, mac) = rest.split_once('.')?;
-        let expires_at_ms: u64 = expires_at_ms.parse().ok()?;
-        let token = self.api.store.view().state.tokens.get(id)?.clone();
-
-        // Hashes compare in constant time.
-        let is_authentic = self.mac(&token, expires_at_ms, host)? == blake3::Hash::from_hex(mac).ok()?;
+        let (token, _) = self.token_of_session(cookie, host)?;
+        let name = format!("token {}", token.id);
         let principal = Principal::Token(token);
-        (is_authentic && expires_at_ms > self.api.store.now().unix_ms && self.api.is_current(&principal))
-            .then(|| Viewer { name: format!("token {id}"), client: self.api.client_for(principal, request) })
+        self.api
+            .is_current(&principal)
+            .then(|| Viewer { name, client: self.api.client_for(principal, request) })
     }
 
-    /// No server stores the session of a token, so only the cookie of that is removed.
     async fn log_out(&self, cookie: &str, host: &str) {
-        self.api.end_session(cookie, host).await;
+        if let Some((login, expires_at_ms)) = self.api.login_of_session(cookie, host) {
+            let change = TenantChange::EndSession { user: login.id, expires_at_ms };
+            self.api.end_session(&login.label(), change).await;
+        } else if let Some((token, expires_at_ms)) = self.token_of_session(cookie, host) {
+            let change = TenantChange::EndTokenSession { token: token.id.clone(), expires_at_ms };
+            self.api.end_session(&format!("token {}", token.id), change).await;
+        }
     }
 
     fn provider_url(&self) -> Option<String> {

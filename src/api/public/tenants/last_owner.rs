@@ -1,5 +1,6 @@
-//! Commits the changes that may take the last owner from a tenant.
+//! Checks the changes that may take the last owner from a tenant.
 
+use crate::transaction::Transaction;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
@@ -7,15 +8,19 @@ use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Membership, Role};
 
 impl Api {
+    /// Adds `change` to `transaction`.
+    ///
     /// Refuses to leave a tenant without an owner, unless that is forced or the caller is an administrator,
     /// who can appoint another. Returns a warning for each tenant that is left without one.
-    pub(super) async fn reduce_access(
+    pub(super) fn reduce_access(
         &self,
-        state: &ClusterState,
+        transaction: &mut Transaction,
         change: TenantChange,
         is_forced: bool,
     ) -> Result<Vec<String>, Fault> {
-        let (now, must_keep_owner) = (self.store.now(), !is_forced && !auth::is_administrator());
+        let state = transaction.state();
+        let now = self.store.now();
+        let must_keep_owner = !is_forced && !auth::is_administrator();
         if must_keep_owner {
             state.check_owner_remains(&change, now)?;
         }
@@ -23,15 +28,11 @@ impl Api {
         // An owner must not learn of a member's other tenants.
         let kept = if auth::is_administrator() { kept_ownerships(state, &change) } else { Vec::new() };
 
-        match change {
-            change if must_keep_owner => {
-                self.change_tenant(TenantChange::KeepingOwner(Box::new(change))).await?;
-            }
-            TenantChange::RevokeToken { id } => {
-                self.store.propose(&self.by(), Action::RevokeToken { id }).await?;
-            }
-            change => self.change_tenant(change).await?,
-        }
+        transaction.add(match change {
+            change if must_keep_owner => Action::ChangeTenant(TenantChange::KeepingOwner(Box::new(change))),
+            TenantChange::RevokeToken { id } => Action::RevokeToken { id },
+            change => Action::ChangeTenant(change),
+        })?;
 
         let warnings = ownerless.iter().map(|tenant| {
             format!(

@@ -1,5 +1,6 @@
 //! Manages tenants and quotas. Users and tokens have their own files.
 
+mod departures;
 mod last_owner;
 pub(crate) mod quota;
 pub(crate) mod self_service;

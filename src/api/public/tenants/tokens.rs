@@ -7,10 +7,10 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
-use nodectl_model::ids::AppName;
-use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
 use nodectl_model::tenant::self_service::Account;
 use nodectl_pki::{Kind, Token};
@@ -62,7 +62,7 @@ impl v1::tokens_server::Tokens for Api {
             }
         }
 
-        let warnings = self.reduce_access(&state, TenantChange::RevokeToken { id }, force).await?;
+        let warnings = self.revoke_token(&state, id, force).await?;
         Ok(Response::new(v1::RevokeTokenReply { warnings }))
     }
 }
@@ -96,6 +96,8 @@ impl Api {
 
         let lifetime = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
         let lifetime = message.lifetime_s.map_or(Some(lifetime), |s| (s > 0).then(|| Duration::from_secs(s)));
+        let state = self.store.view().state;
+        let owners = owners_for_caller(&state, grant.as_ref().map(|grant| &grant.tenant));
         let record = Record {
             id: token.id.clone(),
             kind,
@@ -107,7 +109,9 @@ impl Api {
             used: 0,
             grant,
             login_lifetime,
-            sponsor: caller_account(&self.store.view().state),
+            sponsor: caller_account(&state),
+            owners,
+            ended_sessions: Vec::new(),
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
 
@@ -185,6 +189,17 @@ fn caller_account(state: &ClusterState) -> Option<Account> {
     Some(account.unwrap_or(Account(0)))
 }
 
+/// The logins that answer for a token which the caller creates or takes over.
+pub(super) fn owners_for_caller(state: &ClusterState, tenant: Option<&TenantName>) -> Vec<u128> {
+    let Some(call) = auth::current().filter(|_| state.feature_level >= LEVEL_8) else { return Vec::new() };
+    let owners = match &call.credential {
+        Credential::Login(id) => state.operators.get(id).map(|login| state.owners_through(login, tenant)),
+        Credential::Token(id) => state.tokens.get(id).map(|token| token.owners.clone()),
+        _ => None,
+    };
+    owners.unwrap_or_default()
+}
+
 fn login_lifetime(
     kind: TokenKind,
     grant: Option<&Grant>,
@@ -220,5 +235,11 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
 }
 
 fn without_hash(record: &Record) -> v1::Token {
-    v1::Token { secret_hash: Bytes::new(), sponsor: None, ..record.into() }
+    v1::Token {
+        secret_hash: Bytes::new(),
+        sponsor: None,
+        owners: Vec::new(),
+        ended_sessions: Vec::new(),
+        ..record.into()
+    }
 }

@@ -59,7 +59,8 @@ impl Api {
         let may_return =
             tenant.as_ref().map_or(user.external.is_some(), |tenant| user.has_group_role_in(tenant));
         let change = TenantChange::RemoveUser { user: user.id, tenant };
-        let mut warnings = self.reduce_access(&state, change, request.force).await?;
+        let (departure, mut warnings) =
+            self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
         if may_return {
             warnings.push(format!(
                 "{} can sign in again and gets the roles of their groups: also remove them at the identity provider",
@@ -67,7 +68,7 @@ impl Api {
             ));
         }
 
-        Ok(v1::RemoveUserReply { user: Some(removed), warnings })
+        Ok(v1::RemoveUserReply { user: Some(removed), warnings, departure: Some(departure) })
     }
 
     pub(super) async fn change_role(&self, request: v1::SetRoleRequest) -> Result<v1::SetRoleReply, Fault> {
@@ -92,10 +93,11 @@ impl Api {
             }
         };
         let change = TenantChange::SetRole { user: user.id, tenant: grant.tenant.clone(), role };
-        let warnings = self.reduce_access(&state, change, request.force).await?;
+        let (departure, warnings) =
+            self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
 
         let changed = v1::UserView { grants: vec![(&grant).into()], ..user_view(user, tenant.as_ref()) };
-        Ok(v1::SetRoleReply { user: Some(changed), warnings })
+        Ok(v1::SetRoleReply { user: Some(changed), warnings, departure: Some(departure) })
     }
 
     pub(super) async fn describe_caller(&self) -> Result<v1::WhoAmIReply, Fault> {

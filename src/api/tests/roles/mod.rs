@@ -103,6 +103,8 @@ impl World {
             uses_left: None,
             login_lifetime: None,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
             used: 0,
             grant,
         }));

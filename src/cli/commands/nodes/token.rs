@@ -194,8 +194,13 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         Some(1) => "1 use".to_owned(),
         Some(uses) => format!("{uses} uses"),
     };
-    let scope =
-        record.grant.as_ref().map(|grant| format!("{}, ", views::Grant::new(grant))).unwrap_or_default();
+    let scope = match (&record.grant, record.kind()) {
+        (Some(grant), _) => format!("{}, ", views::Grant::new(grant)),
+        (None, v1::TokenKind::Operator | v1::TokenKind::Push) => {
+            "administrator of the whole cluster, ".to_owned()
+        }
+        (None, _) => String::new(),
+    };
     out.note(format!(
         "token {}: {scope}{until}, {uses}{}; shown only once",
         record.id,

@@ -7,6 +7,7 @@ use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{self, tenants_client::TenantsClient};
+use serde::Serialize;
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
@@ -55,6 +56,9 @@ pub struct UserArguments {
     /// Proceed even if the tenant loses its last owner
     #[arg(long)]
     force: bool,
+    /// Take over a token that the user created, such as CI's, instead of revoking it (repeatable)
+    #[arg(long, value_name = "ID")]
+    keep_token: Vec<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -69,6 +73,9 @@ pub struct SetRoleArguments {
     /// Proceed even if the tenant loses its last owner
     #[arg(long)]
     force: bool,
+    /// Take over a token that the user created, such as CI's, instead of revoking it (repeatable)
+    #[arg(long, value_name = "ID")]
+    keep_token: Vec<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -117,7 +124,12 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 
 async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = v1::RemoveUserRequest { tenant: named_tenant(client), user: args.user, force: args.force };
+    let message = v1::RemoveUserRequest {
+        tenant: named_tenant(client),
+        user: args.user,
+        force: args.force,
+        keep_tokens: args.keep_token,
+    };
     let reply = TenantsClient::new(client.channel().await?)
         .remove_user(request(message))
         .await
@@ -126,20 +138,20 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     confirm::warn(&reply.warnings);
 
     let user = views::User::new(&reply.user.unwrap_or_default());
-    if out.is_json() {
-        return out.json(&user);
-    }
-
-    out.line(format!("removed {} as {}", label(&user), roles(&user)))?;
-    out.note("tokens that the user holds or created stay valid: see `nodectl user token ls`");
-    Ok(())
+    let summary = format!("removed {} as {}", label(&user), roles(&user));
+    show_departure(&out, user, &summary, reply.departure.unwrap_or_default())
 }
 
 async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let role = v1::TenantRole::from(args.role).into();
-    let message =
-        v1::SetRoleRequest { tenant: named_tenant(client), user: args.user, role, force: args.force };
+    let message = v1::SetRoleRequest {
+        tenant: named_tenant(client),
+        user: args.user,
+        role,
+        force: args.force,
+        keep_tokens: args.keep_token,
+    };
     let reply = TenantsClient::new(client.channel().await?)
         .set_role(request(message))
         .await
@@ -148,11 +160,46 @@ async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()>
     confirm::warn(&reply.warnings);
 
     let user = views::User::new(&reply.user.unwrap_or_default());
+    let summary = format!("{} is now {}", label(&user), roles(&user));
+    show_departure(&out, user, &summary, reply.departure.unwrap_or_default())
+}
+
+#[derive(Serialize)]
+struct DepartureView {
+    #[serde(flatten)]
+    user: views::User,
+    revoked_tokens: Vec<String>,
+    ended_logins: Vec<String>,
+    invited_users: Vec<String>,
+    kept_tokens: Vec<String>,
+}
+
+fn show_departure(
+    out: &Out,
+    user: views::User,
+    summary: &str,
+    departure: v1::UserDeparture,
+) -> anyhow::Result<()> {
+    let v1::UserDeparture { revoked_tokens, ended_logins, invited_users, kept_tokens } = departure;
     if out.is_json() {
-        out.json(&user)
-    } else {
-        out.line(format!("{} is now {}", label(&user), roles(&user)))
+        return out.json(&DepartureView { user, revoked_tokens, ended_logins, invited_users, kept_tokens });
     }
+
+    out.line(summary)?;
+    for (heading, names) in [
+        ("revoked their tokens and invitations", &revoked_tokens),
+        ("ended the logins made with those tokens", &ended_logins),
+        ("kept the users whom they invited", &invited_users),
+        ("took over the tokens", &kept_tokens),
+    ] {
+        if !names.is_empty() {
+            out.line(format!("{heading}: {}", plain(&names.join(", "))))?;
+        }
+    }
+    if let Some(id) = kept_tokens.first() {
+        out.next(format!("nodectl user token rotate {id}, if they may have a copy"));
+    }
+    Ok(())
 }
 
 async fn whoami(args: OutputOnly, client: &Client) -> anyhow::Result<()> {

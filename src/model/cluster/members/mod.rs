@@ -68,6 +68,11 @@ pub struct Token {
     pub login_lifetime: Option<Duration>,
     /// The account of the member who created it. `None` for an administrator's token.
     pub sponsor: Option<Account>,
+    /// The logins whose removal revokes it: its creator, and the owners of the token that the creator used. Empty for
+    /// a token from the Unix socket, or from before level 8.
+    pub owners: Vec<u128>,
+    /// As [`Operator::ended_sessions`].
+    pub ended_sessions: Vec<u64>,
 }
 
 impl Token {

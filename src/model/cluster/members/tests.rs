@@ -35,6 +35,8 @@ impl World {
             uses_left: uses,
             login_lifetime: None,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
             used: 0,
             grant: None,
         };

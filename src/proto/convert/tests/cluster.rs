@@ -172,6 +172,8 @@ fn token() -> impl Strategy<Value = Token> {
             uses_left,
             login_lifetime: None,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
             used,
             grant: None,
         },

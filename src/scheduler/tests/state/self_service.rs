@@ -30,6 +30,8 @@ fn token(id: &str, role: Role) -> Token {
         uses_left: None,
         login_lifetime: None,
         sponsor: None,
+        owners: Vec::new(),
+        ended_sessions: Vec::new(),
         used: 0,
         grant: Some(Grant { tenant: name("billing"), role, app: None }),
     }

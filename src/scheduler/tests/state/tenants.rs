@@ -129,6 +129,8 @@ impl Cluster {
             uses_left: Some(1),
             login_lifetime: None,
             sponsor: None,
+            owners: Vec::new(),
+            ended_sessions: Vec::new(),
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),
         }))
