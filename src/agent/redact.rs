@@ -2,17 +2,19 @@
 //! status output. The usual case is a password in the URL of an unreachable database.
 
 use super::containers::Given;
+use nodectl_model::app::passwords::url_password;
 use zeroize::Zeroizing;
 
 /// Shorter values would match almost any text.
 pub(crate) const SHORTEST: usize = 3;
 
-/// Replaces each line of each secret value with `[secret NAME]`.
+/// Replaces each line of each secret value, and the password of a URL, with `[secret NAME]`.
 pub fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
     let mut hidden: Vec<(Zeroizing<String>, String)> = given
         .iter()
         .flat_map(|((name, _), value)| {
-            let lines = value.expose().split(|byte| *byte == b'\n');
+            let password = value.as_variable().and_then(url_password).map(str::as_bytes);
+            let lines = value.expose().split(|byte| *byte == b'\n').chain(password);
             let text = |line: &[u8]| Zeroizing::new(String::from_utf8_lossy(line).trim().to_owned());
             lines.map(move |line| (text(line), format!("[secret {name}]")))
         })

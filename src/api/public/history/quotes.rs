@@ -1,7 +1,7 @@
 //! Adds to incidents the log lines that are new in them, and the last output of a failed job.
 
 use super::OUT_OF_TIME;
-use crate::public::logs::{LogSampler, Schedule};
+use crate::public::logs::{LogSampler, Redactor, Schedule};
 use crate::{Api, Fault};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -136,7 +136,7 @@ impl Api {
             }
         }
 
-        let text = String::from_utf8_lossy(&output);
+        let text = Redactor::new(self, app).hide_text(&String::from_utf8_lossy(&output));
         let newest = text.lines().rev().map(log_lines::quote).filter(|line| !line.is_empty());
         let mut lines: Vec<String> = newest.take(JOB_LINES).collect();
         lines.reverse();

@@ -2,12 +2,14 @@
 
 mod access;
 mod nodes;
+mod redact;
 mod request;
 mod sample;
 mod search;
 pub(crate) mod settings;
 pub(super) mod sinks;
 
+pub(crate) use redact::Redactor;
 pub(super) use sample::{LogSampler, Schedule};
 
 use crate::Api;
@@ -28,7 +30,14 @@ impl v1::logs_server::Logs for Api {
         if self.host.log_archive().is_none() {
             return Err(Status::unimplemented("this server has no log archive"));
         }
-        Ok(Response::new(self.until_stopped(search::start(self.clone(), plan))))
+
+        let redactor = Redactor::for_viewer(self, &plan.app);
+        let matcher = plan.query.pattern.compile().map_err(crate::peer::logs::to_fault)?;
+        let replies = self.until_stopped(search::start(self.clone(), plan));
+        Ok(Response::new(match redactor {
+            Some(redactor) => redactor.hide_in_search(replies, matcher),
+            None => replies,
+        }))
     }
 
     async fn get_retention(

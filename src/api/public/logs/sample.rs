@@ -9,6 +9,7 @@
 //! ```
 
 use super::nodes::{Nodes, Opened, next_page};
+use super::redact::Redactor;
 use super::request::created_ms;
 use crate::{Api, Fault};
 use futures_util::future::{join_all, try_join_all};
@@ -34,6 +35,7 @@ const SEARCH_TIME_MAX: Duration = Duration::from_millis(700);
 
 /// The reads of one call, which share their connections and their deadlines.
 pub(crate) struct LogSampler<'a> {
+    api: &'a Api,
     state: &'a ClusterState,
     nodes: Nodes,
     /// The end of all reads. Only an overloaded node or very many incidents reach it.
@@ -60,9 +62,9 @@ struct Found {
 }
 
 impl<'a> LogSampler<'a> {
-    pub fn new(api: &Api, state: &'a ClusterState, deadline: Instant) -> Self {
+    pub fn new(api: &'a Api, state: &'a ClusterState, deadline: Instant) -> Self {
         let nodes = Nodes::new(api.clone());
-        Self { state, nodes, deadline, search_deadlines: Mutex::default(), failures: Mutex::default() }
+        Self { api, state, nodes, deadline, search_deadlines: Mutex::default(), failures: Mutex::default() }
     }
 
     /// Whether the time of the call, or that for the app's large log, is used up.
@@ -94,6 +96,11 @@ impl<'a> LogSampler<'a> {
                 }
                 None => drop(failures.insert(node.name.to_string(), self.failures()[&node.id].clone())),
             }
+        }
+
+        let mut redactor = Redactor::new(self.api, app);
+        for (_, line) in log.before.lines.iter_mut().chain(&mut log.during.lines) {
+            *line = redactor.hide_text(line);
         }
         (log, failures)
     }

@@ -20,13 +20,14 @@ mod start;
 mod volumes;
 
 use crate::public::images::ImageScope;
+use crate::public::logs::Redactor;
 use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, CALLER, Fault, tenant};
 use futures_util::{Stream, StreamExt, stream};
 use nodectl_agent::task::Runner;
 use nodectl_model::ClusterState;
-use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_model::ids::{AppKey, AppName, NodeId, TenantName};
 use nodectl_model::task::job::RunTask;
 use nodectl_model::task::{Kind, State, Task};
 use nodectl_model::tenant::rights::{Grant, Rights};
@@ -85,22 +86,17 @@ impl v1::tasks_server::Tasks for Api {
     }
 
     async fn logs(&self, request: Request<v1::TaskRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let mut request = request.into_inner();
+        let request = request.into_inner();
         let task = self.find_task(&request).await?;
-        request.tenant.clone_from(&task.tenant);
-        if task.is_delegated {
-            return self.delegated_log(task.node(), request).await.map(Response::new);
-        }
-        if let Some(mut peer) = self.task_peer(task.node()) {
-            let response =
-                peer.logs(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
-            return Ok(Response::new(response.into_inner().boxed()));
-        }
+        let events = self.task_output(&task, request).await?;
 
-        let runner = self.task_runner()?;
-        let file = open_log(runner.log_path(&task.id), &task.id).await?;
-        let may_grow = move || request.follow && runner.session(&task.id).is_some();
-        Ok(Response::new(self.until_stopped(read_log(file, may_grow))))
+        // The owner of a build may be no app.
+        let app = TenantName::new(&task.tenant).ok().zip(AppName::new(&task.owner).ok());
+        let redactor = app.and_then(|(tenant, app)| Redactor::for_viewer(self, &AppKey { tenant, app }));
+        Ok(Response::new(match redactor {
+            Some(redactor) => redactor.hide_in_task(events),
+            None => events,
+        }))
     }
 
     async fn cancel(
@@ -165,6 +161,28 @@ impl v1::tasks_server::Tasks for Api {
 }
 
 impl Api {
+    async fn task_output(
+        &self,
+        task: &Task,
+        mut request: v1::TaskRequest,
+    ) -> Result<Reply<v1::TaskEvent>, Status> {
+        request.tenant.clone_from(&task.tenant);
+        if task.is_delegated {
+            return self.delegated_log(task.node(), request).await;
+        }
+        if let Some(mut peer) = self.task_peer(task.node()) {
+            let response =
+                peer.logs(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
+            return Ok(response.into_inner().boxed());
+        }
+
+        let runner = self.task_runner()?;
+        let file = open_log(runner.log_path(&task.id), &task.id).await?;
+        let id = task.id.clone();
+        let may_grow = move || request.follow && runner.session(&id).is_some();
+        Ok(self.until_stopped(read_log(file, may_grow)))
+    }
+
     fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
         self.tasks.clone().ok_or_else(|| Fault::Conflict("this node cannot run tasks".into()))
     }

@@ -8,6 +8,7 @@
 //! The client's read rate applies backpressure: at most one line per instance is read ahead.
 
 use crate::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
+use crate::public::logs::Redactor;
 use crate::public::workloads::target;
 use crate::stream::{Reply, stopped};
 use crate::{Api, Fault, View, Watch, auth, tenant};
@@ -77,6 +78,7 @@ impl Api {
         let missing = missing.into_iter().map(|(entry, _)| entry).collect();
         let known = state.instances().map(|instance| instance.id).chain(chosen.iter().map(|s| s.instance));
         let newest = known.max().unwrap_or_default();
+        let redactor = Redactor::for_viewer(self, &app);
         let follow = watch.map(|watch| Follow {
             api: self.clone(),
             app,
@@ -90,7 +92,12 @@ impl Api {
         let merge = Merge { missing, kept, live: SelectAll::new(), follow };
         // Logs must stay readable without a quorum, so a follower that finds no better server may return.
         let accepts_stale = !request.follow || self.quorum.is_lost();
-        Ok(self.until_cut_off(accepts_stale, futures_util::stream::unfold(Some(merge), Merge::step)))
+        let entries =
+            self.until_cut_off(accepts_stale, futures_util::stream::unfold(Some(merge), Merge::step));
+        Ok(match redactor {
+            Some(redactor) => redactor.hide_in_entries(entries),
+            None => entries,
+        })
     }
 
     /// Selects the instances to read: the current ones or, if there are none, the newest removed one of each
