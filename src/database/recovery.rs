@@ -8,6 +8,7 @@ use crate::{Error, confine, file_error, log, parameters, program, saved_settings
 use nodectl_model::database::login;
 use nodectl_model::database::manifest::CONFINED_VARIABLE;
 use nodectl_model::database::origin::{RECOVERY_FILE, Recovery};
+use nodectl_model::database::revoked;
 use rustix::process::Signal;
 use std::fs;
 use std::io::ErrorKind;
@@ -27,7 +28,7 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
         .map_err(|error| Error::Other(format!("{RECOVERY_FILE} is invalid: {error}")))?;
 
     log("replaying the WAL of the copied data");
-    let mut server = start(layout, recovery).await?;
+    let mut server = start(layout, &recovery).await?;
     await_promotion(layout, &mut server).await?;
     if std::env::var_os(CONFINED_VARIABLE).is_some() {
         confine::remove_credentials(layout).await?;
@@ -37,7 +38,8 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
     confine::reopen(layout).await?;
     confine::run(layout, "postgres", &[&login::forget_if_replaced()]).await?;
     if recovery.keeps_users {
-        confine::run(layout, "postgres", &[&login::adopt_restored_data()]).await?;
+        let revoke = revoked::sql(&recovery.removed_logins, &recovery.replaced_logins);
+        confine::run(layout, "postgres", &[&login::adopt_restored_data(), &revoke]).await?;
     }
     let saved = saved_settings::read(layout).await?;
     stop(server).await?;
@@ -49,7 +51,7 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
     sync_dir(&layout.volume)
 }
 
-async fn start(layout: &Layout, recovery: Recovery) -> Result<Child, Error> {
+async fn start(layout: &Layout, recovery: &Recovery) -> Result<Child, Error> {
     let write = |path: &std::path::Path, text: &str| fs::write(path, text).map_err(file_error("write", path));
     // Postgres renames the label when it begins, and deletes the signal when it has finished.
     if layout.data.join("backup_label").exists() {
@@ -79,7 +81,7 @@ async fn start(layout: &Layout, recovery: Recovery) -> Result<Child, Error> {
 }
 
 /// They go on the command line, where the original's `ALTER SYSTEM` cannot override them.
-fn settings(recovery: Recovery) -> Vec<String> {
+fn settings(recovery: &Recovery) -> Vec<String> {
     let target = match recovery.last_lsn {
         Some(lsn) => format!("recovery_target_lsn={:X}/{:X}", lsn >> 32, lsn & 0xFFFF_FFFF),
         None => "recovery_target=immediate".to_owned(),

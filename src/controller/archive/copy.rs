@@ -89,11 +89,18 @@ impl Archiver {
                 self.stage_fork(state, database, found).await?
             }
             Point::Archive { path, at_us } => {
+                let revoked = state.revoked_logins(&original.tenant).map_err(|it| lasting(it.to_string()))?;
+                let digests = |is_removed: bool| -> Vec<String> {
+                    let logins = revoked.iter().filter(|login| login.is_removed == is_removed);
+                    logins.map(|login| login.digest.clone()).collect()
+                };
                 let job = v1::RestoreDatabaseJob {
                     at_us: at_us.unwrap_or(u64::MAX),
                     disables_subscriptions: original != database.key,
                     refuses_hole: !source.accepts_data_loss,
                     keeps_users: !database.is_temporary(),
+                    removed_logins: digests(true),
+                    replaced_logins: digests(false),
                 };
                 let access = Access::open_source(state, &self.vault, &source.store)?;
                 if state.is_rehearsal() {
@@ -156,7 +163,7 @@ impl Archiver {
                 at_us: u64::MAX,
                 disables_subscriptions: true,
                 refuses_hole: true,
-                keeps_users: false,
+                ..Default::default()
             };
             return self.stage_restore(state, database, &access, &uploaded.path, job).await;
         }

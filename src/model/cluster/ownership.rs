@@ -64,6 +64,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("alert/tenant-receiver/", Owner::Tenant),
     (app::membership::FORMER_PROJECTS, Owner::Tenant),
     (backup::DIRECTORIES, Owner::Tenant),
+    (crate::database::revoked::PREFIX, Owner::Tenant),
     ("dependency/recent/", Owner::Tenant),
     ("dependency/request/", Owner::Tenant),
     (forge::ENDED_PREVIEWS, Owner::Tenant),

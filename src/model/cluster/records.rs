@@ -55,6 +55,7 @@ records! {
         pub CERTIFICATE: certificates::Certificate = certificates::CERTIFICATES,
             where |name| !name.starts_with("acme/");
         pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX;
+        pub DATABASE_REVOKED_LOGINS: Vec<database::revoked::Login> = database::revoked::PREFIX;
         pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS;
         pub DNS_PROVIDER: dns::Provider = dns::PROVIDER;
         pub DNS_WEBHOOK: dns::Webhook = dns::NOTIFY;

@@ -20,6 +20,7 @@ pub mod parameters;
 pub mod protocol;
 pub mod rehearsal;
 mod resize;
+pub mod revoked;
 pub mod roles;
 pub(crate) mod rollback;
 mod settings;

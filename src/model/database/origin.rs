@@ -59,7 +59,7 @@ pub enum Purpose {
 }
 
 /// Tells a member how far to replay the WAL in its new volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     pub timeline: u32,
     /// The start of the last record to replay; `None` to stop as soon as the data is consistent.
@@ -69,6 +69,12 @@ pub struct Recovery {
     /// The users of `db user` keep their passwords, which a fork revokes.
     #[serde(default)]
     pub keeps_users: bool,
+    /// The digests of the passwords of users that were removed; see [`super::revoked`].
+    #[serde(default)]
+    pub removed_logins: Vec<String>,
+    /// Those of the passwords that were replaced.
+    #[serde(default)]
+    pub replaced_logins: Vec<String>,
 }
 
 impl Source {

@@ -2,11 +2,13 @@
 //!
 //! A user is a role with a comment that marks it, and nothing in the cluster's state. It therefore follows the
 //! data through failovers, upgrades and restores. A fork is another database, in which its password is revoked.
+//! `revoked.rs` keeps a restore from undoing a removal.
 
 use super::login::TEMPORARY_USER_PREFIX;
-use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin};
+use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin, revoked};
 use crate::command::Rejection;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The comment on each user's role. Only a superuser can change it.
 pub const MARK: &str = "nodectl db user";
@@ -30,6 +32,9 @@ pub struct Catalog {
     pub users: Vec<User>,
     roles: Vec<String>,
     databases: Vec<String>,
+    /// By user; see [`revoked`].
+    #[serde(default)]
+    pub password_digests: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +58,12 @@ impl Catalog {
         format!(
             "SELECT jsonb_build_object('major', current_setting('server_version_num')::int / 10000, 'users', {}, \
              'roles', ARRAY(SELECT rolname FROM pg_roles), \
+             'password_digests', (SELECT coalesce(jsonb_object_agg(rolname, {}), '{{}}') FROM {} \
+             AND rolpassword IS NOT NULL), \
              'databases', ARRAY(SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2));",
-            list()
+            list(),
+            revoked::DIGEST,
+            roles()
         )
     }
 
@@ -164,6 +173,6 @@ pub fn revoke_passwords() -> String {
     )
 }
 
-fn roles() -> String {
+pub(super) fn roles() -> String {
     format!("pg_authid AS own WHERE shobj_description(own.oid, 'pg_authid') = '{MARK}'")
 }

@@ -3,9 +3,10 @@
 use super::find;
 use super::show::user_to_wire;
 use super::sql::Session;
-use crate::{Api, Fault, tenant};
+use crate::{Api, Fault, StoreError, tenant};
 use nodectl_base::{background, clock};
 use nodectl_controller::store::holds;
+use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::users::{Catalog, Statement, UserChange};
 use nodectl_model::operation::Aspect;
@@ -16,6 +17,9 @@ use tonic::{Request, Response, Status};
 
 /// A statement may wait for an app's locks.
 const CHANGE_TIMEOUT: Duration = Duration::from_mins(10);
+/// Outlasts an election.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -91,15 +95,46 @@ impl Api {
             )));
         };
 
+        let mut warnings = warnings?;
+        if !matches!(change, UserChange::Add { .. }) {
+            let digest = catalog.password_digests.get(&request.user).map(String::as_str);
+            let recorded = self.record_revocation(&database, &request.user, digest, change);
+            if !matches!(tokio::time::timeout(RECORD_TIMEOUT, recorded).await, Ok(Ok(()))) {
+                warnings.push(
+                    "the cluster could not record this change, so a restore to an earlier time would undo it"
+                        .into(),
+                );
+            }
+        }
+
         let url = |host: String| match change {
             UserChange::Remove => String::new(),
             _ => database.engine.url_of(&request.user, &host, &password),
         };
         Ok(v1::DatabaseUserReply {
-            warnings: warnings?,
+            warnings,
             url: url(database.host()),
             replica_url: url(database.replica_host()),
         })
+    }
+
+    /// Keeps a restore from bringing the user's old password back. It comes last, because it needs a quorum.
+    async fn record_revocation(
+        &self,
+        database: &Database,
+        user: &str,
+        digest: Option<&str>,
+        change: UserChange,
+    ) -> Result<(), Fault> {
+        loop {
+            let state = self.view(false).await?.state;
+            let record = state.revoke_login(&database.key, user, digest, change == UserChange::Remove);
+            let action = Action::ChangeSettings(vec![record.map_err(Rejection::from)?]);
+            match self.store.propose(&self.by(), action).await {
+                Err(StoreError::Rejected(Rejection::Conflict(_))) => tokio::time::sleep(RETRY_DELAY).await,
+                result => return Ok(result.map(drop)?),
+            }
+        }
     }
 }
 

@@ -43,7 +43,7 @@ pub(in crate::storage::jobs) fn execute(
                 DATA_DIR,
                 files.reserve_bytes,
             )?;
-            request_recovery(volume()?, restored.recovery, job.disables_subscriptions, job.keeps_users)
+            request_recovery(volume()?, restored.recovery, &job)
                 .map_err(|error| Error::Failed(format!("could not prepare the recovery: {error}")))?;
             reply.warnings = restored.warnings;
         }

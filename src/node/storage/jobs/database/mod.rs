@@ -138,7 +138,8 @@ fn fork(
     let end = runtime.block_on(psql.stop_backup()).map_err(other)?;
     let copy = DataDirectory::open(volume, DATA_DIR).map_err(other)?;
     let recovery = original.complete_copy(&copy, &end, reserve_bytes).map_err(other)?;
-    request_recovery(volume, recovery, true, false).map_err(other)?;
+    let job = v1::RestoreDatabaseJob { disables_subscriptions: true, ..Default::default() };
+    request_recovery(volume, recovery, &job).map_err(other)?;
     Ok(reply(v1::DatabaseJobReply { is_reflinked, ..Default::default() }))
 }
 
@@ -165,15 +166,17 @@ async fn stage(
 }
 
 /// Tells the member to recover the volume's data, and gives the volume to the owner of that data.
-fn request_recovery(
-    volume: &Path,
-    recovery: Recovery,
-    disables_subscriptions: bool,
-    keeps_users: bool,
-) -> io::Result<()> {
+fn request_recovery(volume: &Path, recovery: Recovery, job: &v1::RestoreDatabaseJob) -> io::Result<()> {
     let Recovery { timeline, last_lsn } = recovery;
     let path = volume.join(RECOVERY_FILE);
-    let request = origin::Recovery { timeline, last_lsn, disables_subscriptions, keeps_users };
+    let request = origin::Recovery {
+        timeline,
+        last_lsn,
+        disables_subscriptions: job.disables_subscriptions,
+        keeps_users: job.keeps_users,
+        removed_logins: job.removed_logins.clone(),
+        replaced_logins: job.replaced_logins.clone(),
+    };
     fs::write(&path, serde_json::to_vec(&request)?)?;
 
     let owner = fs::symlink_metadata(volume.join(DATA_DIR))?;
