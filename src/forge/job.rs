@@ -14,9 +14,10 @@ use nodectl_model::app::copies::program;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
-use nodectl_model::ids::AppKey;
+use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::task::{Kind, State};
 use nodectl_model::tenant::rights::{Grant, Role};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -75,6 +76,7 @@ impl Follower {
                 Box::pin(self.await_ci(Attempt { commit, request, status, message, ..Attempt::default() }))
                     .await
             }
+            Step::RecordRevert => self.record_revert(target).await,
             Step::Report => {
                 let Some(attempt) = self.attempt(target) else { return Ok(()) };
                 let (used, reported) = (self.state(), self.report(target, &attempt).await);
@@ -109,6 +111,19 @@ impl Follower {
 
     async fn record(&self, target: Target, attempt: &Attempt) -> Result<(), Fault> {
         self.write(vec![SettingChange::json(attempt_key(&self.access.app, target), attempt)]).await
+    }
+
+    /// The deployment's own alert reports the cause.
+    async fn record_revert(&self, target: Target) -> Result<(), Fault> {
+        let state = self.state();
+        let Some(attempt) = self.attempt(target) else { return Ok(()) };
+        let Some(reverted) = attempt.reverted(&state, &self.access.app.tenant) else { return Ok(()) };
+
+        let text = format!("{} v{} was reverted: {}", reverted.app, reverted.release, reverted.message);
+        let message = text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned();
+        let failed =
+            Attempt { status: Status::Failed, message, fingerprint: None, is_reported: false, ..attempt };
+        self.record(target, &failed).await
     }
 
     /// Nobody watches a deploy of the branch, so its failure raises an alert. `before` is the state at its start.
@@ -343,6 +358,7 @@ impl Follower {
         self.record(target, &running).await?;
         tracing::info!(app = app.qualified(), commit = running.commit, "deploying a commit of a repository");
 
+        let last_deployment = self.state().next_deployment;
         let (sender, output) = mpsc::channel(16);
         let deploy = Box::pin(fetched.deploy(self.push(app), options, sender));
         // Only the final status is worth another try.
@@ -350,7 +366,8 @@ impl Follower {
 
         let Err(error) = result else {
             let (url, warnings) = (self.url_of(app), warnings_of(&self.state(), app));
-            return Ok(Attempt { status: Status::Deployed, url, warnings, ..running });
+            let deployments = deployments_after(&self.state(), app, last_deployment);
+            return Ok(Attempt { status: Status::Deployed, url, warnings, deployments, ..running });
         };
         let state = self.state();
         let met_other_rollout = state.app(app).is_some_and(|app| app.deployment.is_some());
@@ -412,6 +429,12 @@ fn apps_named<'a>(state: &'a ClusterState, key: &AppKey) -> Vec<&'a nodectl_mode
     }
 }
 
+/// The newest deployment of each app of a connection, if its id is above `last`.
+fn deployments_after(state: &ClusterState, key: &AppKey, last: u64) -> BTreeMap<AppName, u64> {
+    let newest = apps_named(state, key).into_iter().filter_map(|app| state.deployments_of(&app.key).last());
+    newest.filter(|it| it.id.0 > last).map(|it| (it.app.app.clone(), it.id.0)).collect()
+}
+
 /// A preview is one confined app, and a project would need several with names and volumes in common.
 fn without_preview(commit: String) -> Attempt {
     let message = "Compose projects have no previews".to_owned();
@@ -438,6 +461,9 @@ fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatu
             (CommitState::Success, attempt.message.clone())
         }
         (Status::Skipped, _) => (CommitState::Success, "No watched path changed".to_owned()),
+        (Status::Failed, _) if !attempt.deployments.is_empty() => {
+            (CommitState::Failure, format!("Reverted after its rollout: see nodectl {command} ls -a {app}"))
+        }
         (Status::Failed, _) => (CommitState::Failure, format!("Failed: see nodectl {command} ls -a {app}")),
     };
 

@@ -45,14 +45,22 @@ async fn run(forge: Forge, deployer: Arc<dyn Deployer>, term: u64) {
     tokio::join!(supervise(&forge, &deployer, term, &announce), forge.sweep_previews(changes));
 }
 
-/// Keeps one follower for the current version of each connection, and announces changes of settings and variables.
+/// Keeps one follower for the current version of each connection, and announces reverts, and changes of settings and
+/// variables.
 async fn supervise(forge: &Forge, deployer: &Arc<dyn Deployer>, term: u64, announce: &watch::Sender<()>) {
     let preview_slots = FairQueue::new(PREVIEWS);
     let mut followers: BTreeMap<AppKey, ([u64; 2], AbortOnDropHandle<()>)> = BTreeMap::new();
     let (mut views, mut seen) = (forge.store.watch(), ClusterState::default());
 
     while let Some(view) = views.changed().await {
-        if view.state.settings.ptr_eq(&seen.settings) && view.state.configs.ptr_eq(&seen.configs) {
+        let has_revert = !view.state.deployments.ptr_eq(&seen.deployments)
+            && view.state.deployments.values().any(|it| it.is_reverted_by_watch && it.modified > seen.index);
+        seen.deployments = view.state.deployments.clone();
+        seen.index = view.state.index;
+        if !has_revert
+            && view.state.settings.ptr_eq(&seen.settings)
+            && view.state.configs.ptr_eq(&seen.configs)
+        {
             continue;
         }
         (seen.settings, seen.configs) = (view.state.settings.clone(), view.state.configs.clone());
@@ -180,12 +188,17 @@ impl Follower {
         let mut lacking = Preview::of_pull_requests(&state, app);
         lacking.retain(|_, key| Preview::of(&state, key).is_some_and(|it| it.lacks_grant(&granted)));
         let config = state.config(&ConfigKey::of_app(app)).filter(|_| state.app(app).is_none());
+        let attempts = records::attempts(&state, app);
+        let reverted = attempts.iter().filter(|(_, attempt)| {
+            attempt.status == records::Status::Deployed && attempt.reverted(&state, &app.tenant).is_some()
+        });
         Recorded {
+            reverted: reverted.map(|(target, _)| *target).collect(),
             connection_version: self.version,
             waits_for_ci: self.access.connection.waits_for_ci,
             config_version: config.map_or(0, |config| config.modified),
             lacking_grants: lacking.into_keys().collect(),
-            attempts: records::attempts(&state, app),
+            attempts,
             approvals: records::approvals(&state, app),
             previews: previews
                 .filter(|(_, key)| !Preview::has_ended(&state, key))

@@ -23,6 +23,8 @@ pub(crate) struct Recorded {
     /// That of the app's variables while no deploy has created the app; otherwise 0.
     pub config_version: u64,
     pub attempts: BTreeMap<Target, Attempt>,
+    /// The targets whose attempts count as deployed, although the watch has reverted them.
+    pub reverted: BTreeSet<Target>,
     pub approvals: BTreeMap<u64, Approval>,
     /// The pull requests whose previews have not ended.
     pub previews: BTreeSet<u64>,
@@ -49,6 +51,8 @@ pub(crate) enum Step {
         status: Status,
         message: String,
     },
+    /// Turns a deployed attempt into a failed one.
+    RecordRevert,
     /// Sends the attempt's status to the forge.
     Report,
     /// Ends the preview, and forgets the pull request.
@@ -56,7 +60,8 @@ pub(crate) enum Step {
 }
 
 pub(crate) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Target, Step> {
-    let mut steps = BTreeMap::new();
+    // Any other step for the target comes first.
+    let mut steps: BTreeMap<_, _> = recorded.reverted.iter().map(|it| (*it, Step::RecordRevert)).collect();
     if let Some(head) = &observed.head {
         let step = if needs_checks(head, recorded) {
             let judged = observed.ci.as_ref().filter(|(commit, _)| commit == head);
@@ -176,6 +181,23 @@ mod tests {
         let (commit, base_branch) = (commit.to_owned(), "main".to_owned());
         let request = PullRequest { number: 1, commit, base_branch, is_from_fork, updated_at_ms: Some(100) };
         Observation { pull_requests: Some(vec![request]), ..Observation::default() }
+    }
+
+    #[test]
+    fn a_revert_is_recorded_and_then_reported_without_another_deploy() {
+        let observed = Observation { head: Some("b".into()), ..Observation::default() };
+        let failed = Attempt { is_reported: false, ..attempt("b", 0, Status::Failed) };
+        for (last, reverted, expected) in [
+            (attempt("b", 0, Status::Deployed), vec![], None),
+            (attempt("b", 0, Status::Deployed), vec![Target::Branch], Some(Step::RecordRevert)),
+            (failed, vec![], Some(Step::Report)),
+            (attempt("a", 0, Status::Deployed), vec![Target::Branch], deploy("b", 0)),
+        ] {
+            let attempts = [(Target::Branch, last)].into();
+            let recorded =
+                Recorded { attempts, reverted: reverted.into_iter().collect(), ..Recorded::default() };
+            assert_eq!(plan(&observed, &recorded).remove(&Target::Branch), expected);
+        }
     }
 
     #[test]

@@ -14,8 +14,9 @@
 use super::client::Endpoint;
 use super::rename::Renamed;
 use nodectl_model::ClusterState;
+use nodectl_model::app::Deployment;
 use nodectl_model::forge::{CONNECTIONS, ENDED_PREVIEWS, PREVIEWS, PROGRESS, setting_key};
-use nodectl_model::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, ConfigSetName, DeploymentId, SecretName, TenantName};
 use nodectl_model::tenant::credential::Credential;
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::time::Timestamp;
@@ -246,6 +247,18 @@ pub struct Attempt {
     pub fingerprint: Option<String>,
     /// The forge has the status.
     pub is_reported: bool,
+    /// The id of its deployment in each app, which the watch may still revert.
+    pub deployments: BTreeMap<AppName, u64>,
+}
+
+impl Attempt {
+    /// One of its deployments that the watch has reverted.
+    pub fn reverted<'a>(&self, state: &'a ClusterState, tenant: &TenantName) -> Option<&'a Deployment> {
+        let mut deployments = self.deployments.iter().filter_map(|(app, id)| {
+            state.deployments.get(&(AppKey { tenant: tenant.clone(), app: app.clone() }, DeploymentId(*id)))
+        });
+        deployments.find(|it| it.is_reverted_by_watch).map(|it| &**it)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -493,6 +493,8 @@ pub struct Deployment {
     pub skips_command: bool,
     /// It is a rollback that has not changed the app's own secrets, so its failure does not either.
     pub keeps_secrets: bool,
+    /// It was done, and the watch has reverted it since, so its deployer has seen a success.
+    pub is_reverted_by_watch: bool,
     /// The variables whose change started it. A failed rollout undoes that change.
     pub changed_variables: BTreeSet<String>,
     pub baselines: front_page::Baselines,

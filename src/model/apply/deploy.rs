@@ -352,6 +352,7 @@ impl ClusterState {
             config_change: start.config_change,
             skips_command: start.skips_command,
             keeps_secrets: start.keeps_secrets,
+            is_reverted_by_watch: false,
             changed_variables: start.changed_variables,
             baselines: spec.baselines.clone(),
             warning: String::new(),

@@ -133,6 +133,7 @@ impl ClusterState {
 
         let mut remarks = self.revert_config(fx, &deployment).unwrap_or_default();
         if self.feature_level >= LEVEL_8 {
+            deployment.is_reverted_by_watch = true;
             self.end_earlier_watches(fx, &deployment);
             remarks.extend(self.store_revert_target(fx, &mut app, &mut deployment));
         }

@@ -506,6 +506,7 @@ impl From<&Deployment> for v1::Deployment {
             config_change: deployment.config_change,
             skips_command: deployment.skips_command,
             keeps_secrets: deployment.keeps_secrets,
+            is_reverted_by_watch: deployment.is_reverted_by_watch,
         }
     }
 }
@@ -543,6 +544,7 @@ impl TryFrom<v1::Deployment> for Deployment {
             config_change: deployment.config_change,
             skips_command: deployment.skips_command,
             keeps_secrets: deployment.keeps_secrets,
+            is_reverted_by_watch: deployment.is_reverted_by_watch,
         })
     }
 }

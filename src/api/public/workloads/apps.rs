@@ -213,6 +213,7 @@ impl v1::apps_server::Apps for Api {
         let (app, mut notes) = self.find(read_view).await?;
         let is_surplus = |it: &Instance| counts.get(&it.process).is_some_and(|count| it.slot > *count);
         notes.extend(self.replacement_notes(&self.store.view().state, &app, None, &is_surplus).await);
+        notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
             let state = self.view(false).await?.state;
@@ -246,6 +247,7 @@ impl v1::apps_server::Apps for Api {
         let app = self.find(read_view).await?;
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
         let mut notes = self.replacement_notes(&self.store.view().state, &app, None, &is_restarted).await;
+        notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
         let waiting =
             super::rollout::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;

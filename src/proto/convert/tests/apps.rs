@@ -416,6 +416,7 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 config_change,
                 skips_command: promoted,
                 keeps_secrets: !promoted,
+                is_reverted_by_watch: promoted,
                 changed_variables: ["POOL".to_owned()].into(),
                 baselines: [(
                     ProcessName::new("web").unwrap(),

@@ -363,6 +363,7 @@ impl Api {
         proposed.metadata = Arc::new(metadata);
         let is_replaced =
             |instance: &Instance| state.release(&app, instance.release).is_some_and(|it| it.hash != hash);
+        notes.extend(super::reverted::warning(&state, &app));
         notes.extend(self.replacement_notes(&state, &app, Some(&*spec), &is_replaced).await);
         if state.instances_of(&app).any(|instance| is_replaced(instance)) {
             notes.extend(super::kills::note_for_next_deploy(&self.store.view(), &app));

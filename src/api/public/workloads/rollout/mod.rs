@@ -20,6 +20,7 @@ pub(crate) mod redeploy;
 pub(crate) mod release_changes;
 pub(crate) mod releases;
 pub(super) mod restore_points;
+pub(crate) mod reverted;
 pub(crate) mod rollback_target;
 pub(super) mod site_rollback;
 pub(super) mod superseded;

@@ -171,9 +171,10 @@ impl Api {
         let warnings = futures_util::future::join_all(scans).await;
 
         let mut rolled = Box::pin(self.commit_with_releases(transaction, change, roll, touched)).await?;
-        for (app, warnings) in rolled.iter_mut().zip(warnings) {
+        for ((app, warnings), key) in rolled.iter_mut().zip(warnings).zip(touched) {
             if let Some(What::Started(rollout)) = &mut app.what {
                 rollout.warnings = warnings;
+                rollout.warnings.extend(super::reverted::warning(&state, key));
             }
         }
         Ok(rolled)

@@ -89,7 +89,7 @@ impl Api {
         };
         let Choice { old, release, kept } = Box::pin(self.choose_rollback(state, app, request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
-        let mut notes = Vec::new();
+        let mut notes = Vec::from_iter(super::reverted::warning(state, &app.key));
         if request.release.is_none() {
             let what =
                 if app.serving == Some(number) { "the current release" } else { "the previous release" };
