@@ -85,6 +85,8 @@ pub struct Basis {
     /// The app's own secrets may get earlier values: in a rollback those of its release, and after a failed change of
     /// config those before it. Below feature level 8 they always do.
     pub restores_secrets: bool,
+    /// The deploy returns to an earlier image, and does not run its release command.
+    pub skips_command: bool,
 }
 
 impl Edit {

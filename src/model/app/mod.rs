@@ -489,7 +489,7 @@ pub struct Deployment {
     pub watch: Duration,
     /// Of a rollback: the number of the config change that restored the app's variables.
     pub config_change: Option<u64>,
-    /// It is a rollback that does not run the release command, which may not know the present schema.
+    /// It returns to earlier code, and does not run the release command, which may not know the present schema.
     pub skips_command: bool,
     /// It is a rollback that has not changed the app's own secrets, so its failure does not either.
     pub keeps_secrets: bool,

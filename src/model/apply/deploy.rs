@@ -117,10 +117,16 @@ impl ClusterState {
         let stays_stopped = app.stopped && spec.basis.as_ref().is_some_and(|basis| basis.keeps_stopped);
         let watch = if stays_stopped { Duration::ZERO } else { self.watch_for(&app, number, spec) };
         let changed_variables = self.variables_to_undo(fx, &app, spec);
-        let start = Start { watch, changed_variables, ..Start::default() };
+        let skips_command = spec.basis.as_ref().is_some_and(|basis| basis.skips_command);
+        let start = Start { watch, changed_variables, skips_command, ..Start::default() };
         let deployment = self.begin(fx, app, number, spec, message, start);
         if stays_stopped {
-            self.end_stopped(fx, key, deployment);
+            self.end_stopped(
+                fx,
+                key,
+                deployment,
+                "the app is stopped, and runs this release when it is started",
+            );
         }
 
         // A provider may have changed its values since the deploy was prepared.
@@ -187,9 +193,8 @@ impl ClusterState {
     }
 
     /// Ends the deployment of an app that stays stopped, so that `start` runs the new release.
-    fn end_stopped(&mut self, fx: &mut Effects<'_>, key: &AppKey, deployment: DeploymentId) {
-        let message = "the app is stopped, and runs this release when it is started".to_owned();
-        self.end_deployment(fx, key, deployment, DeploymentStatus::Done, message);
+    fn end_stopped(&mut self, fx: &mut Effects<'_>, key: &AppKey, deployment: DeploymentId, message: &str) {
+        self.end_deployment(fx, key, deployment, DeploymentStatus::Done, message.to_owned());
         if let Some(app) = self.apps.get_mut(key) {
             Arc::make_mut(app).stopped = true;
         }
@@ -239,7 +244,7 @@ impl ClusterState {
         let start = Start { has_served, config_change, skips_command, keeps_secrets, ..Start::default() };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
         if self.is_restoring_release(key) {
-            self.end_stopped(fx, key, deployment);
+            self.end_stopped(fx, key, deployment, "rolled back with its data");
         }
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }

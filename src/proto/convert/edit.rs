@@ -17,6 +17,7 @@ impl From<&Basis> for v1::SpecBasis {
             rollback_to: basis.rollback_to.map(|number| number.0),
             runs_command: basis.runs_command,
             restores_secrets: basis.restores_secrets,
+            skips_command: basis.skips_command,
         }
     }
 }
@@ -34,6 +35,7 @@ impl TryFrom<v1::SpecBasis> for Basis {
             rollback_to: basis.rollback_to.map(ReleaseNumber),
             runs_command: basis.runs_command,
             restores_secrets: basis.restores_secrets,
+            skips_command: basis.skips_command,
         })
     }
 }

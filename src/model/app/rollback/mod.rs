@@ -11,6 +11,7 @@ use super::edit::Metadata;
 use super::{App, AppSpec, Release};
 use crate::ClusterState;
 use crate::database::rollback::config_of_manifest;
+use crate::ids::{AppKey, Digest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -109,6 +110,22 @@ pub(crate) fn target_from(
     let hash = format!("{}{}", blake3::hash(origin.as_bytes()).to_hex(), spec.hash_suffix());
     let release = Release { hash, spec: Arc::new(spec), ..Release::clone(old) };
     Target { release: Arc::new(release), kept }
+}
+
+/// Whether a deploy of `spec` goes back in time: its image has served with that release command, and came before the
+/// serving image. A return to a later image is not one, since the data may have been rolled back meanwhile.
+pub fn returns_to_earlier_image(state: &ClusterState, key: &AppKey, image: &Digest, spec: &AppSpec) -> bool {
+    let command = |spec: &AppSpec| spec.release_command().map(|(_, process)| process.command.clone());
+    let first_with =
+        |image: &Digest| state.releases_of(key).find(|it| it.image == *image).map(|it| it.number);
+    let serving = state.app(key).and_then(|app| state.release(key, app.serving?));
+
+    let has_served = state.releases_of(key).any(|release| {
+        release.image == *image
+            && command(&release.spec) == command(spec)
+            && state.has_served(key, release.number)
+    });
+    has_served && serving.is_some_and(|serving| first_with(image) < first_with(&serving.image))
 }
 
 /// Whether two releases run the same code with the same settings. It ignores the values from other tenants, which

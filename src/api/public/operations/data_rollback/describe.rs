@@ -58,7 +58,7 @@ pub(super) fn of_plan(
         }
     }
 
-    notes.extend(doubts(state, app, plan));
+    notes.extend(torn_volumes(state, plan));
     notes.extend(untouched(state, app, plan));
     let stopped: Vec<&str> = plan.writers().map(AppName::as_str).collect();
     notes.push(format!("the instances and jobs of {} stop during the swap", stopped.join(", ")));
@@ -92,22 +92,22 @@ fn users_of(state: &ClusterState, database: &AppKey) -> BTreeSet<AppName> {
     users
 }
 
-/// The reasons that the rollback may not give what the user expects.
-fn doubts(state: &ClusterState, app: &App, plan: &DataRollback) -> Vec<String> {
+/// A change of config runs the release command again, so the previous release may have the bad migration too.
+pub(super) fn same_image(state: &ClusterState, app: &App, release: ReleaseNumber) -> Option<String> {
+    let image = |number| state.release(&app.key, number).map(|release| &release.image);
+    let is_same = app.serving.is_some_and(|serving| serving != release && image(serving) == image(release));
+    is_same.then(|| {
+        format!("v{release} has the present image; to undo an earlier migration, name the release before it")
+    })
+}
+
+/// A volume with `max_pause = "0s"` is copied without a pause.
+fn torn_volumes(state: &ClusterState, plan: &DataRollback) -> Vec<String> {
     let mut notes = Vec::new();
     for (volume, target) in plan.backup.volumes.iter().zip(&plan.swap.targets) {
         if stored(state, volume).is_some_and(|backup| !backup.consistency.is_consistent()) {
             notes.push(format!("warning: the files of volume {} changed while they were copied", target.key));
         }
-    }
-
-    // A change of config runs the release command again, so the migration may be an earlier one.
-    let release = ReleaseNumber(plan.release);
-    let image = |number| state.release(&app.key, number).map(|release| &release.image);
-    if app.serving.is_some_and(|serving| serving != release && image(serving) == image(release)) {
-        notes.push(format!(
-            "v{release} has the present image; to undo an earlier migration, name the release before it"
-        ));
     }
     notes
 }

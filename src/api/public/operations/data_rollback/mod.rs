@@ -86,10 +86,14 @@ impl Api {
         let mut stopped = self.transaction(&state);
         stopped.add(state.suspension_action("rehearsal", key, true))?;
         let stopped_app = target::app(stopped.state(), &key.tenant, &key.app)?;
-        let code_request = of_release(request, key, release);
+        let code_request =
+            v1::RollbackRequest { restore_point: point.id.clone(), ..of_release(request, key, release) };
         let code = Box::pin(self.prepare_rollback(stopped.state(), stopped_app, &code_request)).await?;
 
         let mut description = describe::of_plan(&state, app, &plan, &point);
+        if request.release.is_none() && request.restore_point.is_empty() {
+            description.notes.extend(describe::same_image(&state, app, release));
+        }
         description.notes.extend(code.notes);
         Ok((key.clone(), plan, description))
     }

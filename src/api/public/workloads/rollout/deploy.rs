@@ -342,7 +342,19 @@ impl Api {
         notes.extend(kept.notes);
 
         let keeps_stopped = patched.is_some_and(|(given, _)| given.keeps_stopped);
-        let basis = keep::basis(&state, &app, from).map(|basis| edit::Basis { keeps_stopped, ..basis });
+        let skips_command = request.may_roll_back
+            && super::rollback_target::skips_command_in_deploy(
+                &state,
+                &app,
+                &record.digest,
+                &spec,
+                &mut notes,
+            );
+        let basis = keep::basis(&state, &app, from).map(|basis| edit::Basis {
+            keeps_stopped,
+            skips_command,
+            ..basis
+        });
         let mut proposed =
             AppSpec { takes_routes_from, basis, ..without_pending(&spec, &app, &request.deployed_first) };
         let base = state.app(&app).and_then(|app| state.base_release(app));

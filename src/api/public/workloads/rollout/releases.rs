@@ -159,10 +159,8 @@ impl Api {
         if !skips_command {
             Box::pin(super::capacity::check_before_release_command(state, &app.key, &release.spec, &action))
                 .await?;
-        } else if release.spec.release_command().is_some() {
-            notes.push(format!(
-                "skipping the release command, because v{number} has served before (--run-release-command runs it)"
-            ));
+        } else if release.spec.release_command().is_some() && request.restore_point.is_empty() {
+            notes.push(super::rollback_target::skipped_command_note(&format!("v{number}")));
         }
 
         let mut after = state.clone();

@@ -16,6 +16,7 @@ pub(super) fn view(state: &ClusterState, release: &Release) -> Option<v1::Restor
     let problem = match point.content {
         Ok(_) => String::new(),
         Err(Missing::NoData) => return None,
+        Err(_) if point.release.is_none() => return None,
         Err(missing) => missing.to_string(),
     };
     Some(v1::RestorePointView { id: point.id, at_ms: point.at_ms, release: point.release, problem })

@@ -8,7 +8,8 @@ use nodectl_model::app::copies::program;
 use nodectl_model::app::edit::Metadata;
 use nodectl_model::app::rollback::{self, Kept, Purpose, Target};
 use nodectl_model::app::{App, AppSpec, Release};
-use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::ids::{AppKey, Digest, ReleaseNumber};
 use nodectl_proto::v1;
 use std::sync::Arc;
 
@@ -85,6 +86,27 @@ pub(super) fn kept_notes(kept: &Kept) -> Vec<String> {
         note.push_str(" (--with-secrets takes secrets and restrictions back too)");
     }
     notes
+}
+
+/// Whether a deploy that may be a rollback skips its release command. If so, it adds a note.
+pub(super) fn skips_command_in_deploy(
+    state: &ClusterState,
+    key: &AppKey,
+    image: &Digest,
+    spec: &AppSpec,
+    notes: &mut Vec<String>,
+) -> bool {
+    let skips = state.feature_level >= LEVEL_8
+        && spec.release_command().is_some()
+        && rollback::returns_to_earlier_image(state, key, image, spec);
+    notes.extend(skips.then(|| skipped_command_note("this image")));
+    skips
+}
+
+pub(super) fn skipped_command_note(subject: &str) -> String {
+    format!(
+        "skipping the release command, because {subject} has served before (--run-release-command runs it)"
+    )
 }
 
 /// Whether the release differs from the present one only in what the rollback keeps.

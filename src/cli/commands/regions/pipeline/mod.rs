@@ -54,6 +54,9 @@ pub struct RunArguments {
     /// Supersede another rollout in progress
     #[arg(long)]
     force: bool,
+    /// Run the release command even if the image has served before the present one
+    #[arg(long)]
+    run_release_command: bool,
     /// Deploy even if it removes a process or route, or instances cannot be placed yet
     #[arg(short, long)]
     yes: bool,

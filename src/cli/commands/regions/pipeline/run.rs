@@ -208,11 +208,14 @@ impl Run<'_> {
 
     async fn roll_out(&self, target: &Target, confirmed: &PlanReply) -> anyhow::Result<ExitCode> {
         let mut message = target.deploy_request(&self.image.digest, self.args.force);
+        message.may_roll_back = !self.args.run_release_command;
         message.leave_volumes = self.args.yes || !confirmed.left_volumes.is_empty();
         let message = request_within(message, DEPLOY_WITHIN);
         let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
+        let notes: Vec<String> =
+            reply.notes.iter().filter(|it| !confirmed.notes.contains(it)).cloned().collect();
         // A handler for Ctrl-C would stay installed for the later steps, so the signal keeps its default.
-        follow_started(&self.out, &target.client, reply, &[], "deploying", false, false).await
+        follow_started(&self.out, &target.client, reply, &notes, "deploying", false, false).await
     }
 
     async fn approve(&self, position: usize, name: &str) -> anyhow::Result<()> {
