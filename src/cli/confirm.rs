@@ -31,6 +31,16 @@ pub fn refuse_to_leave(volumes: &[String], advice: Option<&str>) -> Failure {
     ))
 }
 
+/// As [`refuse_to_leave`], for a deploy that gives an app another environment.
+pub fn refuse_to_replace(plan: &nodectl_proto::v1::PlanReply, advice: Option<&str>) -> Failure {
+    let replacement = plain(&plan.environment_replacement);
+    Failure::new(format!("not deployed: this replaces {replacement} in app {}", plan.app)).hint(format!(
+        "nothing was changed; select the app's environment with --environment, or give the other one an app of \
+         its own.\nto replace it, {}",
+        advice.unwrap_or("add --yes")
+    ))
+}
+
 /// Prints warnings to standard error, also when the output is JSON.
 pub fn warn(warnings: &[String]) {
     for warning in warnings {

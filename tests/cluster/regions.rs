@@ -173,7 +173,7 @@ fn a_failed_step_reverts_and_stops_the_pipeline() {
         write_source(lab, "source", &(manifest + broken));
         // The image is the same, but the approval was for other manifests.
         assert_eq!(Run::expect(&eu, "source", 3).outcomes(), ["skipped", "needs_approval"]);
-        let failed = Run::expect(&eu, "source --approve production", 1);
+        let failed = Run::expect(&eu, "source --approve production --yes", 1);
         assert_eq!(failed.outcomes(), ["skipped", "approved", "failed"]);
         assert_eq!(failed.of_type("result").next().unwrap()["status"], "reverted");
         assert_eq!(column(&eu.json("pipeline show source")["steps"], "release"), json!([1, null, 1, 1]));

@@ -29,6 +29,8 @@ pub struct Metadata {
     pub variables_of: Option<ReleaseNumber>,
     /// After a rollback, `edits` have the originals of the last manifest. These have those of the release's own.
     pub rebased_edits: Vec<Edit>,
+    /// `None` if it was deployed below feature level 8.
+    pub environment: Option<super::environment::Environment>,
     /// Neither the manifest nor the image of a new app declares the port of `web`.
     pub is_port_assumed: bool,
     /// Whether its release command, jobs and `run` mount its volumes. Set from feature level 8, if it has any.

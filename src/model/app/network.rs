@@ -37,25 +37,34 @@ pub struct Dependency {
     /// `None` is the tenant of the dependent app.
     pub tenant: Option<TenantName>,
     pub app: AppName,
+    /// The name that its variables start with, in place of the app's.
+    pub alias: Option<AppName>,
 }
 
 impl Dependency {
+    /// An app of the dependent's tenant.
+    pub fn local(app: AppName) -> Self {
+        Self { tenant: None, app, alias: None }
+    }
+
     pub fn key(&self, own: &TenantName) -> AppKey {
         AppKey { tenant: self.tenant.as_ref().unwrap_or(own).clone(), app: self.app.clone() }
     }
 
     /// The start of the names of its variables: `DB_`, `BILLING_API_`.
     pub fn variable_prefix(&self) -> String {
-        format!("{self}_").to_ascii_uppercase().replace(['-', '/'], "_")
+        let name = self.alias.as_ref().map_or_else(|| self.to_string(), ToString::to_string);
+        format!("{name}_").to_ascii_uppercase().replace(['-', '/'], "_")
     }
 }
 
-/// As written in a manifest: `db`, `billing/api`.
+/// As written in a manifest: `db`, `billing/api`, `search-staging as search`.
 impl fmt::Display for Dependency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.tenant {
-            Some(tenant) => write!(f, "{tenant}/{}", self.app),
-            None => write!(f, "{}", self.app),
+        match (&self.tenant, &self.alias) {
+            (Some(tenant), _) => write!(f, "{tenant}/{}", self.app),
+            (None, Some(alias)) => write!(f, "{} as {alias}", self.app),
+            (None, None) => write!(f, "{}", self.app),
         }
     }
 }

@@ -79,7 +79,7 @@ impl ClusterState {
         // A deploy checks the databases separately, and is refused with the cause.
         let resolved = self.resolve_databases(app, spec).unwrap_or_default();
         for (variable, database) in &resolved {
-            let origin = Origin::Dependency(Dependency { tenant: None, app: database.key.app.clone() });
+            let origin = Origin::Dependency(Dependency::local(database.key.app.clone()));
             merged.lay_secrets(
                 &origin,
                 &BTreeMap::from([(variable.clone(), database.secret(Credential::Url))]),

@@ -152,7 +152,7 @@ mod tests {
         spec.secrets.insert("READ_URL".into(), SecretRef::newest(main.secret(Credential::ReplicaUrl)));
         spec.env.insert("HOSTS".into(), "main.internal:5432,domain.internal".into());
         spec.network.attached.insert("DATABASE_URL".into(), main.key.app.clone());
-        spec.network.depends_on.push(Dependency { tenant: None, app: main.key.app.clone() });
+        spec.network.depends_on.push(Dependency::local(main.key.app.clone()));
 
         ClusterState::default().redirect_to_fork(&mut spec, &main, &fork);
         assert!(spec.secrets.values().all(|secret| secret.name == fork.secret(Credential::Url)));

@@ -55,7 +55,7 @@ impl ClusterState {
         }
 
         for (variable, database) in present.iter().filter(|(variable, _)| !is_overridden(variable)) {
-            let origin = Origin::Dependency(Dependency { tenant: None, app: database.key.app.clone() });
+            let origin = Origin::Dependency(Dependency::local(database.key.app.clone()));
             let config = spec.config.get_or_insert_with(|| config_of_manifest(old));
             config.origins.insert(variable.clone(), origin);
             spec.env.remove(variable);

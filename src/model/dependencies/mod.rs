@@ -176,6 +176,10 @@ impl ClusterState {
             return Err("an app cannot depend on itself; remove it from depends_on".into());
         }
 
+        if dependency.alias.is_some() && self.database(&callee).is_some() {
+            return Err("a managed database takes no alias; name its variable in `databases` instead".into());
+        }
+
         // The policy comes first, so that a refusal does not reveal whether another tenant's app exists.
         let environment = spec.network.environment.as_deref();
         self.check_connection(key, &spec.network, &callee)

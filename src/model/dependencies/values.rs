@@ -61,8 +61,11 @@ impl RequestKey {
 
     /// The variable in which the consumer gets the value `name`.
     pub fn variable(&self, name: &str) -> String {
-        let dependency =
-            Dependency { tenant: Some(self.provider.tenant.clone()), app: self.provider.app.clone() };
+        let dependency = Dependency {
+            tenant: Some(self.provider.tenant.clone()),
+            app: self.provider.app.clone(),
+            alias: None,
+        };
         format!("{}{name}", dependency.variable_prefix())
     }
 }

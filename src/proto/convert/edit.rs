@@ -3,6 +3,7 @@
 use super::{Error, name};
 use crate::v1;
 use nodectl_model::app::edit::{Basis, Edit, EditedKeys, Metadata, Source};
+use nodectl_model::app::environment::Environment;
 use nodectl_model::ids::{ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
 
@@ -60,6 +61,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
                 .iter()
                 .map(|(job, it)| (job.to_string(), it.to_string()))
                 .collect(),
+            environment: metadata.environment.clone().map(Into::into),
         }
     }
 }
@@ -85,7 +87,22 @@ impl From<v1::ReleaseMetadata> for Metadata {
                 .iter()
                 .filter_map(|(job, process)| ProcessName::new(job).ok().zip(ProcessName::new(process).ok()))
                 .collect(),
+            environment: metadata.environment.map(Into::into),
         }
+    }
+}
+
+impl From<Environment> for v1::ReleaseEnvironment {
+    fn from(Environment { name, original, production, inherited }: Environment) -> Self {
+        Self { name, original, production, inherited }
+    }
+}
+
+impl From<v1::ReleaseEnvironment> for Environment {
+    fn from(
+        v1::ReleaseEnvironment { name, original, production, inherited }: v1::ReleaseEnvironment,
+    ) -> Self {
+        Self { name, original, production, inherited }
     }
 }
 

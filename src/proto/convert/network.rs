@@ -75,7 +75,11 @@ impl TryFrom<v1::ProjectSpec> for Membership {
 
 impl From<&Dependency> for v1::Dependency {
     fn from(dependency: &Dependency) -> Self {
-        Self { tenant: dependency.tenant.as_ref().map(ToString::to_string), app: dependency.app.to_string() }
+        Self {
+            tenant: dependency.tenant.as_ref().map(ToString::to_string),
+            app: dependency.app.to_string(),
+            alias: dependency.alias.as_ref().map(ToString::to_string),
+        }
     }
 }
 
@@ -85,6 +89,7 @@ impl TryFrom<v1::Dependency> for Dependency {
         Ok(Self {
             tenant: dependency.tenant.map(|tenant| name(TenantName::new(&tenant), "tenant")).transpose()?,
             app: name(AppName::new(&dependency.app), "app")?,
+            alias: dependency.alias.map(|alias| name(AppName::new(&alias), "alias")).transpose()?,
         })
     }
 }
@@ -98,7 +103,7 @@ mod tests {
 
     #[test]
     fn spec_with_dependencies_round_trips() {
-        let text = "app = 'shop'\ndepends_on = ['db', 'billing/api']\n[network]\ncallers = 'declared'\n\
+        let text = "app = 'shop'\ndepends_on = ['db', 'billing/api', 'a-test as a']\n[network]\ncallers = 'declared'\n\
                     egress = []\n[publish]\nA = '1'\nB = { secret = 'b' }";
         let mut spec = manifest::parse("nodectl.toml", text).unwrap().spec;
         let origins = spec

@@ -41,6 +41,7 @@ pub(super) fn recipe(
         no_cache: false,
         pull: false,
         assumed_configs: Vec::new(),
+        environment: None,
         ..spec.clone()
     };
     if let (Some(build_spec::Method::Buildpack(wanted)), Method::Buildpack(request)) =

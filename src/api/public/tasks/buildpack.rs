@@ -7,6 +7,7 @@ use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::{CurrentSite, NODE_VERSION_LABEL, Request, SITE_DIRECTORY_LABEL};
 use nodectl_model::ClusterState;
+use nodectl_model::app::network::Dependency;
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::manifest::built::PROCESSES_LABEL;
 use nodectl_model::manifest::{self, Overrides};
@@ -14,13 +15,15 @@ use nodectl_project::build_plan::{CHOICES_LABEL, Choices, Inputs, LAUNCHER};
 use nodectl_proto::v1;
 use std::time::Duration;
 
-/// `owner` is the name of the image, which without a manifest is that of the app.
+/// `owner` is the name of the image, which without a manifest is that of the app. `depends_on` replaces the
+/// manifest's.
 pub(super) async fn request(
     host: &dyn Host,
     state: &ClusterState,
     tenant: &TenantName,
     owner: &str,
     wanted: v1::BuildpackBuild,
+    depends_on: Option<Vec<Dependency>>,
 ) -> Result<Request, Fault> {
     let v1::BuildpackBuild {
         buildpacks,
@@ -66,6 +69,9 @@ pub(super) async fn request(
         }
         None => current.cloned().unwrap_or_default(),
     };
+    if let Some(depends_on) = depends_on {
+        spec.network.depends_on = depends_on;
+    }
     request.inputs.set_processes(&spec, source.as_ref().map_or("", |source| source.text.as_str()));
     if let Some(first_build) = settings {
         request.inputs.declared = first_build.declared.into_iter().collect();

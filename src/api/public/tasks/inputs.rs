@@ -64,7 +64,8 @@ impl Api {
         let mut compared = Vec::new();
         if let Some(Method::Buildpack(wanted)) = spec.method.clone() {
             let state = assumed.insert(Box::new(self.with_configs(state, &spec.assumed_configs)?));
-            let build = super::buildpack::request(&*self.host, state, &key.tenant, &request.app, wanted);
+            let build =
+                super::buildpack::request(&*self.host, state, &key.tenant, &request.app, wanted, None);
             compared = build.await?.compared_variables;
         }
         let inputs = hash(&spec, &compared);

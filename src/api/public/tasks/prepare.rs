@@ -4,6 +4,7 @@ use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
 use crate::public::stacks::tracker::Tracker;
 use crate::public::workloads::configuration::build_secrets;
+use crate::public::workloads::rollout::environments;
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
@@ -209,6 +210,8 @@ impl Api {
         let app = AppName::new(&owner).ok().map(|app| AppKey { tenant: tenant.clone(), app });
         let preview =
             app.as_ref().map(|app| crate::public::forge::confinement(state, app)).transpose()?.flatten();
+        let depends_on = spec.environment.as_ref().map(|it| environments::check_build(state, &tenant, it));
+        let depends_on = depends_on.transpose()?;
         let mut options = dockerfile::Options {
             secrets: self.build_secrets(state, &scope, &spec, app.as_ref(), preview.as_ref())?,
             args: spec.args.clone(),
@@ -231,7 +234,8 @@ impl Api {
             (Some(build_spec::Method::Buildpack(wanted)), _) => {
                 let assumed = Box::new(self.with_configs(state, &spec.assumed_configs)?);
                 let mut request =
-                    super::buildpack::request(&*self.host, &assumed, &tenant, &owner, wanted).await?;
+                    super::buildpack::request(&*self.host, &assumed, &tenant, &owner, wanted, depends_on)
+                        .await?;
                 self.add_app_secrets(state, &mut request, &mut options)?;
                 let mirror = std::env::var_os(buildpack::MIRROR_VARIABLE).unwrap_or_default();
                 request.downloads.mirror = mirror.to_string_lossy().into_owned();

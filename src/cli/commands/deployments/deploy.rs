@@ -112,7 +112,7 @@ pub struct DeployArguments {
     /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
-    /// Deploy even if it removes a process, route or volume, undoes an edit, or instances cannot be placed yet
+    /// Deploy even if it removes a process, route or volume, undoes an edit, replaces an environment, or instances cannot be placed yet
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -131,6 +131,9 @@ impl DeployArguments {
         match self.consent_advice.as_deref() {
             _ if self.yes => Ok(()),
             None => deploy_plan::confirm(out, plan),
+            advice if !plan.environment_replacement.is_empty() => {
+                Err(crate::confirm::refuse_to_replace(plan, advice).into())
+            }
             Some(_) if plan.left_volumes.is_empty() => Ok(()),
             advice => Err(crate::confirm::refuse_to_leave(&plan.left_volumes, advice).into()),
         }
@@ -156,6 +159,7 @@ pub async fn run(
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
+    args.what.build.deploy_environment.replace = args.yes;
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
         args.check_project_flags()?;
         let DeployArguments { yes, force, detach, remove_orphans, .. } = args;
@@ -220,6 +224,7 @@ async fn deploy_app(
     deploy_plan::show(out, &plan, &notes)?;
     args.confirm(out, &plan)?;
     let mut message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
+    message.replace_environment |= !plan.environment_replacement.is_empty();
     message.use_planned_image(&plan);
 
     let reply = client

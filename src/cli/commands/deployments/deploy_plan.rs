@@ -2,7 +2,7 @@
 
 use super::deploy::DEPLOY_WITHIN;
 use crate::client::{Client, request_within};
-use crate::confirm::{is_interactive, refuse_to_leave};
+use crate::confirm::{is_interactive, refuse_to_leave, refuse_to_replace};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, plain, say};
 use crate::views::{DeployLine, Plan};
@@ -57,6 +57,13 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
 pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     if !is_interactive(out) && !plan.left_volumes.is_empty() {
         return Err(refuse_to_leave(&plan.left_volumes, None).into());
+    }
+
+    if !plan.environment_replacement.is_empty() {
+        if !is_interactive(out) {
+            return Err(refuse_to_replace(plan, None).into());
+        }
+        crate::confirm::require(&format!("replace {} in app {}?", plan.environment_replacement, plan.app))?;
     }
 
     let gone = taken_away(plan);

@@ -13,6 +13,7 @@ use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
+use nodectl_model::manifest::parse;
 use nodectl_project::label::some_of;
 use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource, TagPolicy};
 use std::path::{Path, PathBuf};
@@ -52,8 +53,17 @@ pub(super) async fn request_with_report(
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
         return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
     }
-    if let (Source::Manifest { text, .. }, Some(app)) = (&mut source, &args.name) {
-        notes.extend(super::rename::set_app(text, app, args.environment.as_deref()));
+    if let Source::Manifest { file_name, text, .. } = &mut source {
+        let environment = &mut args.build.deploy_environment;
+        if let Some(app) = &args.name {
+            if let Ok(manifest) = parse(file_name, text) {
+                let context = environment.context.get_or_insert_default();
+                context.renamed_apps.insert(manifest.app.to_string(), app.clone());
+            }
+            notes.extend(super::rename::set_app(text, app, args.environment.as_deref()));
+        }
+        environment.manifest = Some(ManifestSource { file_name: file_name.clone(), text: text.clone() });
+        environment.name = args.environment.clone().unwrap_or_default();
     }
 
     let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;
@@ -109,6 +119,8 @@ async fn prepare(
         discard_edits: args.discard_edits,
         env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
+        replace_environment: args.build.deploy_environment.replace,
+        environment_context: args.build.deploy_environment.context.clone(),
         ..DeployRequest::default()
     };
     message.set_tag_policy(if args.build.pull { TagPolicy::Stored } else { TagPolicy::Follow });

@@ -4,6 +4,7 @@
 //! line that the author wrote.
 
 use super::Manifest;
+use super::inherited::{self, Variant};
 use super::reader::{ManifestError, Reader, Section};
 use super::rollout::pipeline;
 use crate::ids::AppName;
@@ -81,9 +82,19 @@ pub(super) fn read(
     }
 
     let is_complete = variants.len() == names.len() + 1 && !reader.has_errors();
-    let Some(base) = variants.remove(&None).filter(|_| is_complete) else { return Err(reader.into_errors()) };
-    let named = variants.into_iter().filter_map(|(name, manifest)| Some((name?.to_owned(), manifest)));
-    Ok(Environments { base, named: named.collect() })
+    let Some(mut base) = variants.remove(&None).filter(|_| is_complete) else {
+        return Err(reader.into_errors());
+    };
+    let mut named: BTreeMap<String, Manifest> =
+        variants.into_iter().filter_map(|(name, manifest)| Some((name?.to_owned(), manifest))).collect();
+
+    base.variant.original = base.app.to_string();
+    base.variant.apps = named.iter().map(|(name, manifest)| (name.clone(), manifest.app.clone())).collect();
+    for (name, manifest) in &mut named {
+        let inherited = inherited::find(&reader, text, document, tables[name.as_str()]);
+        manifest.variant = Variant { environment: name.clone(), inherited, ..base.variant.clone() };
+    }
+    Ok(Environments { base, named })
 }
 
 pub(super) fn unknown(name: &str, known: &[&str]) -> String {

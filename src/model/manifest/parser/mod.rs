@@ -21,6 +21,7 @@ mod environment;
 mod files;
 pub(super) mod health;
 pub mod image_volumes;
+pub mod inherited;
 pub(super) mod job;
 mod key_list;
 pub(super) mod networking;
@@ -78,6 +79,7 @@ pub struct Manifest {
     pub spec: AppSpec,
     /// The defaults that were applied: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
     pub notes: Vec<String>,
+    pub variant: inherited::Variant,
     file: String,
     /// The line of the `config` key.
     config_line: usize,
@@ -271,6 +273,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         source_build,
         spec,
         notes,
+        variant: inherited::Variant::default(),
         file: file.to_owned(),
         config_line,
         mentions,

@@ -130,8 +130,10 @@ fn read_entries(requests: Vec<v1::DeployRequest>) -> Result<Vec<Entry>, Fault> {
             return Err(Fault::Invalid("every deploy of a batch needs a manifest".into()));
         };
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
-        let manifest = manifest::parse_environment(&source.file_name, &source.text, environment)
+        let mut manifest = manifest::parse_environment(&source.file_name, &source.text, environment)
             .map_err(Fault::Manifest)?;
+        manifest
+            .follow_renamed(&super::environments::context(request.environment_context.as_ref()).renamed_apps);
 
         let key = AppKey { tenant: tenant(&request.tenant)?, app: manifest.app };
         auth::check_app(&key)?;

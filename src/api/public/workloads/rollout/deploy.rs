@@ -82,6 +82,7 @@ impl Api {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
             super::left_volumes::check(&prepared, request.leave_volumes)?;
             exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
+            super::environments::check_consent(&prepared, request.replace_environment)?;
             if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {
                 return Err(Fault::Conflict(refusal));
             }
@@ -218,7 +219,7 @@ impl Api {
         &self,
         state: ClusterState,
         tenant: TenantName,
-        deploy_source: DeploySource,
+        mut deploy_source: DeploySource,
         (image_name, record): (String, Arc<ImageRecord>),
         mut request: v1::DeployRequest,
     ) -> Result<Prepared, Fault> {
@@ -234,6 +235,7 @@ impl Api {
         }
         let passwords = self.take_flag_passwords(&state, &app, &record.digest, &mut request.env)?;
         let state = passwords.transaction.state().clone();
+        let environment = super::environments::select(&state, &app, &mut deploy_source, &request)?;
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let preview = crate::public::forge::confinement(&state, &app)?;
         let template = preview.as_ref().and_then(Confinement::template);
@@ -367,6 +369,7 @@ impl Api {
                 _ => Some(source),
             },
             warnings: keep::warnings(&notes),
+            environment: environment.environment,
             is_port_assumed,
             tasks_mount_volumes: resolved.spec.metadata.tasks_mount_volumes,
             job_processes: resolved.spec.metadata.job_processes.clone(),
@@ -391,7 +394,18 @@ impl Api {
             reads: configured.reads,
         };
         let passwords = passwords.transaction;
-        Ok(Prepared { app, passwords, action, spec, hash, image: record.digest.clone(), notes, urls, state })
+        Ok(Prepared {
+            app,
+            passwords,
+            action,
+            spec,
+            hash,
+            image: record.digest.clone(),
+            notes,
+            urls,
+            environment_replacement: environment.replacement,
+            state,
+        })
     }
 }
 
@@ -435,6 +449,8 @@ pub(crate) struct Prepared {
     pub image: Digest,
     pub notes: Vec<String>,
     pub urls: Vec<String>,
+    /// Describes a change of the app's environment, which needs consent.
+    pub environment_replacement: Option<String>,
     /// The state that the deploy was prepared against.
     pub state: ClusterState,
 }

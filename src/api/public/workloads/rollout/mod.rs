@@ -7,6 +7,7 @@ pub mod capacity;
 pub(super) mod command_output;
 pub(crate) mod deploy;
 pub(super) mod deploy_source;
+pub(crate) mod environments;
 pub(crate) mod exposed_routes;
 pub(super) mod identical;
 mod image_volumes;

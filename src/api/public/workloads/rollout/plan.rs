@@ -149,7 +149,9 @@ impl Api {
         is_deployed: bool,
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
         let left_volumes = super::left_volumes::find(&prepared);
-        let Prepared { app: key, action, spec, hash, image, mut notes, state, .. } = prepared;
+        let Prepared {
+            app: key, action, spec, hash, image, mut notes, environment_replacement, state, ..
+        } = prepared;
         let app = state.app(&key);
         let current = app.and_then(|app| app.serving.or(app.target));
         let current = current.and_then(|number| state.release(&key, number)).cloned();
@@ -167,6 +169,7 @@ impl Api {
             [concealed, state.own_secret_variables(&key)],
         );
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
+        notes.extend(environment_replacement.iter().map(|it| format!("this replaces {it}")));
         notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
 
         let (Foreseen { simulation, places, stopped }, after) = if is_deployed {
@@ -209,6 +212,7 @@ impl Api {
             supports_overrides: true,
             refuses_unplaced,
             left_volumes,
+            environment_replacement: environment_replacement.unwrap_or_default(),
             settles: !simulation.unsettled,
             ..v1::PlanReply::default()
         };

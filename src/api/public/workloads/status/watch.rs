@@ -62,6 +62,7 @@ impl Query {
             status
                 .warnings
                 .extend(last.and_then(|deployment| kills::warning(view, &app.key, deployment.started_at)));
+            status.warnings.extend(view.state.environment_warning(app));
             status.warnings.extend(view.state.explain_stacks(app));
             status.warnings.extend(nodectl_scheduler::split::warning(&view.state, &app.key));
             let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());

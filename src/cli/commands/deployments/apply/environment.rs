@@ -9,11 +9,9 @@ use super::order::ManifestFile;
 use crate::client::{Client, request};
 use crate::commands::projects::manage::{app_of, list_apps, project_of};
 use crate::failure::{Failure, from_status};
+use nodectl_model::app::environment::PRODUCTION_NAMES;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// These count as production unless the cluster file names another environment.
-const USUAL_NAMES: [&str; 2] = ["production", "prod"];
 
 /// The apps and projects of an environment, as `app.NAME` and `project.NAME`.
 type Names = BTreeSet<String>;
@@ -173,7 +171,7 @@ impl<'a> Environments<'a> {
     }
 
     fn is_production(&self, name: &str) -> bool {
-        self.declared.map_or(USUAL_NAMES.contains(&name), |declared| declared == name)
+        self.declared.map_or(PRODUCTION_NAMES.contains(&name), |declared| declared == name)
     }
 
     fn sharing_in_tenant(&self, apps: &[v1::AppStatus]) -> Sharing {

@@ -70,7 +70,7 @@ pub struct ApplyArguments {
     /// Supersede rollouts in progress
     #[arg(long)]
     force: bool,
-    /// Deploy even if it removes a process, route or volume, or instances cannot be placed yet
+    /// Deploy even if it removes a process, route or volume, replaces an environment, or instances cannot be placed yet
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -91,6 +91,7 @@ impl ApplyArguments {
             ..SourceArguments::default()
         };
         source.build.pull = self.pull;
+        source.build.deploy_environment.replace = self.yes || self.is_preview();
         source.build.reuse_unchanged = true;
         source
     }

@@ -11,6 +11,8 @@ pub(crate) struct ManifestFile {
     pub path: PathBuf,
     /// The environment whose overrides were applied.
     pub environment: Option<String>,
+    /// The apps of that environment that it depends on, by their top-level names.
+    pub renamed_apps: BTreeMap<String, String>,
     variants: Arc<Environments>,
 }
 
@@ -68,7 +70,12 @@ impl ManifestFile {
 
     fn parse(path: &Path, text: &str) -> Result<Self, Vec<ManifestError>> {
         let variants = manifest::parse_environments(&path.display().to_string(), text)?;
-        Ok(Self { path: path.to_owned(), environment: None, variants: Arc::new(variants) })
+        Ok(Self {
+            path: path.to_owned(),
+            environment: None,
+            renamed_apps: BTreeMap::new(),
+            variants: Arc::new(variants),
+        })
     }
 }
 
@@ -90,13 +97,13 @@ pub(crate) fn partition(
 /// Dependencies outside the set are left for the cluster to resolve.
 ///
 /// # Errors
-/// Every app that has two manifests, every dependency on a renamed app, or else one cycle.
+/// Every app that has two manifests, or else one cycle.
 pub(crate) fn by_dependencies(
-    files: Vec<ManifestFile>,
+    mut files: Vec<ManifestFile>,
     tenant: Option<&str>,
 ) -> Result<Vec<ManifestFile>, Vec<ManifestError>> {
     check_unique(&files)?;
-    check_renamed(&files)?;
+    follow_renamed(&mut files);
 
     let (mut waiting, mut ordered) = (files, Vec::new());
     while !waiting.is_empty() {
@@ -121,27 +128,21 @@ fn check_unique(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// If staging renames `db`, a staging app that still depends on `db` would use production's database.
-fn check_renamed(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
-    let mut errors = Vec::new();
-    for file in files.iter().filter(|file| file.environment.is_some()) {
-        for entry in file.manifest().spec.network.depends_on.iter().filter(|entry| entry.tenant.is_none()) {
-            let old = entry.app.as_str();
-            let is_missing = files.iter().all(|other| other.app() != old);
-            if let Some(renamed) =
-                files.iter().find(|other| is_missing && other.variants.base.app.as_str() == old)
-            {
-                let message = format!(
-                    "this environment renames {old} to {}: override depends_on too, or write \"TENANT/{old}\" \
-                     to use the original",
-                    renamed.app()
-                );
-                errors.push(file.manifest().dependency_error(entry, message));
-            }
+/// If staging renames `search`, the staging apps that inherit that dependency get the renamed one.
+fn follow_renamed(files: &mut [ManifestFile]) {
+    let renamed = files.iter().filter(|file| file.app() != file.app_in(None));
+    let renamed: BTreeMap<String, String> =
+        renamed.map(|file| (file.app_in(None).to_owned(), file.app().to_owned())).collect();
+
+    for file in files {
+        let Some(name) = file.environment.clone() else { continue };
+        let dependencies = file.local_dependencies(None).into_iter();
+        let own = dependencies.filter_map(|app| Some((app.to_owned(), renamed.get(app)?.clone()))).collect();
+        file.renamed_apps = own;
+        if let Some(manifest) = Arc::make_mut(&mut file.variants).named.get_mut(&name) {
+            manifest.follow_renamed(&file.renamed_apps);
         }
     }
-
-    if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
 fn first_dependency<'a>(
@@ -206,21 +207,24 @@ mod tests {
     }
 
     #[test]
-    fn an_environment_cannot_silently_depend_on_an_app_that_it_renames() {
-        let check = |web: &str| {
-            let files = ["app = 'db'\nenvironment.test.app = 'db-test'", web].map(|text| {
+    fn inherited_dependency_follows_the_app_that_its_environment_renames() {
+        let dependencies = |web: &str| {
+            let files = [web, "app = 'db'\nenvironment.test.app = 'db-test'"].map(|text| {
                 let file = ManifestFile::parse(Path::new(&text[7..9]), text).unwrap();
                 file.in_environment(Some("test"))
             });
-            by_dependencies(files.into(), None).err().map(|errors| errors[0].message.clone())
+            let ordered = by_dependencies(files.into(), None).unwrap();
+            let first = ordered[0].app().to_owned();
+            let entries = ordered.iter().flat_map(|file| &file.manifest().spec.network.depends_on);
+            format!("{first}: {}", entries.map(ToString::to_string).collect::<String>())
         };
         let web = "app = 'web'\ndepends_on = ['db']\n";
-        assert_eq!(check(web), None);
+        assert_eq!(dependencies(web), "web: db");
 
         let web = format!("{web}[environment.test]\napp = 'web-test'\n");
-        assert!(check(&web).unwrap().starts_with("this environment renames db to db-test"));
-        assert_eq!(check(&format!("{web}depends_on = ['db-test']")), None);
-        assert_eq!(check(&format!("{web}depends_on = ['default/db']")), None);
+        assert_eq!(dependencies(&web), "db-test: db-test as db");
+        assert_eq!(dependencies(&format!("{web}depends_on = ['db-test']")), "db-test: db-test");
+        assert_eq!(dependencies(&format!("{web}depends_on = ['db']")), "web-test: db");
     }
 
     #[test]

@@ -13,11 +13,12 @@ use crate::commands::projects::manage::{app_of, list_apps};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
 use anyhow::Context;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_proto::v1::assumed_change::Kind;
 use nodectl_proto::v1::deploy_request::Source;
 use nodectl_proto::v1::{
-    App, AppStatus, AssumedChange, DeployCondition, DeployRequest, ListAppsReply, PlanDifference, PlanReply,
-    StatusRequest, TagPolicy,
+    App, AppStatus, AssumedChange, DeployCondition, DeployRequest, EnvironmentContext, ListAppsReply,
+    PlanDifference, PlanReply, StatusRequest, TagPolicy,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -145,6 +146,20 @@ impl Step {
             }
         }
 
+        source.build.deploy_environment.context = args
+            .environment
+            .as_ref()
+            .map(|name| EnvironmentContext { name: name.clone(), renamed_apps: file.renamed_apps.clone() });
+        // A server of 0.7 would deploy it with production's app.
+        let mut dependencies = file.manifest().spec.network.depends_on.iter();
+        if let Some(entry) =
+            dependencies.find(|it| it.alias.is_some() && earlier.start.feature_level < LEVEL_8)
+        {
+            let problem =
+                format!("until all nodes run 0.8, name {} in the environment's depends_on", entry.app);
+            return Err(Failure::of_manifest(vec![file.manifest().dependency_error(entry, problem)]).into());
+        }
+
         let mut notes = Vec::new();
         let mut request = request_of(&source, client, out, &mut notes).await?;
         if !args.pull {
@@ -188,6 +203,7 @@ impl Step {
         self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
         // This plan is confirmed before the deploy. The server refuses a loss that only a later one has.
         self.request.leave_volumes |= !plan.left_volumes.is_empty();
+        self.request.replace_environment |= !plan.environment_replacement.is_empty();
         self.request.use_planned_image(&plan);
         self.tag_refusal.clone_from(&plan.tag_refusal);
         self.plan = plan;

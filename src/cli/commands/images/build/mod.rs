@@ -111,6 +111,9 @@ pub struct BuildOptions {
     /// Changes of configs that will precede the deploy, which buildpacks see too.
     #[arg(skip)]
     pub assumed_configs: Vec<v1::ChangeConfigRequest>,
+    /// The environment of the deploy, which the server checks before the build.
+    #[arg(skip)]
+    pub deploy_environment: Box<v1::BuildEnvironment>,
     /// Build secrets that are already read, by id.
     #[arg(skip)]
     pub secret_values: BTreeMap<String, bytes::Bytes>,

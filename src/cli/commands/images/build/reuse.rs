@@ -100,6 +100,7 @@ fn settings(spec: &v1::BuildSpec) -> v1::BuildSpec {
         pull: false,
         no_cache: false,
         assumed_configs: Vec::new(),
+        environment: None,
         ..spec.clone()
     };
     match &mut spec.method {

@@ -107,7 +107,12 @@ impl Source {
                 build_site(client, out, dir, pipeline.build.site_files(), first.app(), &mut notes).await?,
             ),
             (Source::Code { project, .. }, None) => {
-                self.image(build::for_deploy(client, project, &pipeline.build, first.app()).await?)
+                let mut options = pipeline.build.clone();
+                let manifest =
+                    v1::ManifestSource { file_name: first.file_name.clone(), text: first.text.clone() };
+                options.deploy_environment.manifest = Some(manifest);
+                options.deploy_environment.name = first.destination.environment.clone().unwrap_or_default();
+                self.image(build::for_deploy(client, project, &options, first.app()).await?)
             }
         };
 

@@ -94,7 +94,10 @@ struct PipelineSource {
 
 pub async fn run(verb: PipelineVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
-        PipelineVerb::Run(args) => run::run(&Pipeline::load(&args.source, &client)?, &args).await,
+        PipelineVerb::Run(mut args) => {
+            args.source.build.deploy_environment.replace = args.yes;
+            run::run(&Pipeline::load(&args.source, &client)?, &args).await
+        }
         PipelineVerb::Show(args) => status::run(&Pipeline::load(&args.source, &client)?, &args).await,
     }
 }

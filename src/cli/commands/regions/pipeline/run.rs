@@ -210,6 +210,7 @@ impl Run<'_> {
         let mut message = target.deploy_request(&self.image.digest, self.args.force);
         message.may_roll_back = !self.args.run_release_command;
         message.leave_volumes = self.args.yes || !confirmed.left_volumes.is_empty();
+        message.replace_environment = self.args.yes || !confirmed.environment_replacement.is_empty();
         let message = request_within(message, DEPLOY_WITHIN);
         let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
         let notes: Vec<String> =

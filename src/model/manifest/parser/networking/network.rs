@@ -3,6 +3,7 @@
 use crate::app::network::{Dependency, NetworkSpec};
 use crate::ids::{AppName, NameError, TenantName};
 use crate::manifest::parser::Manifest;
+use crate::manifest::parser::inherited::Reference;
 use crate::manifest::parser::reader::{Field, Keys, ManifestError, Section};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +56,26 @@ pub(in crate::manifest::parser) fn read(top: &Section<'_>, app: Option<&AppName>
 }
 
 impl Manifest {
+    /// Points an inherited `depends_on` at the environment's own apps, which `renamed` has by their top-level names.
+    /// The variables keep their names.
+    pub fn follow_renamed(&mut self, renamed: &BTreeMap<String, String>) {
+        if !self.variant.inherited.iter().any(|it| it.reference == Reference::Dependencies) {
+            return;
+        }
+
+        let follow = |dependency: &Dependency| {
+            let name = renamed.get(dependency.app.as_str()).filter(|_| dependency.tenant.is_none())?;
+            let app = AppName::new(name).ok().filter(|app| *app != self.app && *app != dependency.app)?;
+            let alias = dependency.alias.clone().unwrap_or_else(|| dependency.app.clone());
+            Some(Dependency { tenant: None, app, alias: Some(alias) })
+        };
+        let entries = self.network_lines.dependencies.iter();
+        let followed: BTreeMap<Dependency, usize> =
+            entries.map(|(entry, line)| (follow(entry).unwrap_or_else(|| entry.clone()), *line)).collect();
+        self.spec.network.depends_on = followed.keys().cloned().collect();
+        self.network_lines.dependencies = followed;
+    }
+
     /// An error at the entry of `depends_on` that names `dependency`.
     pub fn dependency_error(&self, dependency: &Dependency, message: String) -> ManifestError {
         let line = self.network_lines.dependencies.get(dependency).copied().unwrap_or(1);
@@ -113,9 +134,14 @@ fn read_dependencies(field: &Field<'_>, app: Option<&AppName>) -> BTreeMap<Depen
 }
 
 fn parse_dependency(text: &str) -> Result<Dependency, NameError> {
+    if let Some((app, alias)) = text.split_once(" as ") {
+        return Ok(Dependency { alias: Some(AppName::new(alias)?), ..Dependency::local(AppName::new(app)?) });
+    }
     Ok(match text.split_once('/') {
-        Some((tenant, app)) => Dependency { tenant: Some(TenantName::new(tenant)?), app: AppName::new(app)? },
-        None => Dependency { tenant: None, app: AppName::new(text)? },
+        Some((tenant, app)) => {
+            Dependency { tenant: Some(TenantName::new(tenant)?), ..Dependency::local(AppName::new(app)?) }
+        }
+        None => Dependency::local(AppName::new(text)?),
     })
 }
 
