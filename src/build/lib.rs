@@ -19,6 +19,7 @@ pub mod dockerfile;
 mod elf;
 pub mod executor;
 pub mod layer;
+pub mod private_files;
 pub mod retained;
 mod server;
 mod server_layer;
@@ -34,6 +35,7 @@ pub use server::static_server_main;
 pub use upload::static_site_archive;
 
 use nodectl_images::{Imported, Limits, Store};
+use nodectl_project::private_files::LEFT_OUT_LABEL;
 use nodectl_project::{glob, ignore, staticfile};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -53,6 +55,8 @@ pub enum Error {
     NoIndex(PathBuf),
     #[error("{} cannot be part of a site: {problem}", path.display())]
     NotForASite { path: PathBuf, problem: String },
+    #[error("downloads in [build] has an {0}")]
+    InvalidDownload(String),
     #[error("{} cannot serve a site: {problem}", path.display())]
     NotAServer { path: PathBuf, problem: &'static str },
     #[error("could not {action} {}", path.display())]
@@ -71,12 +75,19 @@ pub enum Error {
 /// sorted, and owners, modes and times of the folder do not count, only names and content.
 ///
 /// Left out are names that start with a dot (`.git`, `.env`, `.DS_Store`), but for
-/// `.well-known`. Links inside the folder are kept; others are an error.
+/// `.well-known`, and private files that `downloads` does not list. Links inside the folder are kept; others are an error.
 ///
 /// # Errors
 /// Each says which file is to blame; nothing is kept then.
-pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) -> Result<Imported, Error> {
-    let items = site::read(dir, limits)?;
+pub fn static_site(
+    store: &Store,
+    dir: &Path,
+    downloads: &[String],
+    server: &Path,
+    limits: &Limits,
+) -> Result<Imported, Error> {
+    let mut items = site::read(dir, limits)?;
+    let left_out = private_files::take_out(dir, &mut items, downloads)?;
     let libraries = elf::dependencies(server)?;
 
     let mut config = json!({
@@ -84,12 +95,13 @@ pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) ->
         "User": "65534:65534",
         "WorkingDir": "/",
         "ExposedPorts": {"8080/tcp": {}},
+        "Labels": { LEFT_OUT_LABEL: json!(left_out).to_string() },
     });
     if !libraries.is_empty() {
         config["Env"] = json!([format!("LD_LIBRARY_PATH={}", elf::LIBRARY_DIR)]);
     }
     if dir.join(staticfile::AUTH_FILE).symlink_metadata().is_ok() {
-        config["Labels"] = json!({ staticfile::PROTECTED_LABEL: "true" });
+        config["Labels"][staticfile::PROTECTED_LABEL] = json!("true");
     }
 
     let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);

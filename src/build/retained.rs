@@ -12,6 +12,7 @@ use crate::{SITE, archive};
 use nodectl_images::{Imported, NewLayer, Store};
 use nodectl_model::ids::Digest;
 use nodectl_model::routes::assets::is_hashed;
+use nodectl_project::private_files;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -72,6 +73,7 @@ pub fn add(store: &Store, site: &Digest, previous: &Digest, now_s: u64) -> Resul
     // The target of a rollback has retained files of its own.
     let present: BTreeMap<PathBuf, u64> =
         retained_in(&new)?.into_iter().map(|asset| (asset.path, asset.expires_s)).collect();
+    assets.retain(|asset| matches!(private_files::inspect(&asset.path, &asset.file.path), Ok(None)));
     assets.retain(|asset| {
         present
             .get(&asset.path)

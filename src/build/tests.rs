@@ -52,7 +52,7 @@ impl Workshop {
         self.temporary.path().join(name)
     }
     fn build(&self) -> Result<Imported, Error> {
-        static_site(&self.store, &self.path("site"), &self.path("server"), &Limits::default())
+        static_site(&self.store, &self.path("site"), &[], &self.path("server"), &Limits::default())
     }
     fn refusal(&self) -> String {
         self.build().expect_err("refused").to_string()
@@ -138,7 +138,7 @@ fn invalid_site_is_rejected_without_leftovers() {
     fs::remove_file(shop.path("site/index.html")).unwrap();
     assert!(shop.refusal().contains("has no index.html"));
 
-    let nothing = static_site(&shop.store, &shop.path("none"), &shop.path("server"), &Limits::default());
+    let nothing = static_site(&shop.store, &shop.path("none"), &[], &shop.path("server"), &Limits::default());
     assert!(nothing.unwrap_err().to_string().contains("not a directory"));
     assert_eq!(shop.store.usage().unwrap(), before);
 }

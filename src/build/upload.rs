@@ -16,6 +16,7 @@ use std::path::{Component, Path, PathBuf};
 pub fn static_site_archive(
     store: &Store,
     archive: &Path,
+    downloads: &[String],
     server: &Path,
     limits: &Limits,
 ) -> Result<Imported, Error> {
@@ -28,7 +29,7 @@ pub fn static_site_archive(
             source,
         })?;
     lay_out(archive, dir.path(), limits)?;
-    static_site(store, dir.path(), server, limits)
+    static_site(store, dir.path(), downloads, server, limits)
 }
 
 fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {

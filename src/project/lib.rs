@@ -19,6 +19,7 @@ pub mod package;
 pub mod php;
 pub mod pipeline;
 pub mod platforms;
+pub mod private_files;
 pub mod procfile;
 pub mod python;
 mod servers;

@@ -84,7 +84,12 @@ pub trait Host: Send + Sync + 'static {
     async fn secure(&self, image: &Digest, progress: &Progress) -> Secured;
 
     /// Builds an image that serves the directory in this tar archive.
-    async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError>;
+    async fn build_static(
+        &self,
+        archive: PathBuf,
+        downloads: Vec<String>,
+        progress: Progress,
+    ) -> Result<Loaded, HostError>;
 
     /// Frees, on every node, content that no image in `keep` and no running import needs there. With
     /// `dry_run`, only counts it.

@@ -50,6 +50,8 @@ pub struct Request {
     pub compared_variables: Vec<String>,
     /// Set if the release that serves is a static site.
     pub current_site: Option<CurrentSite>,
+    /// `[build] downloads`.
+    pub site_downloads: Vec<String>,
 }
 
 /// Builds the image. The context directory is consumed.

@@ -106,7 +106,7 @@ pub(super) fn image(
         entries
             .retain(|(path, _)| !is_hidden(path) && !PROJECT_FILES.iter().any(|name| path.starts_with(name)));
     }
-    let mut image = assemble(workspace, &entries)?;
+    let mut image = assemble(workspace, &entries, &request.site_downloads)?;
     image.config.insert("Labels", SITE_DIRECTORY_LABEL, directory.display().to_string());
     for parent in directory.ancestors() {
         if source.get(parent.join(AUTH_FILE))?.is_some() {
@@ -253,7 +253,7 @@ fn hash(file: &Node) -> Result<blake3::Hash> {
     Ok(blake3::Hasher::new().update_reader(std::fs::File::open(&file.path)?)?.finalize())
 }
 
-fn assemble(workspace: Workspace<'_>, entries: &[(PathBuf, Node)]) -> Result<Image> {
+fn assemble(workspace: Workspace<'_>, entries: &[(PathBuf, Node)], downloads: &[String]) -> Result<Image> {
     // The files may be spread over several layers.
     let copy = workspace.cache.temporary()?;
     let limits = Limits::default();
@@ -262,8 +262,9 @@ fn assemble(workspace: Workspace<'_>, entries: &[(PathBuf, Node)]) -> Result<Ima
         writer.copy(path, node, &Attributes::file(0o755))?;
     }
 
-    let site = crate::static_site(workspace.store, &copy.data(), Path::new("/proc/self/exe"), &limits)
-        .map_err(|error| Failure::of(&error))?;
+    let site =
+        crate::static_site(workspace.store, &copy.data(), downloads, Path::new("/proc/self/exe"), &limits)
+            .map_err(|error| Failure::of(&error))?;
     Image::load(workspace.store, (site.manifest, site.pin))
 }
 

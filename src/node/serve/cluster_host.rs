@@ -166,8 +166,13 @@ impl Host for ClusterHost {
         self.images.secure(&self.raft, image, progress).await
     }
 
-    async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
-        self.here.build_static(archive, progress).await
+    async fn build_static(
+        &self,
+        archive: PathBuf,
+        downloads: Vec<String>,
+        progress: Progress,
+    ) -> Result<Loaded, HostError> {
+        self.here.build_static(archive, downloads, progress).await
     }
 
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {

@@ -244,12 +244,18 @@ impl Host for LocalHost {
         Ok(imported.await?.into_iter().map(|image| loaded(image, self)).collect())
     }
 
-    async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
+    async fn build_static(
+        &self,
+        archive: PathBuf,
+        downloads: Vec<String>,
+        progress: Progress,
+    ) -> Result<Loaded, HostError> {
         let (images, program) = (self.images.clone(), self.program.clone());
         progress.set("building", 0);
 
-        let build =
-            move || nodectl_build::static_site_archive(&images, &archive, &program, &Limits::default());
+        let build = move || {
+            nodectl_build::static_site_archive(&images, &archive, &downloads, &program, &Limits::default())
+        };
         match tokio::task::spawn_blocking(build).await {
             Ok(Ok(image)) => Ok(loaded(image, self)),
             Ok(Err(nodectl_build::Error::Images(error))) => Err(HostError::from(error)),

@@ -23,9 +23,10 @@ impl Api {
         tenant: &TenantName,
         name: &str,
         archive: PathBuf,
+        downloads: Vec<String>,
         progress: Progress,
     ) -> Result<(Loaded, Vec<Pin>), Fault> {
-        let site = self.host.build_static(archive, progress).await?;
+        let site = self.host.build_static(archive, downloads, progress).await?;
         let owner = name.split(':').next().unwrap_or(name);
         Ok(match self.carry_over(tenant, owner, &site.digest).await {
             Some(image) => {

@@ -33,6 +33,8 @@ pub(super) struct Chunk {
     pub name: String,
     /// A directory holds the files of the app `name`, not a site.
     pub is_files: bool,
+    /// The private files that a site publishes.
+    pub downloads: Vec<String>,
     pub data: bytes::Bytes,
 }
 
@@ -95,6 +97,7 @@ impl Api {
             wait.send_replace(Some(reason));
             progress.set(WAITING, 0);
         }
+        let downloads = first.downloads.clone();
         let upload = self.receive(kind, slot, first, chunks, &progress).await?;
         if upload.bytes == 0 {
             return Err(Fault::Invalid("nothing was uploaded: the archive is empty".into()));
@@ -120,7 +123,8 @@ impl Api {
                         .map(|(image, pin)| (image, vec![pin]))?,
                     None => {
                         let name = name.as_deref().unwrap_or_default();
-                        Box::pin(self.build_site(&scope.tenant, name, archive, progress.clone())).await?
+                        Box::pin(self.build_site(&scope.tenant, name, archive, downloads, progress.clone()))
+                            .await?
                     }
                 };
                 (vec![(image, Variants::default())], pins)

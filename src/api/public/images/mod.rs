@@ -37,6 +37,7 @@ impl v1::images_server::Images for Api {
                 tenant: chunk.tenant,
                 name: chunk.default_name,
                 is_files: false,
+                downloads: Vec::new(),
                 data: chunk.data,
             })
         });
@@ -52,6 +53,7 @@ impl v1::images_server::Images for Api {
                 tenant: chunk.tenant,
                 name: chunk.name,
                 is_files: chunk.is_files,
+                downloads: chunk.downloads,
                 data: chunk.data,
             })
         });

@@ -54,6 +54,7 @@ pub(super) fn recipe(
             has_commands: request.inputs.has_commands,
             site_directory: request.inputs.site_directory.clone(),
             workspace: request.inputs.workspace.clone(),
+            downloads: request.site_downloads.clone(),
         });
     }
 

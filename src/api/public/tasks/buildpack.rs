@@ -65,6 +65,7 @@ pub(super) async fn request(
         Some(manifest) => {
             request.inputs.site_directory = manifest.build.map(|site| site.folder);
             request.inputs.workspace = manifest.source_build.and_then(|build| build.workspace);
+            request.site_downloads = manifest.downloads;
             manifest.spec
         }
         None => current.cloned().unwrap_or_default(),
@@ -78,6 +79,7 @@ pub(super) async fn request(
         request.inputs.has_commands = first_build.has_commands;
         request.inputs.site_directory = first_build.site_directory;
         request.inputs.workspace = first_build.workspace;
+        request.site_downloads = first_build.downloads;
     }
 
     Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;

@@ -82,7 +82,9 @@ fn page_app(file_name: &str, text: &str, dir: &Path) -> Option<String> {
     let table: toml::Table = toml::from_str(text).ok()?;
     let mut processes =
         table.get("process").and_then(toml::Value::as_table).into_iter().flat_map(|it| it.values());
-    let names_program = ["image", "build", "job"].iter().any(|key| table.contains_key(*key))
+    let build = table.get("build").and_then(toml::Value::as_table);
+    let names_program = ["image", "job"].iter().any(|key| table.contains_key(*key))
+        || build.is_some_and(|build| build.len() != 1 || !build.contains_key("downloads"))
         || processes.any(|process| process.get("command").or(process.get("entrypoint")).is_some());
 
     let is_page = Path::new(file_name).ends_with(MANIFEST) && dir.join("index.html").is_file();
@@ -124,6 +126,7 @@ mod tests {
 
         std::fs::write(dir.path().join("index.html"), "").expect("written");
         assert_eq!(app("docs/nodectl.toml", "[[route]]\nhost = 'a.example'").as_deref(), Some("docs"));
+        assert_eq!(app(MANIFEST, "build.downloads = ['a.sql']").as_deref(), Some("docs"));
         assert_eq!(app("other.toml", ""), None);
         for rest in ["image = 'x'", "[build]", "[process.web]\ncommand = 'serve'"] {
             assert_eq!(app(MANIFEST, rest), None, "{rest}");

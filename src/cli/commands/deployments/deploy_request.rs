@@ -141,7 +141,13 @@ async fn prepare(
     let (app, built) = match method {
         Method::Image => (args.name.clone().unwrap_or_default(), None),
         Method::Site { app, dir } => {
-            let image = build_site(client, out, &dir, options.site_files(), &app, notes).await?;
+            let downloads = match &source {
+                Source::Manifest { file_name, text, .. } => {
+                    parse(file_name, text).map_err(Failure::of_manifest)?.downloads
+                }
+                _ => Vec::new(),
+            };
+            let image = build_site(client, out, &dir, options.site_files(), downloads, &app, notes).await?;
             (app, Some(image))
         }
         Method::Build { app, project, is_site } => {
@@ -192,6 +198,7 @@ pub async fn build_site(
     out: &Out,
     dir: &Path,
     choice: Choice,
+    mut downloads: Vec<String>,
     app: &str,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
@@ -212,7 +219,8 @@ pub async fn build_site(
     let mut name = Some(app.to_owned());
     let chunks = chunks.map(move |data| {
         counting.sent(data.len());
-        BuildChunk { tenant: String::new(), data, name: name.take().unwrap_or_default(), is_files: false }
+        let downloads = std::mem::take(&mut downloads);
+        BuildChunk { data, name: name.take().unwrap_or_default(), downloads, ..BuildChunk::default() }
     });
     let call = async {
         let stream = images.build_static(chunks).await.map_err(from_status)?.into_inner();

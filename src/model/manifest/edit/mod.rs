@@ -188,12 +188,15 @@ impl fmt::Display for Draft {
 
 /// The manifest's `[build]` as an inline table, or an empty string. `spa` is part of the spec.
 pub fn build_table(manifest: &Manifest) -> String {
-    if let Some(site) = &manifest.build {
-        return Value::from(Table::default().with("static", site.folder.as_str())).to_string();
-    }
-    let Some(build) = &manifest.source_build else { return String::new() };
-
     let mut table = Table::default();
+    table.put_some("static", manifest.build.as_ref().map(|site| site.folder.as_str()));
+    table
+        .put_some("downloads", Some(&manifest.downloads).filter(|paths| !paths.is_empty()).map(Value::texts));
+    let Some(build) = &manifest.source_build else {
+        let is_absent = manifest.build.is_none() && manifest.downloads.is_empty();
+        return if is_absent { String::new() } else { Value::from(table).to_string() };
+    };
+
     for (key, value) in [
         ("context", &build.context),
         ("dockerfile", &build.dockerfile),

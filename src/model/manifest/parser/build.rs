@@ -9,6 +9,7 @@ const BUILD_KEYS: Keys = Keys {
     known: &[
         "static",
         "spa",
+        "downloads",
         "dockerfile",
         "target",
         "buildpack",
@@ -61,7 +62,7 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
     let Some(section) = table else { return (None, None) };
 
     section.check_keys(&BUILD_KEYS);
-    check_exclusive(&section, &["static"], &BUILD_KEYS.known[2..]);
+    check_exclusive(&section, &["static"], &BUILD_KEYS.known[3..]);
     check_exclusive(
         &section,
         &["dockerfile", "target"],
@@ -70,8 +71,15 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
     check_exclusive(&section, &["builder"], &["buildpack", "stack"]);
     match section.get("static") {
         Some(field) => (name(&field, "a folder", "\"public\"").map(|dir| Static { folder: dir }), None),
+        // The directory decides how it is deployed, as without the table.
+        None if section.get("downloads").is_some() && section.fields().len() == 1 => (None, None),
         None => (None, Some(read_source(&section))),
     }
+}
+
+pub(super) fn read_downloads(top: &Section<'_>) -> Option<Vec<String>> {
+    let section = top.get("build").filter(Field::is_table)?.section("in [build]".into(), "")?;
+    section.get("downloads")?.strings("a list of paths", "[\"samples/shop.sql\"]")
 }
 
 fn read_source(section: &Section<'_>) -> SourceBuild {

@@ -76,6 +76,8 @@ pub struct Manifest {
     pub image: Option<String>,
     pub build: Option<Static>,
     pub source_build: Option<SourceBuild>,
+    /// The private files that a static site publishes deliberately, as patterns.
+    pub downloads: Vec<String>,
     pub spec: AppSpec,
     /// The defaults that were applied: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
     pub notes: Vec<String>,
@@ -212,6 +214,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         check_image_name(name).map_err(|problem| field.fail(problem)).ok()
     });
     let (build, source_build) = build::read(top);
+    let downloads = build::read_downloads(top).unwrap_or_default();
     if let Some(field) = top.get("build").filter(|_| top.get("image").is_some()) {
         field.fail("cannot be combined with \"image\": an app is either built or given as an image");
     }
@@ -271,6 +274,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         image,
         build,
         source_build,
+        downloads,
         spec,
         notes,
         variant: inherited::Variant::default(),

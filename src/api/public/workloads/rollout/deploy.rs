@@ -281,6 +281,11 @@ impl Api {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
             None => super::privileges::check(&state, &app, &passwords.omitted_from(&resolved.spec))?,
         }
+        if from != SpecFrom::Edit {
+            resolved
+                .notes
+                .extend(Box::pin(self.check_site_files(&state, &app, (&record.digest, &image))).await?);
+        }
         nodectl_project::staticfile::check_access(&image.labels, &resolved.spec)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         if !request.environment.is_empty() && state.has_requested_dependency(&app, &resolved.spec) {

@@ -23,6 +23,7 @@ pub(crate) mod releases;
 pub(super) mod restore_points;
 pub(crate) mod reverted;
 pub(crate) mod rollback_target;
+mod site_files;
 pub(super) mod site_rollback;
 pub(super) mod superseded;
 mod task_volumes;

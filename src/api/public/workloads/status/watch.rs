@@ -51,6 +51,7 @@ impl Query {
             && let Some(status) = reply.apps.first_mut()
             && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
         {
+            status.warnings.extend(self.api.site_files_warning(&release.image, &image).await);
             status.warnings.extend(super::exposure::warning(host, release, image.working_dir).await);
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {

@@ -58,7 +58,9 @@ impl Source {
         if let Some(site) = &first.manifest.build {
             let dir = site_dir(MANIFEST, pipeline.dir.join(&site.folder))?;
             let files = Folder::scan(&dir, pipeline.build.site_files())?;
-            let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
+            let hash = fingerprint::of_archive(first.manifest.downloads.join("\n").as_bytes(), |writer| {
+                files.write_tar(writer)
+            })?;
             return Ok(Source::Site { dir, tag: format!("{IMAGE_PREFIX}{hash}") });
         }
 
@@ -103,9 +105,11 @@ impl Source {
                 out.note("these files were built before; to build them again, add --rebuild");
                 return Ok(image);
             }
-            (Source::Site { dir, .. }, None) => self.image(
-                build_site(client, out, dir, pipeline.build.site_files(), first.app(), &mut notes).await?,
-            ),
+            (Source::Site { dir, .. }, None) => {
+                let choice = pipeline.build.site_files();
+                let downloads = first.manifest.downloads.clone();
+                self.image(build_site(client, out, dir, choice, downloads, first.app(), &mut notes).await?)
+            }
             (Source::Code { project, .. }, None) => {
                 let mut options = pipeline.build.clone();
                 let manifest =
