@@ -1,6 +1,7 @@
 //! A user's project on disk, as the client and a builder read it: the build context (`source`),
 //! `.env` and Compose files, and the rules of pipelines. Nothing here contacts a cluster.
 
+pub mod build_access;
 pub mod build_plan;
 pub mod compose;
 pub mod dotenv;

@@ -1,5 +1,6 @@
 //! The client's half of a build: selects the files of a source directory and packs them.
 
+use super::build_access;
 use super::git_ignore::GitIgnore;
 use super::ignore::Ignore;
 pub use super::languages::recognizes as suits_buildpack;
@@ -175,6 +176,20 @@ impl Context {
         }
 
         Ok(Self { warning: git.and_then(|git| git.warning), ..context })
+    }
+
+    /// The first variable of an env file that gives the build access to data or services: `DATABASE_URL in .env`.
+    pub fn find_access(&self) -> io::Result<Option<String>> {
+        for (path, metadata) in &self.entries {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if metadata.is_file() && metadata.len() <= TEXT_BYTES_MAX && build_access::is_env_file(&name) {
+                let text = read_text(&self.root.join(path))?;
+                if let Some(variable) = build_access::in_env_file(&text) {
+                    return Ok(Some(format!("{variable} in {}", path.display())));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// The files as the plan of a build sees them.

@@ -41,6 +41,9 @@ pub const NEW_VOLUME_NOTE: &str = "the new volume ";
 /// Starts each note of a plan or deploy that names an edit which the manifest would undo.
 pub const UNDO_WARNING: &str = "warning: this deploy undoes an edit: ";
 
+/// In a plan, stands for an image that is not built.
+pub const UNBUILT_IMAGE: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 

@@ -42,7 +42,7 @@ pub struct Build {
     pub revision: String,
     /// The value of [`INPUTS_LABEL`]; empty for none.
     pub inputs: String,
-    /// The build is that of a preview, so its steps reach none of the tenant's apps.
+    /// The build is that of a preview or a plan, so its steps reach none of the tenant's apps.
     pub is_isolated: bool,
     /// The first line of its log.
     pub note: Option<String>,

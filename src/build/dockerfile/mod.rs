@@ -43,6 +43,8 @@ pub struct Options {
     pub args: BTreeMap<String, String>,
     pub secrets: BTreeMap<String, SecretValue>,
     pub no_cache: bool,
+    /// The steps reach no app, and may ignore that failure. Only other plans reuse their layers.
+    pub is_plan: bool,
     /// Starts every cache key. Builds in different namespaces share nothing.
     pub cache_namespace: String,
     /// Builds with the same scope share cache mounts, and layers that were built with secrets.
@@ -265,9 +267,10 @@ impl Builder<'_> {
     ) -> Result<Arc<Entry>> {
         let cache = self.workspace.cache;
         let hash = blake3::hash(json!([image.id, inputs]).to_string().as_bytes());
-        let key = format!("{}{hash}", self.options.cache_namespace);
+        let shared_key = format!("{}{hash}", self.options.cache_namespace);
+        let key = if self.options.is_plan { format!("{shared_key}-plan") } else { shared_key.clone() };
         if !self.options.no_cache
-            && let Some(layer) = cache.get(&key)
+            && let Some(layer) = cache.get(&shared_key).or_else(|| cache.get(&key))
         {
             self.progress("  cached");
             return Ok(layer);

@@ -42,6 +42,7 @@ pub(super) fn recipe(
         pull: false,
         assumed_configs: Vec::new(),
         environment: None,
+        is_plan: false,
         ..spec.clone()
     };
     if let (Some(build_spec::Method::Buildpack(wanted)), Method::Buildpack(request)) =

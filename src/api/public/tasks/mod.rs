@@ -13,6 +13,7 @@ mod delegate;
 mod executors;
 mod inputs;
 pub mod machine;
+mod plan_build;
 mod prepare;
 mod reservation;
 mod revert_trial;
@@ -64,8 +65,14 @@ impl v1::tasks_server::Tasks for Api {
         crate::auth::check_app(&key)?;
 
         let state = self.view(false).await?.state;
+        let mut plan_obstacle = None;
+        if let Some(spec) = request.build.as_ref().filter(|spec| spec.is_plan) {
+            plan_obstacle =
+                Some(Box::pin(self.find_plan_obstacle(&state, &key, spec)).await?.unwrap_or_default());
+        }
         let image = Box::pin(self.find_running_build(&state, key, request)).await?;
-        Ok(Response::new(v1::FindBuildReply { image: image.map(|it| it.to_string()).unwrap_or_default() }))
+        let image = image.map(|it| it.to_string()).unwrap_or_default();
+        Ok(Response::new(v1::FindBuildReply { image, plan_obstacle }))
     }
 
     async fn list(

@@ -216,6 +216,7 @@ impl Api {
             secrets: self.build_secrets(state, &scope, &spec, app.as_ref(), preview.as_ref())?,
             args: spec.args.clone(),
             no_cache: spec.no_cache,
+            is_plan: spec.is_plan,
             cache_namespace: scope.cache_namespace(state),
             cache_scope: owner.clone(),
             tenant: tenant.clone(),
@@ -245,6 +246,11 @@ impl Api {
             _ => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
 
+        let request = if let Method::Buildpack(request) = &method { Some(request) } else { None };
+        if let Some(reason) = super::plan_build::obstacle(state, &spec, request).filter(|_| spec.is_plan) {
+            return Err(Fault::Conflict(format!("a plan does not build {owner}, because {reason}")));
+        }
+
         let is_same_build =
             |task: &Task| task.kind == Kind::Build && task.tenant == tenant.as_str() && task.owner == owner;
         let previous = state.tasks().into_iter().find(is_same_build);
@@ -252,6 +258,7 @@ impl Api {
             Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
 
         let (limits, note) = self.build_limits(state, &tenant, given_limits, preview.as_ref())?;
+        let note = note.or(spec.is_plan.then(|| "this build is for a plan, so it reaches no app".to_owned()));
         let inputs = match &method {
             Method::Buildpack(request) => super::inputs::hash(&spec, &request.compared_variables),
             Method::Dockerfile { .. } | Method::Stack { .. } => super::inputs::hash(&spec, &[]),
@@ -279,7 +286,7 @@ impl Api {
             options,
             revision: spec.revision,
             inputs,
-            is_isolated: preview.is_some(),
+            is_isolated: preview.is_some() || spec.is_plan,
             note,
             fetch_image,
             fetch_serving,

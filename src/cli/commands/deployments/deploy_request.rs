@@ -153,7 +153,7 @@ async fn prepare(
         Method::Build { app, project, is_site } => {
             options.is_site = is_site;
             message.refuse_if_superseded = !options.reuse_unchanged;
-            let image = Box::pin(build::for_deploy(client, &project, &options, &app)).await?;
+            let image = Box::pin(build::for_deploy(client, &project, &options, &app, notes)).await?;
             (app, Some(image))
         }
     };

@@ -57,6 +57,7 @@ struct Comparison {
 
 pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    args.what.build.is_plan = true;
     args.what.build.deploy_environment.replace = true;
     let clone = super::deploy_source::check_out_file(&mut args.what)?;
     if let Some(source) = platforms::deploy::Source::find(&args.what, clone.as_ref(), &out)? {

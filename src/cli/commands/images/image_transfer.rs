@@ -52,6 +52,9 @@ pub async fn pull_for_deploy(
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<Vec<String>> {
+    if deploy.is_unbuilt() {
+        return Ok(Vec::new());
+    }
     let source = match (&deploy.image_override, &deploy.source) {
         (Some(image), _) | (None, Some(deploy_request::Source::Image(v1::ImageSource { image, .. }))) => {
             pull_request::Source::Image(image.clone())

@@ -128,7 +128,7 @@ pub(super) async fn carry_out(
     Ok(code)
 }
 
-/// `nodectl plan`. It builds and pulls images, as for one app.
+/// `nodectl plan`. It treats images as for one app.
 pub async fn preview(
     source: Source,
     stored: Option<Request>,

@@ -173,8 +173,11 @@ impl Step {
                 status.and_then(|it| it.release.as_ref()).map(|it| it.image_digest.clone());
         }
         if patch.is_none_or(|patch| patch.takes_image) {
-            let image =
-                step.request.image_override.as_deref().or(step.app.image()).unwrap_or_default().to_owned();
+            // An image that is not built is assumed to have the volumes of the running one.
+            let status = running.iter().find(|status| app_of(status) == step.app.name);
+            let release = status.and_then(|it| it.release.as_ref()).filter(|_| step.request.is_unbuilt());
+            let image = release.map(|it| it.image_digest.as_str()).or(step.request.image_override.as_deref());
+            let image = image.or(step.app.image()).unwrap_or_default().to_owned();
             step.image_volumes = image_volumes(image, client).await?;
             step.app.keep_image_volumes(step.image_volumes.iter().map(String::as_str));
         }

@@ -29,7 +29,7 @@ use nodectl_model::instance::Instance;
 use nodectl_model::manifest::edit::merge;
 use nodectl_model::manifest::{Manifest, Overrides};
 use nodectl_model::operation::Aspect;
-use nodectl_proto::v1;
+use nodectl_proto::{UNBUILT_IMAGE, v1};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -80,6 +80,9 @@ impl Api {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
+            if prepared.image.as_str() == UNBUILT_IMAGE {
+                return Err(Fault::Invalid("only a plan can do without an image: build it first".into()));
+            }
             super::left_volumes::check(&prepared, request.leave_volumes)?;
             exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
             super::environments::check_consent(&prepared, request.replace_environment)?;
@@ -153,14 +156,16 @@ impl Api {
         let mut deploy_source = DeploySource::read(source, request.image_override.clone(), environment)?;
         let key = AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() };
         crate::auth::check_app(&key)?;
-        let named_image = if request.patch.as_ref().is_none_or(|patch| patch.takes_image) {
+        let named_image = if deploy_source.image == UNBUILT_IMAGE {
+            Some(super::unbuilt::record(&self.view(false).await?.state, &key))
+        } else if request.patch.as_ref().is_none_or(|patch| patch.takes_image) {
             Some(self.image_to_deploy(&tenant, &deploy_source.image).await?)
         } else {
             self.view(false).await?;
             None
         };
 
-        // Both branches made a linearizable read, so the local view is current.
+        // Every branch made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
         // A project's deploy stores its secrets after the plan, so the plan must fail too.
         holds::check(&state, &key, Aspect::Code)?;
@@ -224,10 +229,10 @@ impl Api {
         mut request: v1::DeployRequest,
     ) -> Result<Prepared, Fault> {
         check_platform(&state, &image_name, &record)?;
-        let image = self.host.image(&record.digest).await?;
+        let app = AppKey { tenant, app: deploy_source.app.clone() };
+        let image = self.image_or_stand_in(&state, &app, &deploy_source, &record.digest).await?;
         let facts = image.facts();
 
-        let app = AppKey { tenant, app: deploy_source.app.clone() };
         state.check_not_database(&app)?;
         check_not_leaving(&state, &app)?;
         if request.refuse_if_superseded {

@@ -27,5 +27,6 @@ mod site_files;
 pub(super) mod site_rollback;
 pub(super) mod superseded;
 mod task_volumes;
+mod unbuilt;
 mod visits;
 pub(super) mod waits;

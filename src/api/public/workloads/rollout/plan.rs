@@ -23,7 +23,10 @@ fn unusual(spec: &AppSpec) -> Vec<Difference> {
 
 /// Returns `None` if the image is unchanged.
 pub(crate) fn image_difference(before: Option<&Digest>, after: &Digest) -> Option<Difference> {
-    let line = |image: &Digest| Line::from(image.to_string());
+    let line = |image: &Digest| match image.as_str() {
+        nodectl_proto::UNBUILT_IMAGE => Line::from("(not built)".to_owned()),
+        digest => Line::from(digest.to_owned()),
+    };
     let (before, after) = (before.map(line), Some(line(after)));
     (before != after).then(|| Difference { key: "image".into(), before, after })
 }

@@ -91,6 +91,7 @@ impl ApplyArguments {
             ..SourceArguments::default()
         };
         source.build.pull = self.pull;
+        source.build.is_plan = self.is_preview();
         source.build.deploy_environment.replace = self.yes || self.is_preview();
         source.build.reuse_unchanged = true;
         source

@@ -102,6 +102,9 @@ pub struct BuildOptions {
     /// Skips the build if the app runs the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,
+    /// The image is only for a plan, so a build that would get access to the app's data does not run.
+    #[arg(skip)]
+    pub is_plan: bool,
     /// Serves the output of a build script, even if the source seems to have a server.
     #[arg(skip)]
     pub is_site: bool,

@@ -155,6 +155,7 @@ impl Project {
             pull: options.pull,
             assumed_configs: options.assumed_configs.clone(),
             source_hash: String::new(),
+            is_plan: options.is_plan,
             environment: Some(*options.deploy_environment.clone()).filter(|it| it.manifest.is_some()),
             revision: options
                 .revision

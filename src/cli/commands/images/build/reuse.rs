@@ -6,9 +6,11 @@
 use super::{BuildOptions, Project, default_name, submit};
 use crate::client::{Client, request};
 use crate::commands::apps::task::{self, LimitArguments};
-use crate::failure::from_status;
+use crate::failure::{Failure, from_status};
 use crate::output::{Tone, say};
+use nodectl_project::build_access;
 use nodectl_project::source::{ContentHashes, Context};
+use nodectl_proto::UNBUILT_IMAGE;
 use nodectl_proto::v1::{self, build_spec::Method};
 use prost::Message;
 use std::sync::OnceLock;
@@ -58,12 +60,13 @@ impl SharedBuild {
 }
 
 /// Returns the digest of the image of the current source. With `reuse_unchanged`, builds it only if the app does not
-/// run it already.
+/// run it already. For a plan that may not build it, the digest is [`UNBUILT_IMAGE`].
 pub(crate) async fn for_deploy(
     client: &Client,
     project: &Project,
     options: &BuildOptions,
     app: &str,
+    notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     let shared = options.shared.clone().unwrap_or_default();
     let (mut spec, context) = project.request(options, &shared.image_names(app))?;
@@ -71,7 +74,7 @@ pub(crate) async fn for_deploy(
     let former_name = format!("{app}:source-{}", hash(files.exact, &settings(&spec)));
     spec.source_hash = hash(files.portable, &lasting(settings(&spec)));
     let limits = project.limits(LimitArguments::default());
-    if !options.reuse_unchanged {
+    if !options.reuse_unchanged && !options.is_plan {
         return shared.build(client, spec, context, limits).await;
     }
 
@@ -83,13 +86,52 @@ pub(crate) async fn for_deploy(
     };
     let found =
         task::connect(client).await?.find_build(request(message)).await.map_err(from_status)?.into_inner();
-    if !found.image.is_empty() && !options.pull {
+    if !found.image.is_empty() && options.reuse_unchanged && !options.pull {
         return Ok(found.image);
+    }
+    if options.is_plan
+        && let Some(reason) = plan_obstacle(app, &spec, &context, &found)?
+    {
+        let is_unchanged = !found.image.is_empty();
+        let inputs = if is_unchanged { "its inputs are unchanged" } else { "the deploy will build it" };
+        notes.push(format!("{app} was not built, because {reason}; {inputs}"));
+        return Ok(if is_unchanged { found.image } else { UNBUILT_IMAGE.to_owned() });
     }
 
     let digest = shared.build(client, spec, context, limits).await?;
-    remove_unused_names(client, app, &former_name).await?;
+    if options.reuse_unchanged {
+        remove_unused_names(client, app, &former_name).await?;
+    }
     Ok(digest)
+}
+
+/// The server's reason not to build for a plan, or else one among the inputs that it has not seen.
+fn plan_obstacle(
+    app: &str,
+    spec: &v1::BuildSpec,
+    context: &Context,
+    found: &v1::FindBuildReply,
+) -> anyhow::Result<Option<String>> {
+    let local = spec.secrets.keys().next().cloned().or(context.find_access()?);
+    let local = local.map(|name| format!("its build would get {name}"));
+    if let Some(reason) = &found.plan_obstacle {
+        return Ok(Some(reason.clone()).filter(|it| !it.is_empty()).or(local));
+    }
+
+    let is_plain = matches!(&spec.method, Some(Method::Dockerfile(file)) if !build_access::is_in_dockerfile(&file.text))
+        && spec.stored_secrets.is_empty()
+        && build_access::among(&spec.args).is_none();
+    if is_plain && local.is_none() {
+        return Ok(None);
+    }
+    if !found.image.is_empty() {
+        return Ok(Some("the server runs 0.7".to_owned()));
+    }
+    Err(Failure::new(format!(
+        "the build of {app} may change its data, and a server of 0.7 cannot plan without it"
+    ))
+    .hint("upgrade the cluster with `nodectl cluster upgrade`, or plan with --image")
+    .into())
 }
 
 /// Leaves out the commit, the location of the directory, and the options of this one build.
@@ -101,6 +143,7 @@ fn settings(spec: &v1::BuildSpec) -> v1::BuildSpec {
         no_cache: false,
         assumed_configs: Vec::new(),
         environment: None,
+        is_plan: false,
         ..spec.clone()
     };
     match &mut spec.method {

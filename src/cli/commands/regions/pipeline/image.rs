@@ -116,7 +116,7 @@ impl Source {
                     v1::ManifestSource { file_name: first.file_name.clone(), text: first.text.clone() };
                 options.deploy_environment.manifest = Some(manifest);
                 options.deploy_environment.name = first.destination.environment.clone().unwrap_or_default();
-                self.image(build::for_deploy(client, project, &options, first.app()).await?)
+                self.image(build::for_deploy(client, project, &options, first.app(), &mut notes).await?)
             }
         };
 
