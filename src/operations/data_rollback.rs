@@ -118,7 +118,7 @@ fn stop(attempt: &mut Attempt, plan: &DataRollback) -> Result<Progress, Error> {
     Ok(progress)
 }
 
-fn has_containers(state: &ClusterState, app: &AppKey) -> bool {
+pub(crate) fn has_containers(state: &ClusterState, app: &AppKey) -> bool {
     let prefix = format!("{}{}/{}/", job::ACTIVE_PREFIX, app.tenant, app.app);
     let mut runs = state.settings_under(&prefix).filter_map(|(_, setting)| setting.readable(&JOB_RUN));
     state.instances_of(app).any(|it| is_up(state, it.node) && !it.observed.has_exited())

@@ -6,6 +6,7 @@ use nodectl_model::app::placement::{Attribute, Constraint, Placement, Test};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::NodeId;
+use nodectl_model::operation::Plan;
 use nodectl_model::resources::Bytes;
 use nodectl_model::task::State;
 use nodectl_model::task::job::ACTIVE_PREFIX;
@@ -140,6 +141,8 @@ impl Reservations {
 
         let obstacle = if node.status != NodeStatus::Up {
             Some("is down".to_owned())
+        } else if node.is_handing_over() || (node.cordoned && is_restarting(state, node)) {
+            Some("is stopping".to_owned())
         } else if needs.unreachable.contains(&node.id) {
             Some("is unreachable".to_owned())
         } else if needs.volumes.iter().any(|it| it.node != node.id) {
@@ -175,6 +178,13 @@ impl Reservations {
         let unreserved = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
         unreserved.saturating_sub(self.0.get(&node.id).copied().unwrap_or(0))
     }
+}
+
+/// Whether a reboot or an upgrade has reached the node, and waits for its tasks to end.
+fn is_restarting(state: &ClusterState, node: &Node) -> bool {
+    state
+        .operation_on_node(&node.name)
+        .is_some_and(|operation| matches!(operation.plan, Plan::NodeRestart(_)))
 }
 
 /// The reason that the node cannot take the task, whatever its load.

@@ -191,8 +191,8 @@ fn writes_to_mounted_files_survive_restarts_and_deploys() {
         deploy("two ");
         assert_eq!(inside("cd /site; cat index.php new.jpg users.json"), "two upload ann");
 
-        let run = node.run(&["run", "-a", "shop-app", "--", "cat", "/site/index.php"]);
-        assert!(text(&run.stdout) == "two " && text(&run.stderr).contains("without the volumes"), "{run:?}");
+        let run = node.ok(&["run", "-a", "shop-app", "--", "cat", "/site/index.php", "/site/new.jpg"]);
+        assert_eq!(run, "two upload ");
     });
 }
 

@@ -64,8 +64,8 @@ impl Host {
             restraint.resume(&container);
             host.keep_layer_of(&container, &restraint).await;
             let exit = restraint.lock().stop_reason.take().map_or(exit, Exit::Unhealthy);
-            let mut log_tail = host.last_words_of(&container);
-            let exit = withheld.judge_exit(exit, container.mounts(), &mut log_tail);
+            let log_tail = host.last_words_of(&container);
+            let exit = withheld.judge_exit(exit, container.mounts());
             remove(&container).await;
             _ = tokio::task::spawn_blocking(move || drop(withheld)).await;
             host.running.lock().expect("no panic while it is held").remove(&key);

@@ -19,8 +19,6 @@ use std::path::{Path, PathBuf};
 const DIRECTORY: &str = "tasks/withheld";
 /// The runtime mounts this part of a volume's directory.
 const CONTENT: &str = "data";
-/// The task's error, for a node process that adopts the container.
-const REFUSAL: &str = "refusal";
 /// Room for several events with the longest file name.
 const EVENT_BUFFER_BYTES: usize = 4096;
 
@@ -28,6 +26,8 @@ const EVENT_BUFFER_BYTES: usize = 4096;
 #[derive(Default)]
 pub(crate) struct WithheldVolumes {
     stand_ins: Vec<StandIn>,
+    /// The error of a task that uses one. Empty after an adoption, which only a release command survives.
+    refusal: String,
 }
 
 struct StandIn {
@@ -48,7 +48,6 @@ impl WithheldVolumes {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&content)?;
             let mut stand_in = StandIn { path: path.into(), directory: directory.clone(), events: None };
             fs::set_permissions(&content, fs::Permissions::from_mode(0o777))?;
-            fs::write(directory.join(REFUSAL), &guest.refusal)?;
 
             let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
             inotify::add_watch(&events, &content, WatchFlags::ACCESS | WatchFlags::CREATE)?;
@@ -58,7 +57,7 @@ impl WithheldVolumes {
             let source = MountSource::Volume { folder: directory };
             mounts.push(Mount { path: path.clone(), read_only: false, source });
         }
-        Ok(Self { stand_ins })
+        Ok(Self { stand_ins, refusal: guest.refusal.clone() })
     }
 
     /// The stand-ins among the mounts of a container that an earlier node process started.
@@ -69,28 +68,34 @@ impl WithheldVolumes {
             }
             _ => None,
         });
-        Self { stand_ins: stand_ins.collect() }
+        Self { stand_ins: stand_ins.collect(), refusal: String::new() }
     }
 
     /// The status and error of a task that exited with `status`; `None` if the stand-ins have no part in them. A failure
     /// gets the error too, because opening a file that is not there leaves no trace.
     pub(crate) fn judge(&self, status: i32, mounts: &[Mount]) -> Option<(i32, String)> {
-        let first = self.stand_ins.first()?;
-        if status == 0 && !self.stand_ins.iter().any(|stand_in| stand_in.was_used(mounts)) {
-            return None;
+        let refusal = &self.refusal;
+        match (status, self.was_used(mounts)) {
+            _ if self.stand_ins.is_empty() => None,
+            (0, false) => None,
+            (0, true) => Some((1, refusal.clone())),
+            (_, true) => Some((status, refusal.clone())),
+            (_, false) => {
+                Some((status, format!("exit status {status}. If a missing file was the cause: {refusal}")))
+            }
         }
-
-        let refusal = fs::read_to_string(first.directory.join(REFUSAL));
-        let refusal = refusal.unwrap_or_else(|_| format!("this task cannot use {}", first.path.display()));
-        Some((if status == 0 { 1 } else { status }, refusal))
     }
 
-    /// As [`Self::judge`], for a release command. Its error ends its log, in lines that a message quotes whole.
-    pub(super) fn judge_exit(&self, exit: Exit, mounts: &[Mount], log_tail: &mut Vec<String>) -> Exit {
-        let Exit::Code(status) = exit else { return exit };
-        let Some((status, refusal)) = self.judge(status, mounts) else { return exit };
-        log_tail.extend(refusal.split("; ").map(|part| format!("nodectl: {part}")));
-        Exit::Code(status)
+    /// As [`Self::judge`], for a release command. The scheduler adds the error to its deployment's message.
+    pub(super) fn judge_exit(&self, exit: Exit, mounts: &[Mount]) -> Exit {
+        match exit {
+            Exit::Code(0) if self.was_used(mounts) => Exit::Code(1),
+            other => other,
+        }
+    }
+
+    fn was_used(&self, mounts: &[Mount]) -> bool {
+        self.stand_ins.iter().any(|stand_in| stand_in.was_used(mounts))
     }
 }
 
@@ -155,9 +160,12 @@ mod tests {
         let write: fn(&Path) = |path| fs::write(path.join("schema"), "2").unwrap();
 
         assert_eq!(judged(0, false, write), refused);
-        assert_eq!(judged(0, true, write), refused);
+        assert_eq!(judged(0, true, write), Some((1, String::new())));
         assert_eq!(judged(0, false, |path| assert_eq!(fs::read_dir(path).unwrap().count(), 1)), refused);
-        assert_eq!(judged(3, false, |_| {}), Some((3, "choose".to_owned())));
+        assert_eq!(
+            judged(3, false, |_| {}),
+            Some((3, "exit status 3. If a missing file was the cause: choose".to_owned()))
+        );
     }
 
     #[test]

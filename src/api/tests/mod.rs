@@ -24,6 +24,7 @@ mod roles;
 mod secrets;
 mod separate_volumes;
 mod server;
+mod task_volumes;
 mod unreadable;
 
 use super::{ApiListener, Authorizer, Deps, ServeError, serve, server_routes};

@@ -24,6 +24,8 @@ use tokio::time::Instant;
 
 /// A node deletes a staged copy that is not committed within ten minutes.
 const STAGED_AGE_MAX: Duration = Duration::from_secs(480);
+/// With [`STAGED_AGE_MAX`], this stays within those ten minutes.
+const TASK_WAIT: Duration = Duration::from_secs(30);
 /// Covers an ordinary grace period and start.
 const RESTART_WAIT: Duration = Duration::from_secs(60);
 /// A first backup that failures have delayed for longer may hold real data.
@@ -129,9 +131,8 @@ impl Backups {
         let mut staged = Vec::new();
         let outcome = match self.stage(state, job, replacements, &mut staged).await {
             Ok(mut reply) => {
-                let change = Maintenance::ChangeVolumes(VolumeChange::Restore(staged.clone()));
-                match self.store.propose(AUTHOR, Action::Maintain(change)).await {
-                    Ok(_) => {
+                match self.commit_restore(&staged).await {
+                    Ok(()) => {
                         self.record_restored(state, replacements).await;
                         reply.warnings.extend(self.await_restart(&staged[0].key).await);
                         return Ok(reply);
@@ -153,6 +154,27 @@ impl Backups {
             self.runner.discard_staged(record).await;
         }
         outcome
+    }
+
+    /// Waits a while for the tasks that have the volumes, since a job may start at any time during the download.
+    async fn commit_restore(&self, staged: &[VolumeRecord]) -> Result<(), StoreError> {
+        let since = Instant::now();
+        let must_wait = || {
+            let state = self.store.view().state;
+            since.elapsed() < TASK_WAIT
+                && staged.iter().any(|it| state.check_no_task_writes(&it.key).is_err())
+        };
+
+        loop {
+            while must_wait() {
+                tokio::time::sleep(TICK).await;
+            }
+            let change = Maintenance::ChangeVolumes(VolumeChange::Restore(staged.to_vec()));
+            match self.store.propose(AUTHOR, Action::Maintain(change)).await {
+                Err(StoreError::Rejected(_)) if must_wait() => {}
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// Notes the age of a rehearsal's new data, which its promotion compares with the store.

@@ -72,7 +72,7 @@ impl ClusterState {
 
     fn check_restore(&self, record: &VolumeRecord) -> Result<(), Rejection> {
         let key = &record.key;
-        self.check_no_task_mounts(key)?;
+        self.check_no_task_writes(key)?;
 
         let problem = if self.volumes.get(key).map_or(0, |old| old.modified) != record.modified {
             "it was created, moved, replaced or removed meanwhile"

@@ -540,7 +540,7 @@ impl ClusterState {
         let mut app = self.living_app(key)?;
         self.check_no_dependents(key)?;
         if volumes {
-            self.volumes_of(key).try_for_each(|record| self.check_no_task_mounts(&record.key))?;
+            self.volumes_of(key).try_for_each(|record| self.check_no_command_mounts(&record.key))?;
         }
         if let Some(running) = app.deployment {
             self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was removed".into());

@@ -303,7 +303,7 @@ impl ClusterState {
     fn purge_app(&mut self, fx: &mut Effects<'_>, app: &AppKey) -> Result<Reply, Rejection> {
         self.living_app(app)?;
         self.check_no_dependents(app)?;
-        self.volumes_of(app).try_for_each(|record| self.check_no_task_mounts(&record.key))?;
+        self.volumes_of(app).try_for_each(|record| self.check_no_command_mounts(&record.key))?;
 
         self.change_settings(&[SettingChange::set(purge_setting(app), "")])?;
         self.remove_app(fx, app, true)

@@ -68,10 +68,14 @@ impl<'a> Access<'a> {
         process.mounts.retain(|mount| mount.volume_name().is_none());
         process.mounts.extend(self.mounted.iter().copied().cloned());
 
-        // Only an instance updates synced files, and a seed has no volume to fill at a withheld path.
+        // A seed has no volume to fill at a withheld path. A synced volume has a layout of its own.
         let withheld_paths: Vec<String> = self.withheld.iter().map(|mount| mount.path.clone()).collect();
         process.container.files.retain(|file| !withheld_paths.contains(&file.path));
-        process.container.files.iter_mut().for_each(|file| file.sync = false);
+        let is_mounted = |path: &str| self.mounted.iter().any(|mount| mount.path == path);
+        for synced in self.owner_spec.container.files.iter().filter(|it| it.sync && is_mounted(&it.path)) {
+            process.container.files.retain(|file| file.path != synced.path);
+            process.container.files.push(synced.clone());
+        }
 
         let refusal = self.refusal().unwrap_or_default();
         process.container.guest = Some(Guest { owner: self.owner.clone(), withheld_paths, refusal });
@@ -158,12 +162,13 @@ impl ClusterState {
         // `scale` may have split the volume since the command's first run, and must not block its repetition.
         if !access.withheld.is_empty() && self.repeats_command(release) {
             access.withheld.clear();
+            access.obstacle = None;
             return Some(access).filter(|access| !access.mounted.is_empty());
         }
         Some(access)
     }
 
-    /// Whether the running deployment is a rollback, or changes only variables and secrets.
+    /// Whether the running deployment changes only variables and secrets.
     fn repeats_command(&self, release: &Release) -> bool {
         let id = self.app(&release.app).and_then(|app| app.deployment);
         let Some(deployment) = id.and_then(|id| self.deployments.get(&(release.app.clone(), id))) else {
@@ -171,12 +176,11 @@ impl ClusterState {
         };
 
         let previous = deployment.previous.and_then(|number| self.release(&release.app, number));
-        let has_same_manifest = previous.is_some_and(|previous| {
+        previous.is_some_and(|previous| {
             previous.image == release.image
                 && previous.spec.manifest_env() == release.spec.manifest_env()
                 && without_secrets(&previous.spec) == without_secrets(&release.spec)
-        });
-        deployment.promoted || has_same_manifest
+        })
     }
 
     /// `None` if the job has nothing to do with volumes.

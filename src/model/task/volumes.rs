@@ -10,6 +10,7 @@ use crate::cluster::records::{JOB_RUN, TASK};
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Rejection;
 use crate::ids::{AppKey, AppName, TenantName};
+use crate::instance::{Desired, Instance};
 use std::sync::Arc;
 
 /// Only the records of tasks with volumes contain this, and a search is much cheaper than parsing them all.
@@ -63,11 +64,42 @@ impl ClusterState {
     /// # Errors
     /// Names the task that mounts the volume.
     pub fn check_no_task_mounts(&self, key: &VolumeKey) -> Result<(), Rejection> {
+        self.check_not_mounted(key, |_| true)
+    }
+
+    /// As [`Self::check_no_task_mounts`], for a change that stops the app, and with it its jobs.
+    ///
+    /// # Errors
+    /// Names the one-off command that mounts the volume.
+    pub fn check_no_command_mounts(&self, key: &VolumeKey) -> Result<(), Rejection> {
+        self.check_not_mounted(key, |task| task.kind != Kind::Job)
+    }
+
+    /// As [`Self::check_no_task_mounts`], for a restore. That stops the volume's instances, but must not end a migration.
+    ///
+    /// # Errors
+    /// Names the task or the release command.
+    pub fn check_no_task_writes(&self, key: &VolumeKey) -> Result<(), Rejection> {
+        self.check_no_task_mounts(key)?;
+        let is_migrating = |user: &&Arc<Instance>| {
+            user.desired == Desired::Run
+                && self.instance_access(user).is_some()
+                && self.nodes.get(&user.node).is_some_and(|node| node.status == NodeStatus::Up)
+        };
+        match self.users_of(key).into_iter().find(is_migrating).map(|user| &user.app) {
+            Some(app) => Err(Rejection::Conflict(format!(
+                "volume {key} is in use by the release command of {app}: wait for it, or run `nodectl rollout abort {app}`"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn check_not_mounted(&self, key: &VolumeKey, counts: fn(&Task) -> bool) -> Result<(), Rejection> {
         let mounts = |task: &Task| {
             let app = task.app().filter(|app| app.tenant == key.app.tenant);
             app.is_some_and(|app| task.volumes.contains(&Task::volume_entry(&app, key)))
         };
-        match self.mounting_tasks().find(mounts) {
+        match self.mounting_tasks().filter(counts).find(mounts) {
             Some(Task { kind: Kind::Job, owner, created_by: job, .. }) => Err(Rejection::Conflict(format!(
                 "volume {key} is in use by the job {owner}/{job}: wait for it, or run `nodectl job stop {owner}/{job}`"
             ))),

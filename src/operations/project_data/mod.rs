@@ -8,9 +8,9 @@ pub use placement::{needed_bytes, targets, undo_entry};
 pub use swap::check_target_node;
 
 use crate::attempt::{Attempt, Progress, unknown_step, waiting};
-use crate::backups::is_up;
 use crate::backups::job::{Operation as Job, Task, enqueue};
 use crate::backups::project::describe_moment;
+use crate::data_rollback::has_containers;
 use crate::effect::ProjectEffect;
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
 use crate::{Effect, Error};
@@ -118,7 +118,7 @@ fn stop(attempt: &mut Attempt, plan: &ProjectData) -> Result<Progress, Error> {
 
     let mut progress = Progress::Done;
     for app in apps {
-        if state.instances_of(&app).any(|it| is_up(state, it.node) && !it.observed.has_exited()) {
+        if has_containers(state, &app) {
             progress = Progress::Waiting(format!("stopping {app}"));
         }
         if state.app(&app).is_some_and(|it| !it.stopped && !it.removing) {

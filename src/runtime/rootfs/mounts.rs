@@ -266,6 +266,23 @@ impl Opened<'_> {
         }
     }
 
+    /// Whether a guest may call [`Self::sync`]. A job of the old release would undo a deploy, but a release command needs
+    /// the new files. Content that was never synced is mounted as it is, because its instance may be running.
+    pub(crate) fn prepare_for_guest(&mut self, is_release_command: bool) -> Result<bool, Error> {
+        let (Some(_), Some(dir)) = (&self.synced_with, &self.source) else { return Ok(false) };
+        let content = sys::fd_path(dir).join(CONTENT);
+        let inspect = || -> io::Result<(bool, bool)> {
+            Ok((std::fs::read_dir(&content)?.next().is_none(), sync::was_synced(&content)?))
+        };
+        let (is_empty, was_synced) =
+            inspect().map_err(io_error(format!("read the volume for {}", self.mount.path)))?;
+
+        if !is_empty && !was_synced {
+            self.synced_with = None;
+        }
+        Ok(is_empty || is_release_command)
+    }
+
     /// Applies the seed's changes to a volume that is kept in sync with it, and returns notes for the container's log.
     /// `name` is that of the container. Call after [`Self::fill`].
     pub(crate) fn sync(&self, name: &str, user: &Identity) -> Result<Vec<String>, Error> {

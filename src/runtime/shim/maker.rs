@@ -56,7 +56,9 @@ pub(super) fn make(
     let mut notes = Vec::new();
     for volume in &mut volumes {
         volume.fill(&root, &identity, order.id_base)?;
-        notes.extend(volume.sync(&order.name, &identity)?);
+        if !order.options.is_guest || volume.prepare_for_guest(order.identity().is_instance())? {
+            notes.extend(volume.sync(&order.name, &identity)?);
+        }
         volume.open_in_root(&root, stage, &identity, owner)?;
     }
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {

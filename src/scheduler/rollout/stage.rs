@@ -112,7 +112,9 @@ impl<'s, 'a> Deploying<'s, 'a> {
             (Phase::Stopped, exit) => {
                 let exit = exit.as_ref().map_or_else(|| "ended".to_owned(), ToString::to_string);
                 let lines = verdict::last_lines(instance);
-                Some(Err(format!("the release command, {place}, {exit}{lines}")))
+                let refusal = ctx.state.instance_access(instance).and_then(|access| access.refusal());
+                let advice = refusal.map(|it| format!(". If it needs a volume: {it}")).unwrap_or_default();
+                Some(Err(format!("the release command, {place}, {exit}{advice}{lines}")))
             }
             _ if verdict::has_used_its_retries(ctx.state, instance) => {
                 Some(Err(format!("the release command: {}", verdict::describe_crashes(ctx.state, instance))))

@@ -12,6 +12,7 @@ mod probes;
 mod scheduling;
 mod secret_variables;
 mod secrets;
+mod task_volumes;
 pub(super) mod tasks;
 mod uptests;
 mod wire;

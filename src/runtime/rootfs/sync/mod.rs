@@ -173,6 +173,11 @@ pub(super) fn apply(
     Ok(conflicts.map(|(path, _)| path.components().skip(1).collect()).collect())
 }
 
+/// Whether a volume's content has this module's layout.
+pub(super) fn was_synced(content: &Path) -> io::Result<bool> {
+    Ok(exists(&content.join(STATE))? && exists(&content.join(FILES))?)
+}
+
 /// The line in the container's log for a conflict in the mount at `mount_path`.
 pub(super) fn conflict_note(mount_path: &str, relative: &Path) -> String {
     let path: PathBuf = Path::new(mount_path).join(relative).components().collect();

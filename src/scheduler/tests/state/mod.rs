@@ -22,6 +22,7 @@ mod rewinds;
 mod secrets;
 mod self_service;
 mod storage_quotas;
+mod task_volumes;
 mod tenants;
 mod uptests;
 mod volume_use;

@@ -127,7 +127,7 @@ impl Api {
         let (backup, targets) = place_volumes(state, key, backup, self.store.now().unix_ms)?;
         let mut sharers = BTreeSet::new();
         for SwapTarget { key: volume, .. } in &targets {
-            state.check_no_task_mounts(volume)?;
+            state.check_no_command_mounts(volume)?;
             sharers.insert(volume.app.app.clone());
             sharers.extend(state.sharers_of(volume).iter().map(|sharer| sharer.key.app.clone()));
         }
