@@ -124,3 +124,9 @@ impl ClusterState {
 fn former_project_key(key: &AppKey) -> String {
     format!("{FORMER_PROJECTS}{}/{}", key.tenant, key.app)
 }
+
+/// Whether a deploy of the project made this secret. Its name then ends with six digits of the project's hash.
+pub fn is_secret_of(project: &str, secret: &str) -> bool {
+    let hash = blake3::hash(project.as_bytes()).to_hex();
+    secret.rsplit_once('-').is_some_and(|(_, suffix)| suffix == &hash[..6])
+}

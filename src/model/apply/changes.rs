@@ -221,7 +221,8 @@ impl ClusterState {
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
         let config = self.configs.remove(&ConfigKey::of_app(key));
-        let project = self.project_of(key).filter(|_| self.volumes_of(key).next().is_some());
+        let membership = self.project_of(key);
+        let project = membership.clone().filter(|_| self.volumes_of(key).next().is_some());
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
         }
@@ -242,6 +243,9 @@ impl ClusterState {
         // With all their versions, since the config may pin one that is not the newest.
         let kept = config.filter(|_| keeps_secrets).map(|config| self.keep_secrets(fx, key, &config));
         let kept = kept.unwrap_or_default();
+        if let Some(project) = membership.filter(|_| keeps_secrets) {
+            self.keep_project_secrets(key, &project);
+        }
         self.drop_versions(&key.tenant, &secrets - &kept);
         self.drop_own_secrets(key, &own_secrets - &kept);
 

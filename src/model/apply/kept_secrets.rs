@@ -68,6 +68,7 @@ impl ClusterState {
             return;
         }
 
+        self.review_project_secrets();
         let marks =
             self.settings_under(MARKS).filter_map(|(name, mark)| Some((app_of(name)?, mark.updated_at)));
         for (app, removed_at) in marks.collect::<Vec<_>>() {
@@ -105,7 +106,7 @@ impl ClusterState {
     }
 
     /// Whether the app has volumes, backups, or data in the trash.
-    fn has_data(&self, app: &AppKey) -> bool {
+    pub(super) fn has_data(&self, app: &AppKey) -> bool {
         let mut trash = self.trash_of(app).filter(|deleted| self.is_retained(deleted, self.now));
         self.volumes_of(app).next().is_some()
             || trash.any(|deleted| deleted.layer.as_ref().is_none_or(|it| !it.files.paths.is_empty()))
@@ -117,7 +118,7 @@ fn mark_key(app: &AppKey) -> String {
     format!("{MARKS}{}/{}", app.tenant, app.app)
 }
 
-fn app_of(name: &str) -> Option<AppKey> {
+pub(super) fn app_of(name: &str) -> Option<AppKey> {
     let (tenant, app) = name.split_once('/')?;
     Some(AppKey { tenant: TenantName::new(tenant).ok()?, app: AppName::new(app).ok()? })
 }

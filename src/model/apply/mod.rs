@@ -13,6 +13,7 @@ pub(super) mod deploy;
 mod edited_rollback;
 pub(super) mod holders;
 mod image_eviction;
+pub(super) mod kept_project_secrets;
 pub(super) mod kept_secrets;
 pub(crate) mod own_secrets;
 mod port;

@@ -71,6 +71,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("forge/preview/", Owner::Tenant),
     ("ingress/cert/tenant/", Owner::Tenant),
     (job::ACTIVE_PREFIX, Owner::Tenant),
+    (crate::apply::kept_project_secrets::MARKS, Owner::Tenant),
     (crate::apply::kept_secrets::MARKS, Owner::Tenant),
     ("oci/", Owner::Tenant),
     ("operation/active/", Owner::Tenant),

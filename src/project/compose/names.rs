@@ -5,6 +5,8 @@ use super::{Deployed, Source, Target};
 use crate::label::label_from;
 use std::collections::BTreeMap;
 
+pub use nodectl_model::app::membership::is_secret_of;
+
 const LABEL_MAX: usize = 40;
 const HASH_LENGTH: usize = 6;
 
@@ -70,11 +72,6 @@ pub fn secret(project: &str, name: &str) -> String {
         false => format!("{project}-{name}-{}", hash(name)),
     };
     format!("{}-{}", shortened(&text, LABEL_MAX - HASH_LENGTH - 1), hash(project))
-}
-
-/// Whether a deploy of the project made this secret.
-pub fn is_secret_of(project: &str, secret: &str) -> bool {
-    secret.ends_with(&format!("-{}", hash(project)))
 }
 
 /// A label like `text` that differs for each `spelling`.

@@ -19,7 +19,7 @@ pub enum Origin {
     Commit,
 }
 
-/// It is among the project's own secrets, so `project rm` removes it, and so does a deploy that does not renew it.
+/// It is among the project's own secrets, so it goes with them, and with a deploy that does not renew it.
 pub fn files_record_name(project: &str) -> String {
     names::secret(project, "compose:record")
 }

@@ -2,12 +2,13 @@
 
 use crate::testing::{World, key};
 use nodectl_model::app::config::ConfigKey;
-use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretRef};
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
 use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
+use nodectl_model::ids::SecretName;
 use nodectl_model::manifest;
 use nodectl_model::resources::Resources;
 use std::time::Duration;
@@ -145,4 +146,23 @@ fn removed_preview_leaves_no_secret() {
     act(&mut world, Action::ChangeSettings(vec![SettingChange::set("forge/preview/default/shop", "{}")]));
     remove(&mut world, false);
     assert_eq!(secrets(&world), NONE);
+}
+
+#[test]
+fn secrets_of_a_removed_project_stay_as_long_as_its_data() {
+    let process = format!("{VOLUME}\n[project]\nname = 'site'\nnames = ['web']");
+    let mut world = cluster(LEVEL_8, &process);
+    let name = format!("site-token-{}", &blake3::hash(b"site").to_hex()[..6]);
+    let id = SecretId { tenant: key("shop").tenant, name: SecretName::new(&name).unwrap() };
+    let version = world.state.next_version(&id);
+    let sealed = Sealed { data_key: 1, text: ciphertext() };
+    act(&mut world, Action::SetSecret { id: id.clone(), version, sealed });
+    let keepers = |world: &World| world.state.secret(&id).map(|secret| world.state.apps_keeping(secret));
+    assert_eq!(keepers(&world), Some(Vec::new()));
+
+    remove(&mut world, false);
+    assert_eq!(keepers(&world), Some(vec![key("shop")]));
+
+    purge_volume(&mut world);
+    assert_eq!(keepers(&world), None);
 }

@@ -45,8 +45,13 @@ impl v1::secrets_server::Secrets for Api {
         let view = |secret: &std::sync::Arc<nodectl_model::app::secret::Secret>| {
             let newest = secret.versions.last_key_value();
             let user = |(app, version): (AppKey, u64)| v1::SecretUser { app: app.to_string(), version };
-            let users =
-                users.remove(&secret.id.name).into_iter().flatten().filter(|(app, _)| auth::sees_app(app));
+            let removed = state.apps_keeping(secret).into_iter().map(|app| (app, secret.newest()));
+            let users = users
+                .remove(&secret.id.name)
+                .into_iter()
+                .flatten()
+                .chain(removed)
+                .filter(|(app, _)| auth::sees_app(app));
             v1::SecretView {
                 name: secret.id.to_string(),
                 version: secret.newest(),
