@@ -207,6 +207,8 @@ fn add_ended_session(ended: &mut Vec<u64>, expires_at_ms: u64, now: Timestamp) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::features::LEVEL_8;
+    use crate::cluster::members::{Token, TokenKind};
     use crate::command::{Action, Command};
     use crate::sign_in::Provider;
     use crate::tenant::change::TenantChange;
@@ -259,6 +261,35 @@ mod tests {
 
         assert_eq!(sign_in(state, 2, "a", &[]), 1);
         assert_eq!(state.operators[&1].rights(state.now), None);
+    }
+
+    #[test]
+    fn leaving_the_owners_group_revokes_the_users_tokens() {
+        let state = &mut cluster();
+        state.feature_level = LEVEL_8;
+        set(state, "sign-in/role/default", r#"{"staff": "viewer", "leads": "owner"}"#);
+        sign_in(state, 1, "a", &["staff", "leads"]);
+        let token = Token {
+            id: "t".into(),
+            kind: TokenKind::Operator,
+            secret_hash: [0; 32],
+            created_at: state.now,
+            created_by: String::new(),
+            expires_at: None,
+            uses_left: None,
+            used: 0,
+            grant: Some(Grant { tenant: TenantName::default_tenant(), role: Role::Owner, app: None }),
+            login_lifetime: None,
+            sponsor: None,
+            owners: vec![1],
+            ended_sessions: Vec::new(),
+        };
+        assert!(apply(state, Action::CreateToken(token)));
+
+        sign_in(state, 2, "a", &["leads"]);
+        assert_eq!(state.tokens.len(), 1);
+        sign_in(state, 2, "a", &["staff"]);
+        assert_eq!(state.tokens.len(), 0);
     }
 
     #[test]

@@ -293,6 +293,10 @@ fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
     wait_for("node-2 to know the token", SOON, || {
         (elsewhere.get("/ui").status == 200).then_some(()).ok_or(String::new())
     });
+    let ended = anonymous.header(&log_in(&anonymous, &secret));
+    same_origin(&ended).post("/ui/logout", "").expect(200, "");
+    ended.get("/ui").expect(401, "Log in");
+
     let mut stream = elsewhere.follow("/ui/apps/shop?tab=logs&live=stream");
     stream.find(HTML);
     stage.ok_at("node-1", &["user", "token", "rm", &id]);

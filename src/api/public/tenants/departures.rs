@@ -7,6 +7,7 @@ use super::users::caller_login;
 use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::{Operator, Token};
 use nodectl_model::command::Action;
 use nodectl_model::tenant::change::TenantChange;
@@ -27,10 +28,10 @@ impl Api {
         let mut transaction = self.transaction(state);
         take_over(&mut transaction, user, &state.tokens_left_after(&change), keep)?;
         let left = transaction.state().tokens_left_after(&change);
+        check_caller_stays(state, user, &left)?;
 
         let mut warnings = self.reduce_access(&mut transaction, change, is_forced)?;
         let after = transaction.state();
-        check_caller_stays(state, after, user, &left)?;
         warnings.extend(still_valid(after, &left, &user.label()));
         let departure = report(state, after, user, &left, keep);
 
@@ -60,8 +61,8 @@ impl Api {
             let removal = TenantChange::RemoveUser { user: login.id, tenant: tenant.clone() };
             let made = state.tokens_left_after(&removal);
             if token.is_some_and(|token| token.is_invitation()) && !made.is_empty() {
+                check_caller_stays(state, login, &made)?;
                 warnings.extend(self.reduce_access(&mut transaction, removal, is_forced)?);
-                check_caller_stays(state, transaction.state(), login, &made)?;
             }
             left.extend(made);
         }
@@ -110,17 +111,11 @@ fn take_over(
 }
 
 /// Refuses to lock the caller out unawares, as when someone removes the login of their old computer from the new one.
-fn check_caller_stays(
-    before: &ClusterState,
-    after: &ClusterState,
-    user: &Operator,
-    left: &BTreeSet<String>,
-) -> Result<(), Fault> {
-    let Some(caller) = caller_login(before).filter(|caller| caller.id != user.id) else {
-        return Ok(());
-    };
+fn check_caller_stays(state: &ClusterState, user: &Operator, left: &BTreeSet<String>) -> Result<(), Fault> {
+    let caller = caller_login(state).filter(|caller| caller.id != user.id && state.feature_level >= LEVEL_8);
+    let Some(caller) = caller else { return Ok(()) };
 
-    let mut revoked = left.iter().filter(|id| !after.tokens.contains_key(*id));
+    let mut revoked = left.iter().filter(|id| state.tokens.get(*id).is_some_and(|it| !it.is_invitation()));
     let Some(id) = revoked.find(|id| caller.depends_on_token(id)) else { return Ok(()) };
     Err(Fault::Conflict(format!(
         "you logged in with token {id}, which {name} created, so you would lose your own access: keep it with \

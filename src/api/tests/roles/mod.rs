@@ -2,8 +2,10 @@
 
 mod backups;
 mod databases;
+mod departures;
 mod dependencies;
 mod members;
+mod passwords;
 mod revocation;
 mod scoping;
 mod self_service;
