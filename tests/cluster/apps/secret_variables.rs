@@ -28,29 +28,29 @@ fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
         let host = lab.init("");
         let value = |name: &str| host.ok(&format!("exec shop -- sh -c 'echo \"${name}\"'"));
         host.deploy("shop", "");
-        host.ok("config set KEY=hunter1 -a shop");
+        host.ok("config set CODE=hunter1 -a shop");
 
-        let output = host.shell("echo hunter1 | \"$NODECTL\" secret set KEY -a shop 2>&1");
+        let output = host.shell("echo hunter1 | \"$NODECTL\" secret set CODE -a shop 2>&1");
         assert_contains(&output, "earlier releases and backups keep it");
         assert_hidden(&host);
 
-        assert!(!host.ok("rollback shop v2 2>&1").contains("KEY (removed)"));
+        assert!(!host.ok("rollback shop v2 2>&1").contains("CODE (removed)"));
         assert_hidden(&host);
 
-        assert_contains(&host.ok("config set KEY=hunter2 -a shop 2>&1"), "KEY stays a secret");
-        assert_eq!(value("KEY"), "hunter2\n");
+        assert_contains(&host.ok("config set CODE=hunter2 -a shop 2>&1"), "CODE stays a secret");
+        assert_eq!(value("CODE"), "hunter2\n");
 
         // As `heroku config --shell` quotes it.
         fs::write(lab.path("secrets.env"), "TITLE=\"hunter's \\$5\\!\"\nPORT=1\n").unwrap();
         host.ok("secret import secrets.env -a shop");
-        fs::write(lab.path("config.json"), r#"{"KEY": "hunter3", "MODE": "plain"}"#).unwrap();
+        fs::write(lab.path("config.json"), r#"{"CODE": "hunter3", "MODE": "plain"}"#).unwrap();
         host.ok("config import config.json -a shop");
-        assert_eq!([value("KEY"), value("TITLE")], ["hunter3\n", "hunter's $5!\n"]);
+        assert_eq!([value("CODE"), value("TITLE")], ["hunter3\n", "hunter's $5!\n"]);
         assert_eq!(host.ok("config get MODE -a shop"), "plain\n");
         assert_hidden(&host);
 
-        host.ok("config unset KEY -a shop");
-        host.ok("config set \"KEY=$(printf 'open\\033[2J')\" -a shop");
+        host.ok("config unset CODE -a shop");
+        host.ok("config set \"CODE=$(printf 'open\\033[2J')\" -a shop");
         assert_contains(&host.ok("plan v1 v8 -a shop --values"), r"open\u{1b}[2J");
     });
 }
@@ -59,11 +59,11 @@ fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
 fn a_rollback_keeps_the_secret_that_an_earlier_rollback_restored_for_the_next_release() {
     with_lab(|lab| {
         let host = lab.init("");
-        let value = || host.ok("exec shop -- sh -c 'echo \"${KEY-unset}\"'");
+        let value = || host.ok("exec shop -- sh -c 'echo \"${CODE-unset}\"'");
         host.deploy("shop", "");
-        host.ok("config set KEY=hunter1 -a shop");
-        host.shell("echo hunter2 | \"$NODECTL\" secret set KEY -a shop 2>&1");
-        host.ok("config unset KEY -a shop");
+        host.ok("config set CODE=hunter1 -a shop");
+        host.shell("echo hunter2 | \"$NODECTL\" secret set CODE -a shop 2>&1");
+        host.ok("config unset CODE -a shop");
 
         host.ok("rollback shop v2");
         assert_eq!(value(), "hunter1\n");
@@ -80,16 +80,32 @@ fn a_rollback_that_keeps_an_edit_does_not_make_a_secret_plain() {
     with_lab(|lab| {
         let host = lab.init("");
         host.deploy("shop", "");
-        host.ok("config set KEY=hunter1 -a shop");
-        host.shell("echo hunter1 | \"$NODECTL\" secret set KEY -a shop 2>&1");
-        host.ok("config unset KEY -a shop");
+        host.ok("config set CODE=hunter1 -a shop");
+        host.shell("echo hunter1 | \"$NODECTL\" secret set CODE -a shop 2>&1");
+        host.ok("config unset CODE -a shop");
         host.ok("app set web.env.COLOR=red -a shop");
 
         assert_contains(&host.ok("rollback shop v2 2>&1"), "v6 is v2 with the app's present edits");
         assert_hidden(&host);
 
-        host.ok("config unset KEY -a shop");
+        host.ok("config unset CODE -a shop");
         assert_hidden(&host);
         assert!(!host.ok("plan v6 v5 -a shop --values").contains(PASSWORD));
+    });
+}
+
+#[test]
+fn a_password_reaches_the_app_but_not_an_export_which_still_matches() {
+    with_lab(|lab| {
+        let host = lab.init("");
+        host.deploy("shop", "");
+        host.ok("config set SMTP_PASSWORD=hunter1 -a shop");
+        host.ok("config set API_TOKEN=hunter2 --set common");
+        assert_eq!(host.ok("exec shop -- sh -c 'echo $SMTP_PASSWORD'"), "hunter1\n");
+        assert_eq!(host.ok("config get API_TOKEN --set common"), "hunter2\n");
+
+        host.ok("cluster export copy");
+        assert!(!host.shell("cat copy/*").contains(PASSWORD));
+        host.ok("apply copy --check");
     });
 }
