@@ -2,6 +2,7 @@
 
 mod frameworks;
 mod pins;
+mod plans;
 mod reuse;
 mod sites;
 mod stacks;

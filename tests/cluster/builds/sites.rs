@@ -58,3 +58,33 @@ fn site_with_a_password_file_is_deployed_only_behind_a_restriction() {
         assert_eq!(get("shop.localhost", "/Staticfile.auth").unwrap().status, 404);
     });
 }
+
+#[test]
+fn site_publishes_a_private_file_only_as_a_download() {
+    on_own_network(|| {
+        let project = Project::without_base_image();
+        let statuses = || ["/id_rsa", "/shop.sql"].map(|path| get("shop.localhost", path).unwrap().status);
+        project.write("index.html", "first");
+        project.write("id_rsa", "key");
+        project.write("shop.sql", "rows");
+        assert!(project.ok("deploy").contains("left out id_rsa (private key), shop.sql (dump)"));
+        wait_for_page("/", "first");
+        assert_eq!(statuses(), [404, 404]);
+
+        project.write("nodectl.toml", "app = 'shop'\nbuild.downloads = ['*.sql']");
+        project.ok("deploy");
+        wait_for_page("/shop.sql", "rows");
+        assert_eq!(statuses(), [404, 200]);
+        assert!(!project.ok("status shop").contains("shop.sql"));
+
+        project.write("nodectl.toml", "app = 'shop'");
+        project.write("index.html", "second");
+        assert!(project.expect("deploy", 1).contains(r#"add downloads = ["shop.sql"] to [build]"#));
+        project.ok("config set A=1 -a shop");
+
+        project.write(".gitignore", "*.sql");
+        project.ok("deploy");
+        wait_for_page("/", "second");
+        assert_eq!(statuses(), [404, 404]);
+    });
+}

@@ -220,7 +220,7 @@ impl Service<'_> {
         start
     }
 
-    /// A build cannot reach the database, so its migrations become the release command.
+    /// A Dockerfile's build gets no URL of the database, so its migrations become the release command.
     fn move_migrations(&self, app: &mut App, steps: &mut Vec<String>) {
         let node = self.node.get("buildCommand");
         let names_database =
@@ -267,7 +267,7 @@ impl Service<'_> {
         let migration = moved(&release.join(" && "));
         if self.kind == Kind::Cron {
             return node
-                .lose(format!("`{migration}` does not run, because a build cannot reach the database"));
+                .lose(format!("`{migration}` does not run, because the build gets no URL of the database"));
         }
         node.change(format!("`{migration}` runs as the release command"));
         let command = match app.get("deploy.release_command").as_str() {
