@@ -39,9 +39,11 @@ pub(super) fn used_by<'a>(
     used
 }
 
-/// The time of the release command's start, or an earlier one if its instance is forgotten.
+/// The time of the release command's start, or an earlier one if its instance is forgotten. It runs beside the old
+/// instance, whose later writes therefore count too.
 fn command_began(state: &ClusterState, deployment: &Deployment) -> Option<Timestamp> {
-    let instance = state.instance(deployment.command?);
+    let (_, command) = state.release(&deployment.app, deployment.release)?.spec.release_command()?;
+    let instance = state.instance(deployment.command.filter(|_| !command.container.skips_volumes)?);
     Some(instance.map_or(deployment.started_at, |instance| instance.created_at))
 }
 

@@ -104,6 +104,96 @@ fn watch_reverts_a_release_whose_requests_fail() {
 
 #[test]
 #[ignore = "long: just test-full"]
+fn outage_keeps_a_release_that_its_own_fault_reverts() {
+    const NEEDS_PROVIDER: &str = "busybox wget -qO /dev/null http://provider.internal/ || status=500";
+
+    with_nodes(3, |stage| {
+        let dir = tempfile::tempdir().expect("a directory");
+        stage.ok_at("node-1", &["image", "load", &archive(dir.path())]);
+        let provider = manifest(dir.path(), "[ -e /tmp/down ] && status=500", "");
+        let content = std::fs::read_to_string(&provider).expect("read");
+        std::fs::write(&provider, content.replace("app = 'shop'", "app = 'provider'")).expect("written");
+        stage.ok_at("node-1", &["deploy", "-f", &provider]);
+
+        let deploy = |handler: &str| {
+            let file = manifest(dir.path(), handler, "[deploy]\nwatch = '3m'");
+            stage.ok_at("node-2", &["deploy", "-f", &file]);
+        };
+        let exec = |app: &str, script: &str| stage.ok_at("node-1", &["exec", app, "--", "sh", "-c", script]);
+        let wait_for_event = |part: &str| {
+            wait_for(part, 90, || {
+                let events = stage.ok_at("node-3", &["events"]);
+                if events.contains(part) { Ok(()) } else { Err(events) }
+            });
+        };
+        deploy(NEEDS_PROVIDER);
+        deploy(&format!("{NEEDS_PROVIDER}; [ -e /tmp/broken ] && status=500"));
+        wait_until_served_by("v2", 60);
+
+        exec("provider/web.1", ": >/tmp/down");
+        let visitors = People::start(1);
+        wait_for_event("because v1 now fails too (GET / answered 500)");
+        exec("provider/web.1", "busybox rm /tmp/down");
+        wait_until_served_by("v2", 60);
+
+        exec("shop/web.1", ": >/tmp/broken");
+        wait_for_event("but v1 serves that page");
+        visitors.stop();
+        wait_until_served_by("v1", 60);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn release_on_a_volume_stays_for_its_writes_or_its_maintenance_page() {
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        let deploy = |handler: &str| {
+            let file = manifest(dir, handler, "volumes = ['data:/data']\nhealth = { grace = '3s' }");
+            node.run(&["deploy", "-f", &file])
+        };
+        assert_ends(&deploy(": >/data/schema1"), 0, &["v1 serves"]);
+
+        assert_ends(&deploy(BROKEN), 1, &["answered 500"]);
+        wait_until_served_by("v1", 60);
+
+        assert_ends(&deploy("status=503"), 0, &["only variables changed", "v3 serves"]);
+        assert_eq!(get("shop.localhost", "/").expect("a response").body_text(), "v3");
+
+        assert_ends(&deploy(""), 0, &["v4 serves"]);
+        let migrated = deploy(": >/data/schema2; [ $path = / ] && status=500");
+        assert_ends(&migrated, 0, &["kept although web does not serve GET /", "has written to volume"]);
+        assert_eq!(get("shop.localhost", "/api").expect("a response").status, 200);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn baseline_knows_usual_paths_and_the_responses_of_a_busy_instance() {
+    const API: &str = "[ $path = / ] && status=404; while [ -e /tmp/busy ]; do sleep 1; done";
+
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        let deploy =
+            |handler: &str| node.run(&["deploy", "-f", &manifest(dir, handler, "health = { grace = '3s' }")]);
+        assert_ends(&deploy(API), 0, &["v1 serves"]);
+        for _ in 0..5 {
+            assert_eq!(get("shop.localhost", "/items").expect("a response").status, 200);
+        }
+
+        assert_ends(&deploy("status=400"), 1, &["GET /items answered 400, as did another path"]);
+        node.ok(&["exec", "shop/web.1", "--", "sh", "-c", ": >/tmp/busy"]);
+        assert_ends(&deploy("status=500; [ $path = / ] && status=404"), 1, &["GET /items answered 500"]);
+        assert_ends(&deploy("status=401"), 0, &["v4 serves"]);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
 fn waiting_for_a_watch_fails_if_a_later_deployment_interrupts_it() {
     on_own_network(|| {
         let node = Node::start();

@@ -122,6 +122,24 @@ fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
 }
 
 #[test]
+fn kept_release_fires_for_an_hour_and_other_warnings_do_not() {
+    use nodectl_model::command::{Action, Change, ChangeKind};
+
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    let warn = |cluster: &mut Cluster, warning: &str| {
+        let deployment = cluster.world.state.deployments_of(&key("shop")).last().unwrap().id;
+        let kind = ChangeKind::Warn { app: key("shop"), deployment, warning: warning.into(), waived: None };
+        cluster.world.act(Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] });
+        cluster.run(MINUTE)
+    };
+
+    assert_eq!(warn(&mut cluster, "30 of 40 requests failed, but no check confirms the fault"), NOTHING);
+    assert_eq!(warn(&mut cluster, "kept although it keeps crashing"), ["ops firing deploy-failed shop"]);
+    assert_eq!(cluster.run(HOUR), ["ops resolved deploy-failed shop"]);
+}
+
+#[test]
 fn a_failed_deployment_fires_until_one_succeeds() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "");
