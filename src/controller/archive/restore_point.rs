@@ -2,6 +2,7 @@
 //!
 //! The command has not started, so a new leader simply begins again.
 
+use super::catalogue::Uploaded;
 use super::{AUTHOR, Archiver, MESSAGE_BYTES_MAX, RETRY_INTERVAL, flush};
 use crate::alert::records::plain_text;
 use crate::backups::Access;
@@ -12,6 +13,7 @@ use futures_util::future::{try_join, try_join_all};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::Subject;
 use nodectl_model::backup::project::Volume;
 use nodectl_model::backup::restore_point::{Content, DatabasePoint, JOB_PREFIX, Missing, RestorePoint};
@@ -19,9 +21,9 @@ use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The longest delay of a deploy. It suffices to upload recent WAL, and the files changed since the last backup.
 const TIME_MAX: Duration = Duration::from_secs(8);
@@ -32,10 +34,13 @@ impl Archiver {
         let state = self.store.view().state;
         let Some(deployment) = state.deployments.get(&(app.clone(), id)) else { return };
 
-        let at_ms = self.store.now().unix_ms;
-        let content = self.capture(&state, deployment).await;
-        let content = content.map_err(|cause| Missing::Failed(plain_text(&cause, MESSAGE_BYTES_MAX)));
-        let point = RestorePoint::before_command(deployment, at_ms, content);
+        let point = match self.capture(&state, deployment).await {
+            Ok((at_ms, content)) => RestorePoint::before_command(deployment, at_ms, Ok(content)),
+            Err(cause) => {
+                let missing = Missing::Failed(plain_text(&cause, MESSAGE_BYTES_MAX));
+                RestorePoint::before_command(deployment, self.store.now().unix_ms, Err(missing))
+            }
+        };
         let message = match &point.content {
             Ok(_) => format!("recorded a restore point before {}", point.occasion),
             Err(missing) => format!("there is no restore point before {}: {missing}", point.occasion),
@@ -52,49 +57,65 @@ impl Archiver {
         }
     }
 
-    async fn capture(&self, state: &ClusterState, deployment: &Deployment) -> Result<Content, String> {
+    /// Returns the point's moment and its content. A backup chooses the moment of its volumes, and the databases
+    /// follow it, so that rows and files match.
+    async fn capture(&self, state: &ClusterState, deployment: &Deployment) -> Result<(u64, Content), String> {
+        let deadline = Instant::now() + TIME_MAX;
         let scope = state.restore_point_scope(deployment);
 
-        // A node pauses the writers of one job's volumes together.
-        let mut by_node = BTreeMap::<NodeId, Vec<Subject>>::new();
-        for record in scope.volumes.iter().filter_map(|key| state.volumes.get(key)) {
-            if !is_up(state, record.node) {
-                return Err(format!("the node of volume {} is down", record.key));
-            }
-            by_node.entry(record.node).or_default().push(Subject::Volume(record.key.clone()));
+        let mut uploads = Vec::new();
+        for database in scope.databases.values() {
+            uploads.push(in_time(deadline, format!("database {}", database.key), self.upload_wal(database)));
         }
+        let mut copies = Vec::new();
+        for subjects in group_by_node(state, &scope.volumes)? {
+            copies.push(in_time(deadline, format!("volume {}", subjects[0]), self.copy_volumes(subjects)));
+        }
+        let (uploads, copies) = try_join(try_join_all(uploads), try_join_all(copies)).await?;
+        let (times_ms, volumes): (Vec<u64>, Vec<Volume>) = copies.concat().into_iter().unzip();
 
-        let mut databases = Vec::new();
-        for database in scope.databases.into_values() {
-            databases.push(in_time(format!("database {}", database.key), self.mark_database(database)));
+        let last_upload_ms = uploads.iter().map(|uploaded| uploaded.time_ms).max();
+        let moment_ms = times_ms.into_iter().min().or(last_upload_ms).unwrap_or(state.now.unix_ms);
+        let mut marks = Vec::new();
+        for (database, first) in scope.databases.values().zip(uploads) {
+            let mark = self.mark_database(database, first, moment_ms);
+            marks.push(in_time(deadline, format!("database {}", database.key), mark));
         }
-        let mut volumes = Vec::new();
-        for subjects in by_node.into_values() {
-            volumes.push(in_time(format!("volume {}", subjects[0]), self.copy_volumes(subjects)));
-        }
-
-        let (databases, volumes) = try_join(try_join_all(databases), try_join_all(volumes)).await?;
-        Ok(Content { databases, volumes: volumes.concat() })
+        Ok((moment_ms, Content { databases: try_join_all(marks).await?, volumes }))
     }
 
-    /// Uploads the WAL, so that the point outlasts the loss of the database.
-    async fn mark_database(&self, database: &Database) -> Result<DatabasePoint, String> {
+    /// The point then outlasts the loss of the database.
+    async fn upload_wal(&self, database: &Database) -> Result<Uploaded, String> {
         while is_base_backup_pending(&self.store.view().state, database) {
             sleep(POLL_INTERVAL).await;
         }
 
         let state = self.store.view().state;
         let access = Access::open(&state, &self.vault).map_err(|failure| failure.message)?;
-        let uploaded = flush(&state, database, &access, &*self.runner).await?;
+        flush(&state, database, &access, &*self.runner).await
+    }
+
+    /// The time lies between two readings of the database's own clock. Whatever the clock of another node says, it
+    /// is therefore after the start of the deploy, and before the command.
+    async fn mark_database(
+        &self,
+        database: &Database,
+        first: Uploaded,
+        moment_ms: u64,
+    ) -> Result<DatabasePoint, String> {
+        let earliest_ms = first.time_ms;
+        let last = if moment_ms > earliest_ms { self.upload_wal(database).await? } else { first };
+        let at_ms = moment_ms.max(earliest_ms).min(last.time_ms);
         Ok(DatabasePoint {
             name: database.key.app.clone(),
-            archive: uploaded.path,
-            at_us: Some(uploaded.time_ms.saturating_mul(1000)),
-            end: Some(uploaded.end),
+            archive: last.path,
+            at_us: Some(at_ms.saturating_mul(1000)),
+            end: Some(last.end),
         })
     }
 
-    async fn copy_volumes(&self, subjects: Vec<Subject>) -> Result<Vec<Volume>, String> {
+    /// Returns each volume with the time of its backup.
+    async fn copy_volumes(&self, subjects: Vec<Subject>) -> Result<Vec<(u64, Volume)>, String> {
         let id = self.queue_backup(&subjects).await?;
         loop {
             let state = self.store.view().state;
@@ -122,8 +143,24 @@ impl Archiver {
     }
 }
 
-async fn in_time<T>(subject: String, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    match timeout(TIME_MAX, work).await {
+/// A node pauses the writers of one job's volumes together.
+fn group_by_node(state: &ClusterState, keys: &BTreeSet<VolumeKey>) -> Result<Vec<Vec<Subject>>, String> {
+    let mut by_node = BTreeMap::<NodeId, Vec<Subject>>::new();
+    for record in keys.iter().filter_map(|key| state.volumes.get(key)) {
+        if !is_up(state, record.node) {
+            return Err(format!("the node of volume {} is down", record.key));
+        }
+        by_node.entry(record.node).or_default().push(Subject::Volume(record.key.clone()));
+    }
+    Ok(by_node.into_values().collect())
+}
+
+async fn in_time<T>(
+    deadline: Instant,
+    subject: String,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    match timeout_at(deadline, work).await {
         Ok(result) => result.map_err(|cause| format!("could not back up {subject}: {cause}")),
         Err(_) => Err(format!(
             "the backup of {subject} took over {} s: see `nodectl backups show`",
@@ -139,7 +176,11 @@ fn is_base_backup_pending(state: &ClusterState, database: &Database) -> bool {
         && archive.is_none_or(|it| it.lacks_base() && it.base_failure.is_none() && it.wal_failure.is_none())
 }
 
-fn copied_volumes(state: &ClusterState, subjects: &[Subject], job: Job) -> Result<Vec<Volume>, String> {
+fn copied_volumes(
+    state: &ClusterState,
+    subjects: &[Subject],
+    job: Job,
+) -> Result<Vec<(u64, Volume)>, String> {
     if job.backups.len() != subjects.len() {
         return Err(format!("{}{}", job.error, job.warnings.join("; ")));
     }
@@ -152,13 +193,14 @@ fn copied_volumes(state: &ClusterState, subjects: &[Subject], job: Job) -> Resul
         if !backup.consistency.is_consistent() && !may_be_torn {
             return Err(format!("the files of {key} changed during the copy: raise its backup.max_pause"));
         }
-        volumes.push(Volume {
+        let volume = Volume {
             service: key.app.app.to_string(),
             name: key.name.clone(),
             slot: key.slot,
             repository: state.repository_path(subject),
             backup_id: backup.id,
-        });
+        };
+        volumes.push((backup.at_ms, volume));
     }
     Ok(volumes)
 }
