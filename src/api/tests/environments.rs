@@ -61,6 +61,16 @@ fn warning(world: &World, app: &str) -> Option<String> {
     state.environment_warning(state.app(&key(app)).unwrap())
 }
 
+/// As for the releases of version 0.7.
+fn forget_environments(world: &World) {
+    world.store.change(|state| {
+        for key in state.releases.keys().cloned().collect::<Vec<_>>() {
+            let spec = Arc::make_mut(&mut Arc::make_mut(state.releases.get_mut(&key).unwrap()).spec);
+            Arc::make_mut(&mut spec.metadata).environment = None;
+        }
+    });
+}
+
 #[tokio::test]
 async fn environment_is_refused_until_it_names_what_production_uses() {
     for (inherited, own, resource) in [
@@ -124,12 +134,7 @@ async fn app_of_an_earlier_version_is_recognized_by_its_name() {
     }
     assert_eq!(warning(&world, "shop-staging"), None);
 
-    world.store.change(|state| {
-        for key in state.releases.keys().cloned().collect::<Vec<_>>() {
-            let spec = Arc::make_mut(&mut Arc::make_mut(state.releases.get_mut(&key).unwrap()).spec);
-            Arc::make_mut(&mut spec.metadata).environment = None;
-        }
-    });
+    forget_environments(&world);
     assert!(warning(&world, "shop-staging").unwrap().contains("database main"));
     assert_eq!(warning(&world, "shop-worker"), None);
 }
@@ -180,4 +185,19 @@ async fn manifest_without_the_environment_leaves_it_remembered() {
     deploy(&world, "app = 'shop'\nenv.A = '1'", "").await.unwrap();
     let refusal = deploy(&world, text, "staging").await.unwrap_err();
     assert!(refusal.message().contains("environment production with environment staging"), "{refusal}");
+}
+
+#[tokio::test]
+async fn environment_of_an_earlier_version_is_inferred_from_its_variables() {
+    let text = "app = 'shop'\nenv.A = '0'\n[environment.staging]\nenv.A = '1'";
+    for (first, second, is_refused) in [
+        ("", text.to_owned(), true),
+        ("staging", text.to_owned(), false),
+        ("staging", text.replace('1', "2"), false),
+    ] {
+        let world = World::new().await;
+        deploy(&world, text, first).await.unwrap();
+        forget_environments(&world);
+        assert_eq!(deploy(&world, &second, "staging").await.is_err(), is_refused, "{first} {second}");
+    }
 }

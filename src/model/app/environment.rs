@@ -76,7 +76,8 @@ impl ClusterState {
         context: &Context,
     ) -> Result<Outcome, Vec<ManifestError>> {
         let selected = manifest.variant.environment.clone();
-        let remembered = self.app(key).and_then(|app| self.environment_of(app));
+        let inferred = self.app(key).and_then(|app| self.infer_environment(app, manifest));
+        let remembered = self.app(key).and_then(|app| self.environment_of(app)).or(inferred.as_ref());
         let is_recorded = self.feature_level >= LEVEL_8;
         if selected.is_empty() {
             let outcome = without_selection(remembered, manifest, context);
@@ -137,6 +138,21 @@ impl ClusterState {
 
     fn environment_of(&self, app: &App) -> Option<&Environment> {
         self.base_release(app)?.spec.metadata.environment.as_ref()
+    }
+
+    /// For an app that remembers no environment: another one than the manifest's, if only that has the app's variables.
+    fn infer_environment(&self, app: &App, manifest: &Manifest) -> Option<Environment> {
+        let running = self.base_release(app)?.spec.manifest_env();
+        if *running == manifest.spec.env {
+            return None;
+        }
+
+        let variant = &manifest.variant;
+        let deploys_app = |name: &String| {
+            variant.apps.get(name).map_or(variant.original.as_str(), AppName::as_str) == app.key.app.as_str()
+        };
+        let (name, _) = variant.variables.iter().find(|(name, it)| *it == running && deploys_app(name))?;
+        Some(Environment { name: name.clone(), ..Environment::default() })
     }
 
     /// The tenant's apps in an environment, by their top-level names. A name that several have is left out.

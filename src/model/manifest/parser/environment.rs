@@ -9,6 +9,7 @@ use super::reader::{ManifestError, Reader, Section};
 use super::rollout::pipeline;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -90,6 +91,8 @@ pub(super) fn read(
 
     base.variant.original = base.app.to_string();
     base.variant.apps = named.iter().map(|(name, manifest)| (name.clone(), manifest.app.clone())).collect();
+    let variables = named.iter().map(|(name, manifest)| (name.clone(), manifest.spec.env.clone()));
+    base.variant.variables = Arc::new(variables.chain([(String::new(), base.spec.env.clone())]).collect());
     for (name, manifest) in &mut named {
         let inherited = inherited::find(&reader, text, document, tables[name.as_str()]);
         manifest.variant = Variant { environment: name.clone(), inherited, ..base.variant.clone() };

@@ -6,6 +6,7 @@ use super::reader::{ManifestError, Reader};
 use crate::app::database_url::database_in;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use toml::de::{DeTable, DeValue};
 
 /// A longer value is not repeated in an error.
@@ -20,6 +21,8 @@ pub struct Variant {
     pub original: String,
     /// The app of each environment in the file.
     pub apps: BTreeMap<String, AppName>,
+    /// `[env]` in each environment, and under the empty name at the top level.
+    pub variables: Arc<BTreeMap<String, BTreeMap<String, String>>>,
     pub inherited: Vec<Inherited>,
 }
 
