@@ -150,6 +150,7 @@ fn narrowed(wider: &RouteSpec, part: &RouteSpec) -> RouteSpec {
         headers: conditions.headers,
         query: conditions.query,
         percent: conditions.percent,
+        open: conditions.open,
         ..RouteOptions::clone(&wider.options)
     };
 
