@@ -80,6 +80,7 @@ impl v1::apps_server::Apps for Api {
             shares.filter_map(|(number, _)| state.release(key, ReleaseNumber(*number))).collect();
         if let [only] = releases[..] {
             crate::public::edits::keep::check_keeps_domains(&state, only)?;
+            super::rollout::rollback_target::check_traffic_keeps(&state, only)?;
         }
         if !auth::is_administrator() {
             // Traffic for an earlier release starts its instances again.

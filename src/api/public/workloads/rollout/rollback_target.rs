@@ -88,6 +88,25 @@ pub(super) fn kept_notes(kept: &Kept) -> Vec<String> {
     notes
 }
 
+/// Refuses to give all traffic to an earlier release that has replaced secrets, or lacks a restriction.
+pub(crate) fn check_traffic_keeps(state: &ClusterState, chosen: &Arc<Release>) -> Result<(), Fault> {
+    let Release { app: key, number, .. } = &**chosen;
+    // During a canary, the serving release has most of the traffic anyway.
+    if state.app(key).is_none_or(|app| app.deployment.is_some() || app.serving <= Some(*number)) {
+        return Ok(());
+    }
+
+    let kept = rollback::target(state, chosen, Purpose::Revert).kept;
+    if !has_flag(&kept) {
+        return Ok(());
+    }
+    Err(Fault::Conflict(format!(
+        "v{number} lacks the app's present {}: `{} rollback {key} v{number}` gives it all traffic, and keeps them",
+        kept.kinds(),
+        program(key)
+    )))
+}
+
 /// Whether a deploy that may be a rollback skips its release command. If so, it adds a note.
 pub(super) fn skips_command_in_deploy(
     state: &ClusterState,
