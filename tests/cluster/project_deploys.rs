@@ -50,7 +50,7 @@ fn setting_a_value_keeps_a_rollback() {
                 &write(&node, &json!({ "web": service(mode, json!({ "environment": variables })) })),
             ]);
         }
-        node.ok(&["rollback", "-a", "shop-web"]);
+        node.ok(&["rollback", "-a", "shop-web", "--with-secrets"]);
 
         node.ok(&["project", "set", "shop", "TITLE=b"]);
 

@@ -13,10 +13,10 @@ from steps import PREVIEWS
 DIRECTORY = "before-step"
 
 
-def described_pages(state: State, left_out: set[str]) -> dict[str, Page]:
+def described_pages(state: State) -> dict[str, Page]:
     """The pages without the parts that the manual lists as not compared: previews, data and the values of secrets."""
     pages: dict[str, Page] = {}
-    for name in state.apps.keys() - PREVIEWS - left_out:
+    for name in state.apps.keys() - PREVIEWS:
         page = {key: it for key, it in state.page(name).items() if key.count("/") < 2}
         variables = state.apps[name].release.variables
         page |= {key: "(secret)" for key, it in variables.items() if it.is_secret}
@@ -25,14 +25,7 @@ def described_pages(state: State, left_out: set[str]) -> dict[str, Page]:
 
 
 def changes_an_app(prediction: Prediction) -> bool:
-    """After a rollback, an export may describe an app's next release, as it warns. The step may deploy just that."""
-    before, after = prediction.before, prediction.after
-    waiting = {
-        name
-        for name, app in before.apps.items()
-        if app.variables != app.release.variables
-    }
-    return described_pages(before, waiting) != described_pages(after, waiting)
+    return described_pages(prediction.before) != described_pages(prediction.after)
 
 
 def export_before(node: Node, prediction: Prediction) -> None:

@@ -141,36 +141,39 @@ class Rules:
         app.release = app.history[self.step.number] = release
 
     def rollback(self, name: str, number: str) -> None:
-        """The code and the variables go back, and the edits and later secrets stay."""
+        """The code and the plain variables go back. Edits, secrets and volumes stay."""
         app = self.app(name)
-        release = app.history.get(int(number), app.release)
-        require(release != app.release)
+        old = app.history.get(int(number), app.release)
+        release = self.with_kept(name, old)
+        require(not app.runs(release))
 
-        restored = {key: it for key, it in app.variables.items() if it.is_secret}
-        restored |= release.variables
-        for key, variable in release.variables.items():
-            # The old release gets its plain value, but the next one has the secret again.
-            if not variable.is_secret and variable.value in self.state.secrets:
-                restored[key] = self.last_secret(app, key)
-
-        keys = sorted({*app.variables, *restored})
-        changed = [key for key in keys if app.variables.get(key) != restored.get(key)]
-        self.prediction.mentions = changed
-        app.variables = restored
+        keys = sorted({*app.variables, *old.variables})
+        differs = [it for it in keys if app.variables.get(it) != old.variables.get(it)]
+        self.prediction.mentions = differs
+        app.variables = dict(release.variables)
         self.roll_out(app, release)
 
     def rollback_previous(self, name: str) -> None:
+        """It is refused if the last change was one of secrets or volumes alone."""
         app = self.app(name)
-        others = [step for step, it in app.history.items() if it != app.release]
+        others = [step for step, it in app.history.items() if not app.runs(it)]
         require(others)
-        self.rollback(name, str(others[-1]))
+        if app.runs(self.with_kept(name, app.history[others[-1]])):
+            self.prediction.fails = True
+        else:
+            self.rollback(name, str(others[-1]))
 
-    def last_secret(self, app: App, key: str) -> Variable:
-        current = app.variables.get(key)
-        if current and current.is_secret:
-            return current
-        secrets = dict.fromkeys(it for it in app.values_of(key) if it.is_secret)
-        return list(secrets)[-1]
+    def with_kept(self, name: str, old: Release) -> Release:
+        """A variable that is or was a secret has its present value, or stays unset."""
+        app = self.app(name)
+        kept = {key for key, it in app.variables.items() if it.is_secret}
+        kept |= {key for key, it in old.variables.items() if it.value in self.state.secrets}
+        variables = {key: it for key, it in old.variables.items() if key not in kept}
+        variables |= {key: it for key, it in app.variables.items() if key in kept}
+
+        settings = replace(app, release=old).settings()
+        volumes = {it: PRESENT for it in self.state.mounts(name) if it not in settings}
+        return Release(Commit(old.commit.page, old.commit.manifest | volumes), variables)
 
     # ---- Edits ----
 

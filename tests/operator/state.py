@@ -1,6 +1,6 @@
 """The model's state, and the pages that follow from it. `model.py` has the rules that change it."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from steps import ANY_APP, HOSTS, KEYS, MEMBERS, PREVIEWS, VOLUMES
 
@@ -69,6 +69,14 @@ class App:
         edited = {key: edit.value for key, edit in self.edits.items()}
         merged = {**self.release.commit.manifest, **self.adopted, **edited}
         return {key: value for key, value in merged.items() if value is not None}
+
+    def runs(self, release: Release) -> bool:
+        """Whether the app would be the same with that release and its own edits."""
+        return (
+            release.commit.page == self.release.commit.page
+            and release.variables == self.release.variables
+            and replace(self, release=release).settings() == self.settings()
+        )
 
     def values_of(self, variable: str) -> list[Variable]:
         releases = self.history.values()

@@ -208,7 +208,9 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 
     set_secret(&world, "shop", "bad").await;
     assert_ne!(spec(&world, "shop").secrets, good);
-    roll_back(&world).await;
+    let back = v1::RollbackRequest { app: "shop".into(), with_secrets: true, ..Default::default() };
+    world.apps().rollback(back).await.unwrap();
+    world.settle();
     world.deployed("app = 'shop'\nenv.KEY = 'placeholder'").await;
     assert_eq!(spec(&world, "shop").secrets, good);
 
@@ -220,13 +222,18 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 }
 
 #[tokio::test]
-async fn a_rollback_keeps_a_later_secret_for_the_next_release() {
+async fn a_rollback_with_secrets_keeps_a_later_one_for_the_next_release() {
     let world = shop().await;
     set_secret(&world, "shop", "later").await;
     let later = spec(&world, "shop").secrets;
     change_config(&world, &[("TITLE", "later")], &[]).await;
 
-    let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    let back = v1::RollbackRequest {
+        app: "shop".into(),
+        release: Some(1),
+        with_secrets: true,
+        ..Default::default()
+    };
     let notes = world.apps().rollback(back).await.unwrap().into_inner().notes;
     for start in ["warning: config rolled back too: TITLE;", "warning: the next release will change KEY"] {
         assert!(notes.iter().any(|note| note.starts_with(start)), "{notes:?}");

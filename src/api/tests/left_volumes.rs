@@ -62,8 +62,8 @@ async fn rollback_and_the_deploys_after_a_consent_need_none() {
     let world = shop().await;
     world.apps().deploy(request("'storage:/data'", true)).await.unwrap();
     world.settle();
-    world.deployed(&manifest("'storage:/data', 'more:/more'")).await;
+    world.deployed(&format!("{}\nmemory = '300MB'", manifest("'storage:/data', 'more:/more'"))).await;
 
     let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
-    assert_eq!(world.apps().rollback(rollback).await.unwrap().into_inner().release, 1);
+    assert_eq!(world.apps().rollback(rollback).await.unwrap().into_inner().release, 4);
 }

@@ -23,6 +23,7 @@ mod projects;
 mod releases;
 mod retries;
 mod roles;
+mod rollbacks;
 mod secrets;
 mod separate_volumes;
 mod server;

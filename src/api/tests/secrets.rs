@@ -73,8 +73,10 @@ async fn deploy_requires_existing_secrets_and_pins_their_versions() {
     world.settle();
     assert_eq!((pinned(&world, 3), opened(&world, 3)), (3, b"hunter4".to_vec()));
 
-    // A rollback restores the old value.
     let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    let refused = world.apps().rollback(back.clone()).await.expect_err("the secret would stay");
+    assert!(refused.message().contains("rollback shop v1 --with-secrets"), "{refused}");
+    let back = v1::RollbackRequest { with_secrets: true, ..back };
     world.apps().rollback(back).await.expect("v1 is kept with its secret");
     world.settle();
     assert_eq!(opened(&world, 1), b"hunter2");

@@ -34,7 +34,7 @@ fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
         assert_contains(&output, "earlier releases and backups keep it");
         assert_hidden(&host);
 
-        assert!(!host.ok("rollback shop v2 2>&1").contains("CODE (removed)"));
+        assert!(!host.ok("rollback shop v2 --with-secrets 2>&1").contains("CODE (removed)"));
         assert_hidden(&host);
 
         assert_contains(&host.ok("config set CODE=hunter2 -a shop 2>&1"), "CODE stays a secret");
@@ -65,10 +65,10 @@ fn a_rollback_keeps_the_secret_that_an_earlier_rollback_restored_for_the_next_re
         host.shell("echo hunter2 | \"$NODECTL\" secret set CODE -a shop 2>&1");
         host.ok("config unset CODE -a shop");
 
-        host.ok("rollback shop v2");
+        host.ok("rollback shop v2 --with-secrets");
         assert_eq!(value(), "hunter1\n");
 
-        host.ok("rollback shop v1");
+        host.ok("rollback shop v1 --with-secrets");
         assert_eq!(value(), "unset\n");
         host.ok("config set MODE=plain -a shop");
         assert_eq!(value(), "hunter2\n");
@@ -85,7 +85,10 @@ fn a_rollback_that_keeps_an_edit_does_not_make_a_secret_plain() {
         host.ok("config unset CODE -a shop");
         host.ok("app set web.env.COLOR=red -a shop");
 
-        assert_contains(&host.ok("rollback shop v2 2>&1"), "v6 is v2 with the app's present edits");
+        assert_contains(
+            &host.ok("rollback shop v2 --with-secrets 2>&1"),
+            "v6 is v2 with the app's present edits",
+        );
         assert_hidden(&host);
 
         host.ok("config unset CODE -a shop");

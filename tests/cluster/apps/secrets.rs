@@ -173,7 +173,7 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
         let rolled = set(stage, "node-1", "db-password", FOREIGN, &["--deploy"]);
         assert!(rolled.contains("deploying shop v2"), "{rolled}");
         told(stage, "node-1", "shop", FOREIGN, 3);
-        let back = stage.ok_at("node-1", &["rollback", "-a", "shop"]);
+        let back = stage.ok_at("node-1", &["rollback", "-a", "shop", "--with-secrets"]);
         assert!(back.contains("v1 serves"), "{back}");
         for slot in ["shop/web.1", "shop/web.2", "shop/web.3"] {
             has(stage, slot, PLANTED);

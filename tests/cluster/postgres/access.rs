@@ -84,6 +84,42 @@ fn users_get_their_own_access_which_a_fork_does_not_inherit() {
 }
 
 #[test]
+fn restore_brings_back_no_removed_user_and_no_replaced_password() {
+    on_own_network(|| {
+        let Some(image) = postgres_image::archive() else { return };
+        let node = Node::start();
+        crate::templates::turn_on_backups(&node);
+        create(&node, &image);
+        deploy_shop(&node);
+        let [kept, removed, granted, replaced] = ["kept", "removed", "granted", "replaced"]
+            .map(|user| new_url(&node, &["db", "user", "add", "main", user]));
+        superuser(&node, "main", &["CREATE TABLE t AS SELECT 1", "GRANT SELECT ON t TO granted"]);
+        wait_for("the first backup", 90, || {
+            let output = node.run(&["db", "restore", "main", "--name", "first"]);
+            if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+        });
+        let now = "SELECT to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
+        let before = superuser(&node, "main", &[now]);
+
+        node.ok(&["db", "user", "rm", "main", "removed"]);
+        node.ok(&["db", "user", "rm", "main", "granted"]);
+        node.ok(&["db", "password", "main", "--user", "replaced"]);
+        node.ok(&["db", "restore", "main", "--at", &before, "--keep-name"]);
+
+        assert_eq!(from_shop(&node, &kept, "SELECT 1").as_deref(), Ok("1"));
+        for url in [&removed, &granted, &replaced] {
+            assert_fails(&node, url, "SELECT", "password authentication failed");
+        }
+        let users = node.ok(&["db", "user", "ls", "main"]);
+        assert!(
+            users.contains("replaced") && !users.contains("removed") && !users.contains("granted"),
+            "{users}"
+        );
+        node.ok(&["db", "user", "add", "main", "granted"]);
+    });
+}
+
+#[test]
 fn status_counts_connections_and_an_alert_comes_before_their_limit() {
     on_own_network(|| {
         let Some(image) = postgres_image::archive() else { return };

@@ -115,7 +115,7 @@ fn deleted_volume_is_undeleted_until_it_is_purged() {
 }
 
 #[test]
-fn deploy_and_rollback_name_the_volume_that_they_unmount() {
+fn deploy_names_the_volume_that_it_unmounts_and_a_rollback_unmounts_none() {
     on_own_network(|| {
         let dir = tempfile::tempdir().expect("a folder");
         let node = node_with_data(dir.path());
@@ -135,11 +135,9 @@ fn deploy_and_rollback_name_the_volume_that_they_unmount() {
         let deploy = stderr_of_success(node.run(&["deploy", "-f", &renamed, "--yes"]));
         assert!(deploy.contains("does not mount volume db/data.1"), "{deploy}");
 
-        let rollback = stderr_of_success(node.run(&["rollback", "-a", "db"]));
-        assert!(
-            rollback.contains("does not mount volume db/renamed.1") && !rollback.contains("db/data.1"),
-            "{rollback}"
-        );
+        let rollback = stderr_of_failure(node.run(&["rollback", "-a", "db"]));
+        assert!(rollback.contains("only in volumes, which a rollback keeps"), "{rollback}");
+        node.ok(&["deploy", "-f", &manifest(dir.path(), "data"), "--yes"]);
         assert_eq!(files(&node), "rows");
     });
 }

@@ -5,6 +5,8 @@
 
 mod restrictions;
 mod secrets;
+#[cfg(test)]
+mod tests;
 mod volumes;
 
 use super::edit::Metadata;
