@@ -5,11 +5,12 @@ use super::deploy_end::{PreviousInstances, finish, show_warning};
 use super::deploy_screen::{Screen, zones};
 use crate::client::follow::{self, Backoff};
 use crate::client::{Client, request};
+use crate::commands::regions::overview;
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
 use nodectl_model::syntax::quantity::Span;
-use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest};
+use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, StatusRequest, WatchDeploymentRequest};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -75,6 +76,32 @@ pub async fn follow_through_watch(out: &Out, client: &Client, rollout: &Rollout)
 
     let progress = watch.until_unwatched(rolled_out?).await?;
     finish(out, rollout, &progress, &watch.old)
+}
+
+/// Waits for the watch after the app's last rollout, without showing progress.
+///
+/// # Errors
+/// The release was reverted, or another deployment interrupted its watch.
+pub async fn await_watch(out: &Out, client: &Client, app: &str) -> anyhow::Result<()> {
+    let message = StatusRequest { target: app.to_owned(), ..StatusRequest::default() };
+    let status = overview::query(client, message).await?.apps.into_iter().next();
+    let Some(last) = status.and_then(|status| status.deployment) else { return Ok(()) };
+
+    let rollout = Rollout {
+        app: app.to_owned(),
+        release: last.release,
+        deployment: last.id,
+        urls: Vec::new(),
+        inside: Vec::new(),
+    };
+    let mut watch = Watch::new(out, client, &rollout, Screen::Silent);
+    let rolled_out = watch.query().await?;
+    let ended = watch.until_unwatched(rolled_out).await?.deployment.unwrap_or_default();
+    if ended.status() != DeploymentStatus::Reverted {
+        return Ok(());
+    }
+    let text = format!("v{} was reverted: {}", ended.release, crate::output::plain(&ended.message));
+    Err(Failure::new(text).hint(format!("nodectl why {app}")).into())
 }
 
 /// The end of a rollout that [`follow_among_others`] has followed.

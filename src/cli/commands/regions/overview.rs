@@ -65,7 +65,7 @@ pub async fn run(out: &Out, client: &Client, message: &v1::StatusRequest) -> any
 }
 
 /// One status reply. An app that the cluster lacks gives an empty one.
-pub(super) async fn query(client: &Client, message: v1::StatusRequest) -> anyhow::Result<v1::StatusReply> {
+pub(crate) async fn query(client: &Client, message: v1::StatusRequest) -> anyhow::Result<v1::StatusReply> {
     let names_app = !message.target.is_empty();
     let mut apps = client.apps().await?;
     let reply = match apps.status(message).await {

@@ -17,7 +17,7 @@ mod summary;
 
 use super::deploy::SourceArguments;
 use super::deploy_plan;
-use super::deploy_watch::INTERRUPTED;
+use super::deploy_watch::{self, INTERRUPTED};
 use crate::client::Client;
 use crate::failure::{self, Failure};
 use crate::output::{Out, OutputArguments, plain};
@@ -70,6 +70,9 @@ pub struct ApplyArguments {
     /// Supersede rollouts in progress
     #[arg(long)]
     force: bool,
+    /// Also wait for the watch after the rollouts, and fail if it reverts a release
+    #[arg(long)]
+    wait_for_watch: bool,
     /// Deploy even if it removes a process, route or volume, replaces an environment, or instances cannot be placed yet
     #[arg(short, long)]
     yes: bool,
@@ -234,6 +237,10 @@ async fn perform(
         entry.result = run.part(&entry.name, guard.perform(change, client, out).boxed_local()).await;
     }
 
+    if args.wait_for_watch {
+        run.part("the watch", await_watches(&deployed, &mut summary.apps, client, out).boxed_local()).await;
+    }
+
     // A registry that does not answer holds back no other change, so these failures come last.
     for (refusals, entry) in tag_refusals.iter().zip(&mut summary.projects) {
         for refusal in refusals {
@@ -246,6 +253,27 @@ async fn perform(
         }
     }
     run.code
+}
+
+/// Waits for all watches at once, and marks the reverted apps as failed.
+async fn await_watches(
+    deployed: &BTreeSet<String>,
+    results: &mut [AppResult],
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    let watches = deployed.iter().map(|app| deploy_watch::await_watch(out, client, app));
+    let outcomes = futures_util::future::join_all(watches).await;
+
+    let mut code = ExitCode::SUCCESS;
+    for (app, outcome) in deployed.iter().zip(outcomes) {
+        let Err(error) = outcome else { continue };
+        code = failure::report(&error.context(app.clone()));
+        for entry in results.iter_mut().filter(|entry| entry.app == *app) {
+            entry.result = "failed";
+        }
+    }
+    Ok(code)
 }
 
 async fn deploy_app(
