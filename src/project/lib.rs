@@ -4,6 +4,7 @@
 pub mod build_access;
 pub mod build_plan;
 pub mod compose;
+pub mod dockerfile;
 pub mod dotenv;
 pub mod frameworks;
 pub mod git_ignore;
@@ -28,6 +29,7 @@ pub mod source;
 pub mod staticfile;
 pub mod unmarked;
 pub mod unused;
+pub mod ways;
 
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]

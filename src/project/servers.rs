@@ -27,7 +27,7 @@ const AUXILIARY: [&str; 18] = [
 ];
 
 pub(crate) fn is_auxiliary(directory_name: &str) -> bool {
-    AUXILIARY.contains(&directory_name)
+    AUXILIARY.contains(&directory_name) || directory_name.ends_with("-examples")
 }
 
 /// One project file for each such directory. The modules and plugins of another project do not count.

@@ -192,6 +192,10 @@ impl Context {
         Ok(None)
     }
 
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// The files as the plan of a build sees them.
     pub fn listing(&self) -> Listing<'_> {
         let files = self

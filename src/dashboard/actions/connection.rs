@@ -26,7 +26,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Markup {
         (input("Repository URL, https or SSH", "url", &source.url, "https://example.com/shop.git", true))
         div class="columns" {
             (input("Branch", "branch", &source.reference, "the default branch", false))
-            (input("Directory", "directory", &source.directory, "the repository's root", false))
+            (input("Directory", "directory", &source.directory, "the root; or a Dockerfile or deployment file", false))
         }
         @if app.is_empty() {
             (input("App name", "app", "", "the repository's name", false))

@@ -115,7 +115,7 @@ fn repository(context: &Context, last: &Fields) -> Markup {
         (input("Repository URL", "url", last.get("url"), "https://example.com/shop.git", true))
         div class="columns" {
             (input("Branch, tag or commit", "ref", last.get("ref"), "the default branch", false))
-            (input("Directory", "directory", last.get("directory"), "the repository's root", false))
+            (input("Directory", "directory", last.get("directory"), "the root; or a Dockerfile or deployment file", false))
         }
         (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
         label class="check" {

@@ -5,6 +5,7 @@ use super::checkout::Checkout;
 use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
 use super::{Error, Selection, consent_argument};
+use nodectl_project::dockerfile::is_dockerfile;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
@@ -53,8 +54,16 @@ fn run() -> Result<bool, Error> {
     let commit = commit_of(pushed_object(&io::read_to_string(io::stdin())?)?)?;
 
     let path = variable(DIRECTORY_VARIABLE)?;
-    let (selection, is_preview) = (Selection::of(&path), std::env::var_os(PREVIEW_VARIABLE).is_some());
-    let (root, warnings) = check_out(&commit, selection.directory(), &scratch)?;
+    let mut selection = Selection::of(&path);
+    let is_preview = std::env::var_os(PREVIEW_VARIABLE).is_some();
+    let (mut root, warnings) = check_out(&commit, selection.directory(), &scratch)?;
+    if let Some(directory) =
+        path.strip_suffix("/Dockerfile").filter(|_| matches!(selection, Selection::File(_)))
+        && confine(&root, directory)?.join(MANIFEST).symlink_metadata().is_ok()
+    {
+        selection = Selection::App(directory);
+        root = source_directory(&root, directory)?;
+    }
 
     let mut deploy = Command::new("/proc/self/exe");
     deploy
@@ -62,13 +71,19 @@ fn run() -> Result<bool, Error> {
         .current_dir(&root)
         .stdin(Stdio::null());
     deploy.arg(format!("--commit-subject={:.200}", subject_of(&commit)?));
+    deploy.arg(format!("--commit-dir={}", selection.directory()));
     match selection {
-        Selection::Project(file) if !confine(&root, file)?.is_file() => {
+        Selection::Project(file) | Selection::File(file) if !confine(&root, file)?.is_file() => {
             return Err(Error::Refused(format!("the commit has no file {file:?} to deploy")));
         }
         Selection::Project(file) => deploy.arg(format!("--file={file}")),
+        Selection::File(file) if !is_preview => {
+            deploy.args([".", "--detect-project", &format!("--choose={file}")])
+        }
+        // A preview has the settings of its app, and may add no database or secret.
+        Selection::File(file) if is_dockerfile(file) => deploy.args([".", &format!("--choose={file}")]),
         Selection::Directory(_) if !is_preview => deploy.args([".", "--detect-project"]),
-        Selection::Directory(_) | Selection::App(_) => deploy.arg("."),
+        Selection::Directory(_) | Selection::App(_) | Selection::File(_) => deploy.arg("."),
     };
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);

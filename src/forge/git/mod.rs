@@ -84,10 +84,14 @@ pub fn subdirectory_of(text: &str) -> Result<String, Error> {
 
 /// The arguments with which `nodectl deploy` has the app remember a repository that this server fetched.
 pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
+    let directory = match Selection::of(directory) {
+        Selection::File(path) => path,
+        selection => selection.directory(),
+    };
     vec![
         format!("--source-url={url}"),
         format!("--source-ref={reference}"),
-        format!("--source-dir={}", Selection::of(directory).directory()),
+        format!("--source-dir={directory}"),
     ]
 }
 
@@ -104,12 +108,15 @@ pub(crate) enum Selection<'a> {
     App(&'a str),
     /// A Compose file, which may refer to the whole repository.
     Project(&'a str),
+    /// The file of another platform, or a Dockerfile whose build may need the whole repository.
+    File(&'a str),
 }
 
 impl<'a> Selection<'a> {
     pub fn of(path: &'a str) -> Self {
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
         match (name, name.rsplit_once('.')) {
+            _ if nodectl_project::ways::is_named_from_top(path) => Self::File(path),
             ("Dockerfile" | "nodectl.toml", _) => Self::App(directory),
             (_, Some((_, "yaml" | "yml"))) => Self::Project(path),
             _ => Self::Directory(path),
@@ -120,7 +127,7 @@ impl<'a> Selection<'a> {
     pub fn directory(self) -> &'a str {
         match self {
             Self::Directory(directory) | Self::App(directory) => directory,
-            Self::Project(_) => "",
+            Self::Project(_) | Self::File(_) => "",
         }
     }
 }

@@ -65,6 +65,8 @@ pub struct Source {
     pub warnings: Vec<String>,
     /// The first line of the commit message; empty if unknown.
     pub commit_subject: String,
+    /// `NAME:FILE`, if a deploy of a directory under that name took this deployment file or Dockerfile.
+    pub choice: String,
 }
 
 /// The release that a deploy's spec is derived from.

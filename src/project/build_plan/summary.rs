@@ -13,7 +13,7 @@ const BUILT_SITE: &str = "a static site from the build's output";
 
 #[derive(Debug, Default, Serialize)]
 pub struct Summary {
-    /// `buildpacks`, `builder`, `dockerfile`, `static` or `image`.
+    /// `buildpacks`, `builder`, `dockerfile`, `static`, `image` or `compose`.
     pub method: &'static str,
     /// The stack, builder, Dockerfile or image, unless it is the default.
     pub from: Option<String>,

@@ -14,6 +14,8 @@ pub struct App {
     /// The manifest's paths start here. It is the project's directory, unless the build lies outside that.
     pub dir: PathBuf,
     pub is_one_shot: bool,
+    /// It gets no URL, although its port may serve HTTP.
+    pub has_private_http_port: bool,
     /// Its restart policy gives it one attempt.
     pub has_one_attempt: bool,
     /// Services that must be ready, or have completed, before this one starts.
@@ -63,6 +65,11 @@ impl App {
     /// `None` if it is built.
     pub fn image(&self) -> Option<&str> {
         self.manifest["image"].as_str()
+    }
+
+    /// Whether it is served as HTTP.
+    pub fn is_web(&self) -> bool {
+        self.process_name == "web"
     }
 
     /// Such as `8080 (HTTP)`, `5432` and `25 (public as 2525)`.

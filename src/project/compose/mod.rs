@@ -22,6 +22,7 @@ mod names;
 mod nested;
 mod network;
 mod order;
+mod outline;
 mod passwords;
 mod secrets;
 mod service;
@@ -36,7 +37,7 @@ mod values;
 mod volumes;
 
 pub use app::{App, Data, Secret};
-pub(crate) use development::BACKING_SERVICES;
+pub(crate) use development::is_backing;
 pub use names::{is_secret_of, label as app_label, secret as secret_name};
 pub(crate) use source::DEFAULT_FILES;
 pub use source::{Options, Source, is_compose_file};

@@ -4,6 +4,7 @@
 //! one HTTP port through the proxy, and others as public TCP or UDP ports. Databases stay inside.
 
 use super::Outcome::{self, Changed, Kept, Refused, Unsupported};
+use super::development::is_backing;
 use super::service::Service;
 use super::values::{image_name, words};
 use super::yaml::{entries, is_true, items, strings};
@@ -28,6 +29,7 @@ const PRIVATE_PORTS: [u16; 18] = [
     1433, 1521, 2181, 2345, 3306, 4222, 5005, 5432, 5672, 6379, 7687, 9042, 9092, 9229, 9230, 9300, 11211,
     27017,
 ];
+const JAVA_DEBUGGER_PORT: u16 = 5005;
 const TLS_PORTS: [u16; 3] = [443, 8443, 9443];
 /// Other protocols than plain HTTP.
 const TCP_PORTS: [u16; 22] = [
@@ -68,6 +70,7 @@ impl Service<'_> {
 
         if let Some(port) = port {
             self.process["port"] = port.into();
+            self.app.has_private_http_port = !is_web && may_be_http(source, port);
             // Port 80 of an app's internal address always leads to it, as HTTP. Without a [[tcp]], a process
             // with a port would be served publicly.
             if port != 80 || !is_web {
@@ -323,6 +326,13 @@ fn choose(service: &Value, published: &[Ports], exposed: &[Ports]) -> (Option<u1
     let listed = published.iter().chain(exposed).filter(|entry| entry.is_tcp).map(first);
     let port = listed.min_by_key(|port| (Some(*port) != backend, !is_http(port)));
     (port.or(backend.filter(|_| !may_move_port(service))), false)
+}
+
+/// Apps also listen on the ports of debuggers.
+fn may_be_http(service: &Value, port: u16) -> bool {
+    let is_database =
+        is_backing(image_name(service)) || (is_private(service, port) && port != JAVA_DEBUGGER_PORT);
+    !is_database && !TCP_PORTS.contains(&port) && !TLS_PORTS.contains(&port)
 }
 
 fn may_move_port(service: &Value) -> bool {

@@ -112,10 +112,15 @@ impl Options {
 
     /// Whether a project can be found without `files`.
     pub fn has_default_file(&self) -> bool {
+        self.names_files() || first_in(&self.dir, &DEFAULT_FILES).is_some()
+    }
+
+    /// Whether the shell or `.env` sets `COMPOSE_FILE`.
+    pub(crate) fn names_files(&self) -> bool {
         let variables = self
             .variables(&mut Loader::new(PathBuf::new(), self.root.clone()), &self.dir)
             .unwrap_or_default();
-        setting(&variables, "COMPOSE_FILE").is_some() || first_in(&self.dir, &DEFAULT_FILES).is_some()
+        setting(&variables, "COMPOSE_FILE").is_some()
     }
 
     /// The Compose file with a default name in `dir`.

@@ -174,8 +174,11 @@ impl Service<'_> {
         let is_placeholder = store.is_synced
             && store.content == Some(Content::File)
             && source.metadata().is_ok_and(|it| it.len() == 0);
-        let is_database =
-            is_database_file(written) && !is_read_only && entry["x-nodectl"] != "files" && !is_placeholder;
+        let is_database = is_database_file(written)
+            && !source.is_dir()
+            && !is_read_only
+            && entry["x-nodectl"] != "files"
+            && !is_placeholder;
         match store.content {
             Some(Content::Special) => return Ok(Refused(format!("{written} is a socket or a device"))),
             _ if is_database => {

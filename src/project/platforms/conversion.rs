@@ -188,14 +188,18 @@ fn is_compose(text: &str) -> bool {
     })
 }
 
-/// A `fly.toml` in a directory such as `deploy` describes the app in `top`.
+/// A `fly.toml` in a directory such as `deploy` describes the app in `top`, or else the nearest one around it.
 fn split_at_root(top: &Path, path: &Path, format: Format) -> (PathBuf, String) {
     let path = path.strip_prefix(".").unwrap_or(path);
     let parent = path.parent().unwrap_or(Path::new(""));
     let is_project = |directory: &Path| has_project(&Listing::of_directory(&Path::new(".").join(directory)));
     let below = path.strip_prefix(top).ok().filter(|it| it.is_relative() && !it.starts_with(".."));
-    if let Some(below) = below.filter(|_| format == Format::Fly && !is_project(parent) && is_project(top)) {
-        return (top.to_owned(), below.to_string_lossy().into_owned());
+    if below.is_some() && format == Format::Fly && !is_project(parent) {
+        let between = parent.ancestors().take_while(|directory| *directory != top);
+        let root = std::iter::once(top).chain(between).find(|directory| is_project(directory));
+        if let Some((root, file)) = root.and_then(|root| Some((root, path.strip_prefix(root).ok()?))) {
+            return (root.to_owned(), file.to_string_lossy().into_owned());
+        }
     }
     (parent.to_owned(), path.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }

@@ -1,9 +1,8 @@
 //! The result of reading a `fly.toml`, `render.yaml` or `app.json`: the manifests of its apps, and their databases.
 
 use super::document::{Key, Node};
-use super::{Build, Role, Service, Volume, join, keys, port, shell_text, string};
+use super::keys;
 use crate::compose::app_label;
-use crate::compose::syntax::yaml::{entries, items, strings};
 use nodectl_model::app::passwords::password_in;
 use nodectl_model::database::Engine;
 use serde_json::{Value, json};
@@ -21,8 +20,6 @@ pub struct Deployment {
     pub keys: Vec<Key>,
     /// The platform writes the 32 bytes of a generated secret in Base64, and not in hexadecimal.
     pub generates_base64: bool,
-    /// The names of the add-ons that have no equivalent.
-    pub(super) add_ons: Vec<String>,
 }
 
 #[derive(Default)]
@@ -45,11 +42,6 @@ pub struct App {
     pub(super) origins: BTreeMap<String, Key>,
     /// The names of the variables that the file declares.
     pub(super) variables: BTreeSet<String>,
-    pub(super) build_command: Option<String>,
-    /// Its port is the platform's default, which the file does not declare.
-    pub(super) has_default_port: bool,
-    /// Its source is another repository.
-    pub(super) is_foreign: bool,
     pub(super) links: Vec<Link>,
 }
 
@@ -128,6 +120,11 @@ impl App {
         self.insert("build.args", name, value, node);
     }
 
+    /// The directory that is served, if the app is a static site.
+    pub fn site_directory(&self) -> Option<&str> {
+        self.get("build.static").as_str()
+    }
+
     /// The variables that get the URL of a database.
     pub fn database_variables(&self) -> Vec<String> {
         keys(self.get("databases"))
@@ -181,74 +178,6 @@ impl App {
             "the first `deploy -f` runs it if it creates the databases; otherwise run `nodectl job run {}/setup` once",
             self.name
         ));
-    }
-
-    fn outline(&self, is_service: bool) -> Vec<Service> {
-        let table = self.get("build");
-        let directory =
-            join(&self.directory, table["context"].as_str().unwrap_or_default()).unwrap_or_default();
-        let build = Build {
-            dockerfile: string(&table["dockerfile"])
-                .filter(|_| self.dockerfile.is_none())
-                .and_then(|file| join(&directory, &file)),
-            buildpacks: strings(&table["buildpack"]).filter(|_| !is_service).map(str::to_owned).collect(),
-            command: self.build_command.clone(),
-            arguments: if is_service { Vec::new() } else { keys(&table["args"]) },
-            directory,
-        };
-        let base = Service {
-            name: self.name.clone(),
-            build: Some(build).filter(|_| !self.is_foreign && (!is_service || self.get("image").is_null())),
-            variables: self.variables.iter().cloned().collect(),
-            ..Service::default()
-        };
-
-        let mut processes: Vec<_> = entries(self.get("process")).filter(|(_, it)| it["count"] != 0).collect();
-        processes.sort_by_key(|(name, _)| *name != "web");
-        let mut services = Vec::new();
-        for &(name, process) in &processes {
-            let is_main = name == "web" || (name == "app" && self.get("process.web").is_null());
-            let command = shell_text(&process["command"]);
-            let volume = |it: &Value| Some(Volume { name: string(&it["name"])?, path: string(&it["path"])? });
-            services.push(Service {
-                name: if is_service { self.name.clone() } else { name.to_owned() },
-                role: if is_main { Role::Web } else { Role::Worker },
-                command: match shell_text(&process["entrypoint"]) {
-                    Some(entrypoint) => command.map(|command| format!("{entrypoint} {command}")),
-                    None => command,
-                },
-                port: port(&process["port"]).filter(|_| !self.has_default_port),
-                health_path: string(&process["health"]["http"]),
-                volumes: items(&process["volumes"]).iter().filter_map(volume).collect(),
-                ..base.clone()
-            });
-        }
-
-        if !table["static"].is_null() {
-            services.push(base.clone());
-        }
-        services.extend(base.with_command(&self.name, Role::Release, self.get("deploy.release_command")));
-        for job in items(self.get("job")) {
-            let role = string(&job["schedule"]).map_or(Role::Setup, |schedule| Role::Job { schedule });
-            services.extend(base.with_command(
-                job["name"].as_str().unwrap_or_default(),
-                role,
-                &job["command"],
-            ));
-        }
-        services
-    }
-}
-
-impl Deployment {
-    /// The parts that a deploy is compared with. With `has_services`, each app is one named service.
-    pub(super) fn outline(&self, has_services: bool) -> Vec<Service> {
-        let databases = self.databases.iter().map(|database| match database.engine {
-            Engine::Postgres => Service::new(&database.name, Role::Postgres),
-            Engine::Valkey => Service::new(&database.name, Role::Redis),
-        });
-        let add_ons = self.add_ons.iter().map(|name| Service::new(name, Role::AddOn));
-        self.apps.iter().flat_map(|app| app.outline(has_services)).chain(databases).chain(add_ons).collect()
     }
 }
 

@@ -45,13 +45,7 @@ impl Key {
 
 impl Document {
     pub fn toml(file: &str, text: &str) -> Result<Self, Error> {
-        let root = toml::from_str(text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            Error::Syntax {
-                line: before.filter(|byte| *byte == b'\n').count() + 1,
-                problem: error.message().to_owned(),
-            }
-        })?;
+        let root = toml::from_str(text).map_err(|error| Error::of_toml(text, &error))?;
         Ok(Self::new(file, root, Lines::of_toml(text)))
     }
 

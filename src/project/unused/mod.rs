@@ -1,37 +1,37 @@
 //! Accounts for the deployment files, Dockerfiles and servers of a source that a deploy does not use. Pure; start at
 //! [`find`].
 //!
-//! `declarations.rs` compares a deployment file with the app, and `dockerfile.rs` looks at Dockerfiles.
+//! `files.rs` reports the ways that `crate::ways` has found, `arguments.rs` the `ARG`s that get no value, and
+//! `framework_data.rs` the data that no file declares.
 
-mod declarations;
-mod dockerfile;
+mod arguments;
+mod files;
+mod framework_data;
 #[cfg(test)]
 mod tests;
 
-pub use dockerfile::Dockerfile;
-
 use crate::build_plan::{BuildPlan, Inputs, Summary};
-use crate::listing::{self, Listing, split};
-use crate::platforms::Format;
-use crate::{label, languages, servers};
+use crate::dockerfile::Dockerfile;
+use crate::listing::{Listing, split};
+use crate::ways::{Caller, Way};
+use crate::{languages, servers};
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::manifest::SourceBuild;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Deep enough for `compose/production/django/Dockerfile`.
-const DEPTH_MAX: usize = 4;
-/// Of each kind. It bounds the work for a repository of examples.
-const FILES_MAX: usize = 50;
+/// It bounds the work for a repository of examples.
+const SERVERS_MAX: usize = 50;
 
 /// The deploy that the source is compared with.
 #[derive(Default)]
 pub struct Deploy {
-    /// The app's name.
-    pub app: String,
-    /// The source's directory in commands: empty, or with a final slash.
-    pub directory: String,
+    pub caller: Caller,
+    /// The app has a release already.
+    pub is_existing: bool,
+    /// The user has chosen among the ways to deploy.
+    pub is_chosen: bool,
     pub method: Method,
     /// `[build]`, with the flags that override it.
     pub build: SourceBuild,
@@ -64,16 +64,8 @@ pub struct Unused {
     pub is_warning: bool,
 }
 
-/// Whether a path, and everything below it, is left out of the listing for [`find`].
-pub fn is_skipped(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.iter().count() > DEPTH_MAX
-        || servers::is_auxiliary(&name)
-        || (name != ".docker" && listing::is_skipped(Path::new(&*name)))
-}
-
-/// The files that the manifest has not settled, with the warnings first.
-pub fn find(source: &Listing<'_>, deploy: &Deploy) -> Vec<Unused> {
+/// The files that the deploy has not settled, with the warnings last. `ways` are those of the source.
+pub fn find(source: &Listing<'_>, ways: &[Way], deploy: &Deploy) -> Vec<Unused> {
     let inputs = Inputs {
         workspace: deploy.build.workspace.clone(),
         buildpacks: deploy.build.buildpacks.clone().unwrap_or_default(),
@@ -84,40 +76,27 @@ pub fn find(source: &Listing<'_>, deploy: &Deploy) -> Vec<Unused> {
     let plan = plan.map(|plan| Summary::of(&plan, &inputs)).unwrap_or_default();
     let survey = Survey { source, deploy, plan };
 
-    let mut found = survey.deployment_files();
-    found.extend(survey.unset_arguments());
+    let mut found: Vec<Unused> = ways.iter().filter_map(|way| files::of_way(way, source, deploy)).collect();
+    let is_data_declared = ways.iter().any(|way| !way.lost_paths(&[], true).is_empty());
+    if !deploy.is_existing && !is_data_declared {
+        found.extend(framework_data::check(source, deploy));
+    }
+    found.extend(files::of_procfile(source, deploy));
+    found.extend(arguments::check(deploy));
+
     if !deploy.is_build_settled() {
-        let servers = survey.unstarted_servers();
-        found.extend(servers.iter().map(|file| survey.server(file)));
-        found.extend(survey.dockerfiles());
+        for file in survey.unstarted_servers() {
+            // The server's notice has the command of its Dockerfile.
+            found.retain(|it| it.file != format!("{}Dockerfile", split(file).0));
+            found.push(survey.server(file));
+        }
     }
 
     found.retain(|it| {
         !deploy.build.unused.iter().any(|path| Path::new(&it.file).starts_with(path.trim_start_matches("./")))
     });
-    found.sort_by_key(|it| !it.is_warning);
+    found.sort_by_key(|it| it.is_warning);
     found
-}
-
-/// The files of other platforms in a Compose project's source. The project replaces them, so none is a warning.
-pub fn beside_project(source: &Listing<'_>, deploy: &Deploy) -> Vec<Unused> {
-    let survey = Survey { source, deploy, plan: Summary::default() };
-    let describe = |path: &str| -> Option<Unused> {
-        let format =
-            Format::of(path, source).filter(|it| !matches!(it, Format::Compose | Format::Procfile))?;
-        let advice = match format {
-            Format::Other => {
-                "nodectl does not read this format: copy its settings to the Compose file".to_owned()
-            }
-            _ => format!("to deploy it instead of the project: nodectl deploy -f {}", deploy.argument(path)),
-        };
-        Some(Unused {
-            advice: vec![advice],
-            is_warning: false,
-            ..survey.deployment_file(format, path, false)?
-        })
-    };
-    source.paths().filter_map(describe).take(FILES_MAX).collect()
 }
 
 impl Deploy {
@@ -153,25 +132,18 @@ impl Deploy {
         self.specs.iter().flat_map(|spec| &spec.processes).map(|(name, process)| (name.as_str(), process))
     }
 
-    /// A path of the source as an argument of a command.
-    fn argument(&self, path: &str) -> String {
-        match format!("{}{path}", self.directory).trim_end_matches('/') {
-            "" => ".".to_owned(),
-            joined if joined.starts_with('-') => quote(&format!("./{joined}")),
-            joined => quote(joined),
-        }
+    fn has_database(&self) -> bool {
+        self.specs.iter().any(|spec| !spec.network.databases.is_empty())
     }
 
-    /// The command that deploys a directory of the source: the top as this app, and any other as an app of its own.
-    fn command(&self, directory: &str, dockerfile: Option<&str>) -> String {
-        let mut command = format!("nodectl deploy {}", self.argument(directory));
-        if let Some(file) =
-            dockerfile.filter(|file| Path::new(file) != Path::new(directory).join("Dockerfile"))
-        {
-            command += &format!(" --dockerfile {}", self.argument(file));
+    /// The paths of its volumes, including those that a new app gets from its Dockerfile, and those that it gives up.
+    fn kept_paths(&self) -> Vec<String> {
+        let mut paths = self.dockerfile().map(Dockerfile::volumes).unwrap_or_default();
+        for (_, process) in self.processes() {
+            paths.extend(process.mounts.iter().map(|mount| mount.path.clone()));
+            paths.extend(process.container.disposable.iter().cloned());
         }
-        let name = label::label_from(directory).map(|part| format!("{:.22}-{part}", self.app));
-        format!("{command} -a {}", name.as_ref().unwrap_or(&self.app))
+        paths
     }
 }
 
@@ -183,21 +155,6 @@ struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    fn deployment_files(&self) -> Vec<Unused> {
-        let mut files: Vec<(Format, &str)> =
-            self.source.paths().filter_map(|path| Some((Format::of(path, self.source)?, path))).collect();
-        files.retain(|(format, _)| *format != Format::Procfile || self.deploy.dockerfile().is_some());
-        files.sort_by_key(|(format, path)| (path.matches('/').count(), *format, path.len()));
-        files.truncate(FILES_MAX);
-
-        // Later files of a format are mostly variants of the first.
-        let mut formats = BTreeSet::new();
-        files
-            .into_iter()
-            .filter_map(|(format, path)| self.deployment_file(format, path, formats.insert(format)))
-            .collect()
-    }
-
     /// The project files of the servers whose directory no command of the app names.
     fn unstarted_servers(&self) -> Vec<&str> {
         let mut commands = self.plan.web.clone();
@@ -218,7 +175,7 @@ impl Survey<'_> {
             .collect();
 
         let is_named = |file: &str| file.rsplit('/').nth(1).is_some_and(|name| names.contains(name));
-        servers::find(self.source).into_iter().filter(|file| !is_named(file)).take(FILES_MAX).collect()
+        servers::find(self.source).into_iter().filter(|file| !is_named(file)).take(SERVERS_MAX).collect()
     }
 
     fn server(&self, file: &str) -> Unused {
@@ -239,21 +196,14 @@ impl Survey<'_> {
         let dockerfile = format!("{directory}Dockerfile");
         let member = directory.trim_end_matches('/');
         if self.source.has(&dockerfile) {
-            self.dockerfile_command(&Dockerfile::parse(&dockerfile, &self.source.read(&dockerfile)))
+            let file = Dockerfile::parse(&dockerfile, &self.source.read(&dockerfile));
+            self.deploy.caller.deploy(file.context(self.source), Some(&dockerfile))
         } else if crate::build_plan::is_member(self.source, member) {
             format!("set workspace = {member:?} in [build] of its manifest")
         } else if languages::detect(&self.source.below(directory)).is_empty() {
-            format!("add {dockerfile}, and run {}", self.deploy.command(directory, None))
+            format!("add {dockerfile}, and run {}", self.deploy.caller.deploy(directory, None))
         } else {
-            self.deploy.command(directory, None)
+            self.deploy.caller.deploy(directory, None)
         }
     }
-}
-
-/// One word for a shell.
-fn quote(text: &str) -> String {
-    if text.chars().all(|c| c.is_alphanumeric() || "_./@+-=:".contains(c)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

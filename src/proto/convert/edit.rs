@@ -108,15 +108,17 @@ impl From<v1::ReleaseEnvironment> for Environment {
 
 impl From<&Source> for v1::AppSource {
     fn from(source: &Source) -> Self {
-        let Source { image, url, reference, directory, build, warnings, commit_subject } = source.clone();
-        Self { image, url, reference, directory, build, warnings, commit_subject }
+        let Source { image, url, reference, directory, build, warnings, commit_subject, choice } =
+            source.clone();
+        Self { image, url, reference, directory, build, warnings, commit_subject, choice }
     }
 }
 
 impl From<v1::AppSource> for Source {
     fn from(source: v1::AppSource) -> Self {
-        let v1::AppSource { image, url, reference, directory, build, warnings, commit_subject } = source;
-        Self { image, url, reference, directory, build, warnings, commit_subject }
+        let v1::AppSource { image, url, reference, directory, build, warnings, commit_subject, choice } =
+            source;
+        Self { image, url, reference, directory, build, warnings, commit_subject, choice }
     }
 }
 

@@ -162,6 +162,7 @@ pub(crate) fn read_source(given: &v1::AppSource, build: String) -> Source {
         reference: shortened(&given.reference),
         directory: shortened(&given.directory),
         commit_subject: shortened(&given.commit_subject.replace(char::is_control, " ")),
+        choice: shortened(&given.choice),
         build,
         warnings: given.warnings.iter().take(WARNINGS_MAX).map(|text| shortened(text)).collect(),
     }

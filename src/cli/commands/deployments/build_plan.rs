@@ -2,7 +2,7 @@
 
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
-use super::deploy_source::{Source, check_out, find, select_environment};
+use super::deploy_source::{Source, find, select_environment};
 use super::unused::Report;
 use crate::commands::images::build::Project;
 use crate::commands::projects::ComposeOptions;
@@ -25,8 +25,11 @@ pub(super) async fn show(
     mut args: SourceArguments,
     compose: &ComposeOptions,
 ) -> anyhow::Result<()> {
-    let _checkout = check_out(&mut args)?;
     if compose.find(&args, false)?.is_some() {
+        if let Some((_, file)) = args.choice.split_once(':') {
+            let summary = Summary { method: "compose", from: Some(file.to_owned()), ..Summary::default() };
+            return print(out, &[], summary, Report::default());
+        }
         return Err(Failure::usage("--no-build is for one app, and this is a Compose project")
             .hint("run `nodectl plan` without it")
             .into());
@@ -54,13 +57,17 @@ pub(super) async fn show(
             project.plan(&args.build).inspect_err(|_| unused.show(out))?
         }
     };
+    print(out, &notes, summary, unused)
+}
+
+fn print(out: &Out, notes: &[String], summary: Summary, unused: Report) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&View { summary, unused: unused.files });
     }
 
     notes.iter().chain(&summary.notes).for_each(|note| out.note(note));
-    summary.warnings.iter().for_each(|warning| out.note(format!("warning: {warning}")));
     summary.lines().into_iter().try_for_each(|line| out.line(line))?;
     unused.show(out);
+    summary.warnings.iter().for_each(|warning| out.note(format!("warning: {warning}")));
     Ok(())
 }

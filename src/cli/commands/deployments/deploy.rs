@@ -1,8 +1,10 @@
 //! `nodectl deploy`: makes a request (`deploy_request.rs`), previews the changes (`deploy_plan.rs`) and
 //! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
 
+use super::choice::{self, Mode};
 use super::deploy_plan;
 use super::deploy_request::request_with_report;
+use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
 use super::platforms;
 use super::unused::Report;
@@ -67,6 +69,21 @@ pub struct SourceArguments {
     /// The manifest, if `file` is that of another platform.
     #[arg(skip)]
     pub converted: Option<platforms::deploy::Converted>,
+    /// The way to deploy is settled, so `choice.rs` offers no other.
+    #[arg(skip)]
+    pub is_chosen: bool,
+    /// The choice for the release to remember; see [`v1::AppSource::choice`].
+    #[arg(skip)]
+    pub choice: String,
+    /// Set once `--repo` is cloned.
+    #[arg(skip)]
+    pub cloned: Option<Cloned>,
+    // A server that deploys a commit passes the path of the working directory in the repository.
+    #[arg(long, hide = true)]
+    pub commit_dir: Option<String>,
+    // A server passes the deployment file or Dockerfile that the path of a push names.
+    #[arg(long, hide = true)]
+    pub choose: Option<String>,
     #[command(flatten)]
     pub fetched: FetchedArguments,
     #[command(flatten)]
@@ -122,7 +139,7 @@ pub struct DeployArguments {
 impl DeployArguments {
     /// Arguments that deploy a directory without confirmation, superseding any rollout in progress.
     pub fn of_dir(dir: PathBuf) -> Self {
-        let what = SourceArguments { dir: Some(dir), ..SourceArguments::default() };
+        let what = SourceArguments { dir: Some(dir), is_chosen: true, ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
     }
 
@@ -168,14 +185,15 @@ pub async fn run(
             .await
             .map(|()| ExitCode::SUCCESS);
     }
-    let clone = super::deploy_source::check_out_file(&mut args.what)?;
-    if !args.compose.has_flag() && !args.remove_orphans {
-        if let Some(file) = Box::pin(platforms::deploy::offer(&args, &client, &out)).await? {
-            args.what.file = vec![file];
-        }
-        if let Some(source) = platforms::deploy::Source::find(&args.what, clone.as_ref(), &out)? {
-            return Box::pin(source.deploy(args, client, &out, leaves_on_interrupt)).await;
-        }
+    let _checkout = check_out(&mut args.what)?;
+    let mode = if crate::confirm::is_interactive(&out) && !args.yes { Mode::Person } else { Mode::Script };
+    args.what.is_chosen |= args.remove_orphans;
+    Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, Some(&client), &out)).await?;
+    if !args.compose.has_flag()
+        && !args.remove_orphans
+        && let Some(source) = platforms::deploy::Source::find(&args.what, &out)?
+    {
+        return Box::pin(source.deploy(args, client, &out, leaves_on_interrupt)).await;
     }
     let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
     if let Some(source) = selected.source.take() {
@@ -213,7 +231,8 @@ async fn deploy_app(
 ) -> anyhow::Result<ExitCode> {
     let mut notes = Vec::new();
     let message = request_with_report(&args.what, &client, out, &mut notes, unused).await?;
-    notes.extend(unused.notes());
+    // In text, they come last.
+    notes.extend(unused.notes().filter(|_| out.is_json()));
     let message = DeployRequest { force: args.force, ..message };
 
     // Planning rejects an invalid request before anything changes.

@@ -185,6 +185,7 @@ async fn prepare(
         directory: fetched.source_dir.unwrap_or_default(),
         warnings: fetched.source_warning.into_iter().chain(of_upload).collect(),
         commit_subject: commit_subject.unwrap_or_default(),
+        choice: args.choice.clone(),
         ..v1::AppSource::default()
     });
 

@@ -7,6 +7,7 @@ use crate::commands::images::build::{self, Checkout};
 use crate::failure::Failure;
 use crate::target::MANIFEST;
 use nodectl_model::manifest::{environments, flatten, parse_environment};
+use nodectl_project::build_plan::public_name;
 use nodectl_project::listing::Listing;
 use nodectl_project::unmarked;
 use nodectl_proto::v1::ManifestSource;
@@ -21,6 +22,14 @@ pub(super) enum Source {
     Image { image: String },
 }
 
+/// The clone of `--repo`.
+#[derive(Clone, Debug)]
+pub struct Cloned {
+    pub root: PathBuf,
+    /// The flags that clone it again, without credentials.
+    pub flags: Vec<String>,
+}
+
 /// Clones `--repo`, once, and points the arguments at the clone.
 pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Checkout>> {
     if let Some(url) = &args.build.repo {
@@ -31,18 +40,20 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
         args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
     }
     let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
-    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.first_mut()) {
-        *file = nodectl_project::source::confine(&checkout.root, &file)?;
+    if let Some((checkout, url)) = checkout.as_ref().zip(args.build.repo.as_ref()) {
+        for file in &mut args.file {
+            *file = nodectl_project::source::confine(&checkout.root, &file)?;
+        }
+        // The user of an SSH URL is no secret, and is needed.
+        let url = if url.starts_with("ssh://") { url.clone() } else { public_name(url) };
+        let mut flags = vec!["--repo".to_owned(), url];
+        flags.extend(args.build.reference.iter().map(|reference| format!("--ref={reference}")));
+        args.cloned = Some(Cloned { root: checkout.root.clone(), flags });
+        args.fetched.source_warning.extend(checkout.warning.clone());
     }
 
-    args.fetched.source_warning.extend(checkout.as_ref().and_then(|it| it.warning.clone()));
     args.build.repo = None;
     Ok(checkout)
-}
-
-/// Clones `--repo` if `-f` names a file in it, whose content decides how it is deployed.
-pub(super) fn check_out_file(args: &mut SourceArguments) -> anyhow::Result<Option<Checkout>> {
-    if args.file.is_empty() { Ok(None) } else { check_out(args) }
 }
 
 /// Applies an environment to the source for its build or pull, and returns the original manifest.

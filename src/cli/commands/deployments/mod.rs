@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 mod build_plan;
+pub(crate) mod choice;
 mod data_rollback;
 pub(crate) mod deploy;
 pub(crate) mod deploy_end;

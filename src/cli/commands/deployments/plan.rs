@@ -1,5 +1,6 @@
 //! `nodectl plan`: previews a deploy's changes and placements.
 
+use super::choice::{self, Mode};
 use super::deploy::SourceArguments;
 use super::deploy_plan::{headline, show_differences};
 use super::deploy_request::request_with_report;
@@ -59,23 +60,7 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     let out = Out::new(args.output);
     args.what.build.is_plan = true;
     args.what.build.deploy_environment.replace = true;
-    let clone = super::deploy_source::check_out_file(&mut args.what)?;
-    if let Some(source) = platforms::deploy::Source::find(&args.what, clone.as_ref(), &out)? {
-        if !args.no_build {
-            source.check_plannable(&client).await?;
-        }
-        for what in source.arguments(&args.what)? {
-            match args.no_build {
-                true => Box::pin(super::build_plan::show(&out, what, &args.compose)).await?,
-                false => Box::pin(plan_app(&what, args.values, &client, &out)).await?,
-            }
-        }
-        return Ok(());
-    }
-    if args.no_build {
-        return Box::pin(super::build_plan::show(&out, args.what, &args.compose)).await;
-    }
-    match (args.first_release(), args.to) {
+    match (args.first_release().filter(|_| !args.no_build), args.to) {
         (Some(to), None) => return compare(&out, &args, None, to, client).await,
         (Some(from), Some(to)) => return compare(&out, &args, Some(from), to, client).await,
         (None, Some(_)) => {
@@ -92,6 +77,28 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
         let message = nodectl_proto::v1::DeployProjectRequest { dry_run: true, ..message };
         return Box::pin(projects::template::deploy(&out, message, &client)).await;
     }
+
+    let _checkout = super::deploy_source::check_out(&mut args.what)?;
+    let cluster = Some(&client).filter(|_| !args.no_build);
+    let mode =
+        if crate::confirm::is_interactive(&out) && !args.no_build { Mode::Person } else { Mode::Script };
+    Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, cluster, &out)).await?;
+    if let Some(source) = platforms::deploy::Source::find(&args.what, &out)? {
+        if !args.no_build {
+            source.check_plannable(&client).await?;
+        }
+        for what in source.arguments(&args.what)? {
+            match args.no_build {
+                true => Box::pin(super::build_plan::show(&out, what, &args.compose)).await?,
+                false => Box::pin(plan_app(&what, args.values, &client, &out)).await?,
+            }
+        }
+        return Ok(());
+    }
+    if args.no_build {
+        return Box::pin(super::build_plan::show(&out, args.what, &args.compose)).await;
+    }
+
     let mut selected = Box::pin(args.compose.select(&mut args.what, false, &client)).await?;
     if let Some(source) = selected.source.take() {
         let stored = selected.request.take();
@@ -106,8 +113,7 @@ async fn plan_app(what: &SourceArguments, values: bool, client: &Client, out: &O
     let mut notes = Vec::new();
     let mut unused = Report::default();
     let message = request_with_report(what, client, out, &mut notes, &mut unused).await;
-    unused.show(out);
-    let message = DeployRequest { values, ..message? };
+    let message = DeployRequest { values, ..message.inspect_err(|_| unused.show(out))? };
     let reply = super::deploy_plan::fetch(client, out, message).await?;
     notes.extend(reply.notes.iter().cloned());
     if out.is_json() {
@@ -116,8 +122,16 @@ async fn plan_app(what: &SourceArguments, values: bool, client: &Client, out: &O
         return out.json(&plan);
     }
 
+    let (warnings, notes): (Vec<String>, Vec<String>) =
+        notes.into_iter().partition(|it| it.starts_with("warning:"));
     notes.iter().for_each(|note| out.note(note));
-    show(out, &reply)
+    show(out, &reply)?;
+    unused.show(out);
+    warnings.iter().for_each(|warning| out.note(warning));
+    if reply.unplaced.is_empty() {
+        out.next("nodectl deploy, with the same arguments");
+    }
+    Ok(())
 }
 
 fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
@@ -145,9 +159,6 @@ fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
     }
     if !reply.settles {
         out.note("the simulation did not converge; these results are partial");
-    }
-    if reply.unplaced.is_empty() {
-        out.next("nodectl deploy, with the same arguments");
     }
 
     Ok(())

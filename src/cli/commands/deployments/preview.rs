@@ -156,6 +156,7 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
         image: args.image,
         env: args.env,
         name: Some(preview.name),
+        is_chosen: true,
         environment: environments(&manifest).into_iter().find(|name| name == ENVIRONMENT),
         ..SourceArguments::default()
     };

@@ -1,5 +1,6 @@
 //! Reports the files of a source that a deploy does not use. `nodectl_project::unused` finds them.
 
+use super::choice::{caller, with_survey};
 use super::deploy::SourceArguments;
 use super::deploy_method::Method;
 use super::deploy_source::Source;
@@ -7,7 +8,7 @@ use crate::client::{Client, request};
 use crate::commands::projects::manage;
 use crate::failure::from_status;
 use crate::output::{Out, plain};
-use crate::target::{MANIFEST, label_from};
+use crate::target::MANIFEST;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::ids::ProcessName;
 use nodectl_model::manifest::Overrides;
@@ -15,19 +16,18 @@ use nodectl_project::label::some_of;
 use nodectl_project::listing::Listing;
 use nodectl_project::source::find_dockerfile;
 use nodectl_project::unused::{self, Deploy, Unused};
+use nodectl_project::ways::{self, Way, Ways};
 use nodectl_proto::v1;
-use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Further files are only named, so that the deploy's result stays on the screen.
-const DETAILED_FILES_MAX: usize = 6;
+/// Of the warnings, and of the other notices. Further files are only named, so that the result stays on the screen.
+const DETAILED_FILES_MAX: usize = 4;
 
 #[derive(Default)]
 pub(crate) struct Report {
     pub files: Vec<Unused>,
-    /// The source is a temporary checkout, which commands cannot name.
-    is_checkout: bool,
-    is_built: bool,
+    /// A manifest could dismiss the files.
+    can_dismiss: bool,
 }
 
 impl Report {
@@ -40,24 +40,19 @@ impl Report {
     ) -> anyhow::Result<Self> {
         let (app, project) = match (method, source) {
             (Method::Build { app, project, .. }, _) if !project.builds_site() => (app, project),
-            (Method::Site { .. }, Source::Site { dir }) => return Ok(Self::without_build(args, dir)),
+            (Method::Site { app, .. }, Source::Site { dir }) => {
+                let deploy = Deploy { is_chosen: args.is_chosen, ..without_build(args, dir) };
+                return Ok(Self::compare(args, dir, deploy, app, client).await);
+            }
             // An image has no source, and the manifest of a static site settles everything.
             _ => return Ok(Self::default()),
         };
         let (root, mut deploy) = project.outline(&args.build)?;
-        deploy.app.clone_from(args.name.as_ref().unwrap_or(app));
-        deploy.directory = shown_directory(args, &root);
+        deploy.caller = caller(args, &root);
+        deploy.caller.is_named |= deploy.has_manifest;
+        deploy.is_chosen = args.is_chosen;
         add_flags(&mut deploy, args)?;
-
-        let mut files = find(&root, &deploy);
-        let has_arguments =
-            matches!(&deploy.method, unused::Method::Dockerfile(it) if !it.arguments().is_empty());
-        if let Some(client) = client.filter(|_| has_arguments || !files.is_empty()) {
-            // A new app has no settings, and the deploy reports any other failure.
-            let _ = add_current_settings(&mut deploy, client).await;
-            files = find(&root, &deploy);
-        }
-        Ok(Self { files, is_checkout: args.build.is_checkout(), is_built: true })
+        Ok(Self::compare(args, &root, deploy, args.name.as_ref().unwrap_or(app), client).await)
     }
 
     /// The report for arguments that were refused before a method was chosen.
@@ -66,29 +61,32 @@ impl Report {
         if !args.file.is_empty() || dir.join(MANIFEST).exists() || find_dockerfile(dir).is_some() {
             return Self::default();
         }
-        Self::without_build(args, dir)
+        let deploy = without_build(args, dir);
+        Self { files: find(dir, &other_ways(args, dir, &deploy), &deploy), can_dismiss: false }
     }
 
-    /// The report for the Compose project in `dir`, which is absolute.
-    pub fn of_project(args: &SourceArguments, dir: &Path) -> anyhow::Result<Self> {
-        let working_dir = std::env::current_dir()?;
-        let top = args.dir.as_deref().filter(|_| args.build.is_checkout()).unwrap_or(&working_dir);
-        let directory = dir.strip_prefix(working_dir.join(top)).unwrap_or(dir).join("").display().to_string();
-        let deploy = Deploy { directory, method: unused::Method::NoBuild, ..Deploy::default() };
+    async fn compare(
+        args: &SourceArguments,
+        root: &Path,
+        mut deploy: Deploy,
+        app: &str,
+        client: Option<&Client>,
+    ) -> Self {
+        app.clone_into(&mut deploy.caller.app);
+        let ways = other_ways(args, root, &deploy);
+        let mut files = find(root, &ways, &deploy);
 
-        let files = unused::beside_project(&Listing::of_directory_without(dir, unused::is_skipped), &deploy);
-        Ok(Self { files, is_checkout: args.build.is_checkout(), is_built: false })
-    }
-
-    fn without_build(args: &SourceArguments, dir: &Path) -> Self {
-        let of_directory = || label_from(&dir.canonicalize().ok()?.file_name()?.to_string_lossy());
-        let deploy = Deploy {
-            app: args.name.clone().or_else(of_directory).unwrap_or_else(|| "APP".to_owned()),
-            directory: shown_directory(args, dir),
-            method: unused::Method::NoBuild,
-            ..Deploy::default()
-        };
-        Self { files: find(dir, &deploy), is_checkout: args.build.is_checkout(), is_built: false }
+        let has_arguments =
+            matches!(&deploy.method, unused::Method::Dockerfile(it) if !it.arguments().is_empty());
+        if let Some(client) = client.filter(|_| has_arguments || !files.is_empty()) {
+            // A new app has no settings, and the deploy reports any other failure.
+            let _ = add_current_settings(&mut deploy, client).await;
+            files = find(root, &ways, &deploy);
+        }
+        // A new manifest would end the app's choice of a way.
+        let can_dismiss =
+            (deploy.is_existing || deploy.has_manifest) && args.converted.is_none() && args.choice.is_empty();
+        Self { files, can_dismiss }
     }
 
     /// One line for each file that the app may need.
@@ -111,25 +109,24 @@ impl Report {
         }
     }
 
+    /// The warnings come last, where they are seen.
     pub fn show(&self, out: &Out) {
-        let (detailed, others) = self.files.split_at(self.files.len().min(DETAILED_FILES_MAX));
-        let mut shown = BTreeSet::new();
-        for file in detailed {
-            let prefix = if file.is_warning { "warning: " } else { "" };
-            out.note(format!("{prefix}{}", plain(&file.summary)));
-            for line in file.advice.iter().filter(|line| shown.insert(*line)) {
-                out.note(format!("  {}", plain(line)));
-            }
+        let (warnings, notices): (Vec<&Unused>, Vec<&Unused>) =
+            self.files.iter().partition(|it| it.is_warning);
+        for file in notices.iter().take(DETAILED_FILES_MAX) {
+            out.note(plain(&[std::slice::from_ref(&file.summary), &file.advice].concat().join("; ")));
         }
-
-        if !others.is_empty() {
-            let names: Vec<&str> = others.iter().map(|it| it.file.as_str()).collect();
+        let others = notices.iter().skip(DETAILED_FILES_MAX).chain(warnings.iter().skip(DETAILED_FILES_MAX));
+        let names: Vec<&str> = others.map(|it| it.file.as_str()).collect();
+        if !names.is_empty() {
             out.note(format!("also not used: {}", plain(&names.join(", "))));
         }
-        if self.is_checkout && shown.iter().any(|line| line.contains("nodectl deploy")) {
-            out.note("these deploy commands are for a clone, in the app's directory");
+
+        for file in warnings.iter().take(DETAILED_FILES_MAX) {
+            out.note(format!("warning: {}", plain(&file.summary)));
+            file.advice.iter().for_each(|line| out.note(format!("  {}", plain(line))));
         }
-        if let Some(first) = self.files.first().filter(|_| self.is_built) {
+        if let Some(first) = warnings.first().filter(|_| self.can_dismiss) {
             out.note(format!(
                 "to dismiss a file, list it in [build] of {MANIFEST}: unused = [{:?}]",
                 first.file
@@ -138,13 +135,20 @@ impl Report {
     }
 }
 
-pub(crate) fn find(root: &Path, deploy: &Deploy) -> Vec<Unused> {
-    unused::find(&Listing::of_directory_without(root, unused::is_skipped), deploy)
+pub(crate) fn find(root: &Path, ways: &[Way], deploy: &Deploy) -> Vec<Unused> {
+    unused::find(&Listing::of_directory_without(root, ways::is_skipped), ways, deploy)
 }
 
-fn shown_directory(args: &SourceArguments, root: &Path) -> String {
-    let top = args.dir.as_deref().filter(|_| args.build.is_checkout()).unwrap_or(Path::new("."));
-    root.strip_prefix(top).unwrap_or(root).join("").display().to_string()
+fn without_build(args: &SourceArguments, dir: &Path) -> Deploy {
+    Deploy { caller: caller(args, dir), method: unused::Method::NoBuild, ..Deploy::default() }
+}
+
+/// A deployment file is deployed as a whole, so the other ways beside it need no notice.
+fn other_ways(args: &SourceArguments, dir: &Path, deploy: &Deploy) -> Vec<Way> {
+    match dir.canonicalize() {
+        Ok(root) if args.converted.is_none() => with_survey(args, &root, &deploy.caller, Ways::find).others,
+        _ => Vec::new(),
+    }
 }
 
 fn add_flags(deploy: &mut Deploy, args: &SourceArguments) -> anyhow::Result<()> {
@@ -160,13 +164,17 @@ fn add_flags(deploy: &mut Deploy, args: &SourceArguments) -> anyhow::Result<()> 
 
 async fn add_current_settings(deploy: &mut Deploy, client: &Client) -> anyhow::Result<()> {
     let apps = manage::list_apps(client).await?.apps;
-    let status = apps.into_iter().find(|status| manage::app_of(status) == deploy.app);
+    let status = apps.into_iter().find(|status| manage::app_of(status) == deploy.caller.app);
+    deploy.is_existing =
+        status.as_ref().and_then(|it| it.app.as_ref()).is_some_and(|app| app.serving.is_some());
     if let Some(spec) = status.and_then(|status| status.release?.spec) {
         deploy.specs.push(AppSpec::try_from(spec)?);
     }
 
-    let key =
-        v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::App(deploy.app.clone())) };
+    let key = v1::ConfigKey {
+        tenant: String::new(),
+        owner: Some(v1::config_key::Owner::App(deploy.caller.app.clone())),
+    };
     let reply = client.config().await?.show(request(v1::ShowConfigRequest { key: Some(key) })).await;
     for entry in reply.map_err(from_status)?.into_inner().values {
         deploy.variables.entry(entry.variable).or_insert((!entry.is_secret).then_some(entry.value));

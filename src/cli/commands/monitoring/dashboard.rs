@@ -2,8 +2,11 @@
 
 use crate::client::Client;
 use crate::client::address::Address;
+use crate::commands::deployments::choice::{self, Mode};
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::deploy_request::request_of;
+use crate::commands::deployments::deploy_source::check_out;
+use crate::commands::deployments::platforms;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use clap::FromArgMatches;
@@ -175,7 +178,32 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
     })?;
     let args = SourceArguments::from_arg_matches(&matches)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(request_of(&args, client, &Out::new(OutputArguments::default()), &mut Vec::new()))
+    let request = runtime.block_on(Box::pin(request_of_repository(args, client)));
+    request.map_err(|error| match error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_ref()) {
+        Some(hint) => anyhow::anyhow!("{error:#}\n{hint}"),
+        None => error,
+    })
+}
+
+async fn request_of_repository(
+    mut args: SourceArguments,
+    client: &Client,
+) -> anyhow::Result<v1::DeployRequest> {
+    let out = Out::new(OutputArguments::default());
+    let _checkout = check_out(&mut args)?;
+    choice::choose(&mut args, &mut Default::default(), Mode::OneRequest, Some(client), &out).await?;
+    if args.file.is_empty() {
+        return request_of(&args, client, &out, &mut Vec::new()).await;
+    }
+
+    let needs_cli =
+        || anyhow::anyhow!("that file has several apps: deploy it with `nodectl deploy --repo URL -f FILE`");
+    let source = platforms::deploy::Source::find(&args, &out)?.ok_or_else(needs_cli)?;
+    source.check_plannable(client).await?;
+    match &source.arguments(&args)?[..] {
+        [app] => request_of(app, client, &out, &mut Vec::new()).await,
+        _ => Err(needs_cli()),
+    }
 }
 
 /// A session may use the API, but not read this machine's files or choose one of git's remote helpers.

@@ -5,7 +5,6 @@ use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::deploy_source::{DirectoryKind, check_dir};
 use crate::failure::Failure;
-use crate::output::{Tone, say};
 use nodectl_project::compose::{self, Options, Source};
 use nodectl_project::source::confine;
 use std::path::{Path, PathBuf};
@@ -94,14 +93,6 @@ async fn is_project(name: &str, dir: &Path, client: &Client) -> anyhow::Result<b
              `git push` to a URL that ends in /{name}.git/{file}, or `nodectl git repo set --dir {file} -a {name}`"
         ))
     })?;
-    if !is_project && has_compose && existing == Existing::Nothing {
-        say(
-            Tone::Dim,
-            &format!(
-                "{file} is not used; to deploy it as a project, name it in the remote's URL or in --dir"
-            ),
-        );
-    }
     Ok(is_project)
 }
 
@@ -119,7 +110,7 @@ fn decide(existing: Existing, has_compose: bool, other: Option<DirectoryKind>) -
         (_, false, _) | (_, _, Some(Manifest)) => Ok(false),
         (Existing::App, _, None) => Err("this is an app, but the commit has only a Compose file"),
         (Existing::Nothing, _, None) => Ok(true),
-        // As for `deploy` in a directory: beside an app's source, the file is for a developer's machine.
+        // `deployments::choice` has found that the file is not the way to deploy this source.
         (_, _, Some(_)) => Ok(false),
     }
 }

@@ -10,7 +10,6 @@ use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
 use crate::commands::deployments::deploy_plan;
-use crate::commands::deployments::unused::Report;
 use crate::confirm;
 use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
@@ -57,7 +56,7 @@ pub async fn run(
     };
     let base = v1::DeployRequest { force: args.force, ..Default::default() };
     let input = Input { stored: stored.as_ref(), what: &args.what, base: &base, removal };
-    let (mut checked, unused) = prepare(source, input, &client, &out).await?;
+    let mut checked = prepare(source, input, &client, &out).await?;
 
     checked.steps.iter().try_for_each(|step| step.show(&out, false))?;
     for app in &checked.removed {
@@ -74,30 +73,18 @@ pub async fn run(
     let tag_refusals: Vec<String> =
         checked.steps.iter().filter_map(Step::tag_refusal).map(str::to_owned).collect();
     let mut code = Box::pin(carry_out(&mut checked, stored.as_ref(), &args, &client, &out)).await?;
-    unused.show(&out);
     for error in tag_refusals.iter().filter_map(|refusal| deploy_plan::check_tag(refusal).err()) {
         code = failure::report(&error);
     }
     Ok(code)
 }
 
-/// Builds and plans the project, and finds the deployment files beside it.
-async fn prepare(
-    source: Source,
-    input: Input<'_>,
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<(Checked, Report)> {
-    let unused = match input.stored {
-        Some(_) => Report::default(),
-        None => Report::of_project(input.what, &source.dir)?,
-    };
-
+/// Builds and plans the project.
+async fn prepare(source: Source, input: Input<'_>, client: &Client, out: &Out) -> anyhow::Result<Checked> {
     record::refresh_images(input.stored, client, out).await;
     let keeps_digest = input.stored.is_some_and(|stored| stored.keeps_digests);
     let base = v1::DeployRequest { keeps_digest, ..input.base.clone() };
-    let checked = Box::pin(check::run(source, Input { base: &base, ..input }, client, out)).await?;
-    Ok((checked, unused))
+    Box::pin(check::run(source, Input { base: &base, ..input }, client, out)).await
 }
 
 /// Deploys the services as they were planned, and shows their results.
@@ -121,6 +108,7 @@ pub(super) async fn carry_out(
     show_summary(out, project, steps, &apps)?;
     if code == ExitCode::SUCCESS {
         out.next(format!("nodectl project show {}", project.name));
+        offer_url(out, project, &apps);
     } else {
         out.note("the services that were deployed keep running; deploy again to continue");
     }
@@ -140,10 +128,9 @@ pub async fn preview(
     let base = v1::DeployRequest { values, force: true, ..Default::default() };
     // It has no flag for orphans, and warns about them instead.
     let input = Input { stored: stored.as_ref(), what, base: &base, removal: Removal::AllOrphans };
-    let (Checked { project, steps, .. }, unused) = prepare(source, input, client, out).await?;
+    let Checked { project, steps, .. } = prepare(source, input, client, out).await?;
     steps.iter().try_for_each(|step| step.show(out, true))?;
     show_summary(out, &project, &steps, &[])?;
-    unused.show(out);
 
     let unplaced: Vec<&str> = steps.iter().flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
     if unplaced.is_empty() {
@@ -227,6 +214,21 @@ fn surrounding_steps(
         deploy.seen.insert(app.clone(), seen);
     }
     Ok(deploy)
+}
+
+/// A port that is bound to `127.0.0.1` is meant for a reverse proxy, which only the user may put in front of it.
+fn offer_url(out: &Out, project: &Project, apps: &[v1::AppStatus]) {
+    let has_url =
+        |name: &str| apps.iter().any(|status| manage::app_of(status) == name && !status.urls.is_empty());
+    if project.apps.iter().any(|app| app.is_web() || has_url(&app.name)) {
+        return;
+    }
+    for app in project.apps.iter().filter(|app| app.has_private_http_port) {
+        out.note(format!(
+            "the project has no URL; to publish {} at one: nodectl domain add HOST -a {}",
+            app.service, app.name
+        ));
+    }
 }
 
 fn show_summary(out: &Out, project: &Project, steps: &[Step], apps: &[v1::AppStatus]) -> anyhow::Result<()> {

@@ -24,9 +24,8 @@ pub(crate) mod template;
 pub(crate) mod values;
 
 use super::deployments::deploy::SourceArguments;
-use super::deployments::deploy_source::{check_dir, check_out};
+use super::deployments::deploy_source::check_dir;
 use crate::client::Client;
-use crate::commands::images::build::Checkout;
 use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
@@ -61,7 +60,6 @@ pub(crate) struct Selected {
     pub source: Option<Source>,
     /// Set if a server runs this deploy from a project's record.
     pub request: Option<compose::template::Request>,
-    _checkout: Option<Checkout>,
     _files: Option<tempfile::TempDir>,
 }
 
@@ -70,7 +68,21 @@ impl ComposeOptions {
         self.project_name.is_some() || !self.profile.is_empty() || !self.env_file.is_empty()
     }
 
-    /// Clones `--repo`, and points `what` at the clone.
+    /// Whether the deploy is that of a project, whatever the directory holds.
+    pub(crate) fn selects_project(&self) -> bool {
+        self.has_flag() || self.project_from_stdin
+    }
+
+    /// Whether a server deploys a commit that may be an app or a project.
+    pub(crate) fn detects_project(&self) -> bool {
+        self.detect_project
+    }
+
+    pub(crate) fn name_project(&mut self, name: Option<String>) {
+        self.project_name = name;
+    }
+
+    /// `--repo` must be cloned already.
     pub(crate) async fn select(
         &self,
         what: &mut SourceArguments,
@@ -83,12 +95,7 @@ impl ComposeOptions {
             let source = request.instantiate(files.path())?.source;
             // As for a commit, this confines the uploads.
             what.build.revision = Some(request.record.template.clone());
-            return Ok(Selected {
-                source: Some(source),
-                request: Some(request),
-                _files: Some(files),
-                ..Selected::default()
-            });
+            return Ok(Selected { source: Some(source), request: Some(request), _files: Some(files) });
         }
 
         let has_flag = has_other_flag || self.has_flag();
@@ -102,11 +109,10 @@ impl ComposeOptions {
             return Ok(Selected { source, ..Selected::default() });
         }
 
-        let clone = check_out(what)?;
-        let root = clone.as_ref().map(|clone| clone.root.as_path());
+        let root = what.cloned.as_ref().map(|clone| clone.root.as_path());
         let source = checkout::find(self, what, root, has_flag, client).await?;
         development::check(source.as_ref().filter(|_| is_guessed), client).await?;
-        Ok(Selected { source, request: None, _checkout: clone, _files: None })
+        Ok(Selected { source, ..Selected::default() })
     }
 
     /// Finds the Compose project that the arguments select, if they select one. Without `-f` or a Compose

@@ -44,9 +44,11 @@ pub fn show(out: &Out, project: &Project) -> anyhow::Result<()> {
 
 /// Checks a Compose file for `nodectl app validate`.
 pub fn validate(file: &Path, out: &Out) -> Vec<ManifestError> {
+    // A pipe can be read only once.
+    let text = file.is_file().then(|| std::fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let error = |key: &str, message: String| ManifestError {
         file: file.display().to_string(),
-        line: 1,
+        line: line_of(&text, key),
         key: key.to_owned(),
         message: plain(&message),
     };
@@ -63,6 +65,18 @@ pub fn validate(file: &Path, out: &Out) -> Vec<ManifestError> {
             vec![error("", message.strip_prefix(&prefix).unwrap_or(&message).to_owned())]
         }
     }
+}
+
+/// The line of a dotted key, or else that of the nearest key above it that the text has.
+fn line_of(text: &str, key: &str) -> usize {
+    let mut number = 1;
+    for name in key.split(['.', '[']) {
+        let defines =
+            |line: &str| line.trim_start().strip_prefix(name).is_some_and(|rest| rest.starts_with(':'));
+        let Some(offset) = text.lines().skip(number - 1).position(defines) else { break };
+        number += offset;
+    }
+    number
 }
 
 fn refusals(project: &Project) -> impl Iterator<Item = (&str, &str)> {

@@ -212,6 +212,7 @@ impl Step {
             reset_scale: what.reset_scale,
             discard_edits: what.discard_edits,
             build: what.build.clone(),
+            choice: what.choice.clone(),
             ..Default::default()
         };
         args.build.shared = shared;

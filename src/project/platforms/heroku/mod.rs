@@ -6,7 +6,7 @@ mod container;
 
 use super::deployment::{App, Database, Deployment};
 use super::document::{Document, Key, Node};
-use super::{Build, Error, Input, Role, SERVICES_MAX, Service};
+use super::{Error, Input, SERVICES_MAX};
 use crate::compose::{KeyReport, Outcome, app_label};
 use crate::procfile;
 use nodectl_model::database::Engine;
@@ -66,18 +66,6 @@ pub(super) fn read(input: &Input<'_>) -> Result<Deployment, Error> {
     deployment.keys.extend(document.keys());
     deployment.apps.push(app);
     Ok(deployment)
-}
-
-pub(super) fn read_procfile(text: &str) -> Result<Vec<Service>, Error> {
-    let service = |(name, command): (String, String)| {
-        let role = match name.as_str() {
-            "web" => Role::Web,
-            "release" => Role::Release,
-            _ => Role::Worker,
-        };
-        Service { build: Some(Build::default()), command: Some(command), ..Service::new(&name, role) }
-    };
-    Ok(procfile::parse(text)?.into_iter().map(service).collect())
 }
 
 /// The build reads the Procfile's commands itself, so later changes to it apply.
@@ -141,7 +129,6 @@ fn add_ons(app: &mut App, list: &Node<'_>, deployment: &mut Deployment) {
                     "nodectl has no {product}; run it as an app or keep its provider, and set its variables"
                 ));
             }
-            deployment.add_ons.push(product.to_owned());
             continue;
         };
 

@@ -5,13 +5,13 @@
 
 use super::{Blueprint, DEFAULT_PORT, Kind, Resource, moved, steps};
 use crate::compose::syntax::yaml::entries;
+use crate::dockerfile::Dockerfile;
 use crate::label::label_from;
 use crate::languages;
 use crate::listing::{Listing, split};
 use crate::platforms::deployment::App;
 use crate::platforms::document::Node;
 use crate::platforms::{join, relative};
-use crate::unused::Dockerfile;
 use serde_json::json;
 
 /// Each runtime with its official image, the default tag, and the variable that selects a version.
@@ -70,7 +70,7 @@ pub(super) fn read<'a>(app: &mut App, resource: &Resource<'a>, blueprint: &Bluep
         return start_of_image(node, None);
     }
 
-    check_repository(app, resource, blueprint);
+    check_repository(resource, blueprint);
     let root = node.get("rootDir");
     let directory = join(split(blueprint.input.path).0, &root.string().unwrap_or_default());
     let directory = directory.or_else(|| root.refused("must be inside the repository")).unwrap_or_default();
@@ -96,7 +96,7 @@ pub(super) fn read<'a>(app: &mut App, resource: &Resource<'a>, blueprint: &Bluep
 }
 
 /// The file cannot say which repository it is in, so the usual one counts as this source.
-fn check_repository(app: &mut App, resource: &Resource<'_>, blueprint: &Blueprint<'_>) {
+fn check_repository(resource: &Resource<'_>, blueprint: &Blueprint<'_>) {
     let node = resource.node.get("repo");
     let Some(url) = node.string() else { return };
     let name = url.trim_end_matches('/').trim_end_matches(".git").rsplit('/').next().and_then(label_from);
@@ -109,8 +109,6 @@ fn check_repository(app: &mut App, resource: &Resource<'_>, blueprint: &Blueprin
     {
         return node.change("the source in this directory is built; check that it is this repository");
     }
-    // A private service from a named repository is usually a database or a search engine.
-    app.is_foreign = resource.kind == Kind::Private;
     node.refuse(
         "this may be another repository; remove the key, or deploy the service with `nodectl deploy --repo`",
     );
@@ -175,9 +173,7 @@ impl Service<'_> {
             image_command: None,
             command,
         };
-        app.build_command = node.string();
-        let mut steps =
-            steps::of(app.build_command.as_deref().unwrap_or_default(), &self.directory, self.source);
+        let mut steps = steps::of(&node.string().unwrap_or_default(), &self.directory, self.source);
         self.move_migrations(app, &mut steps);
 
         let runtime_node = self.node.get("runtime").or(self.node.get("env"));
@@ -320,9 +316,7 @@ impl Service<'_> {
         let path = join(&self.directory, &published.required().unwrap_or_default());
         let Some(path) = path.or_else(|| published.refused("must be inside the repository")) else { return };
 
-        app.build_command = node.string();
-        let mut steps =
-            steps::of(app.build_command.as_deref().unwrap_or_default(), &self.directory, self.source);
+        let mut steps = steps::of(&node.string().unwrap_or_default(), &self.directory, self.source);
         let mut directory = self.directory.trim_end_matches('/').to_owned();
         if let Some(moved) = steps.first().and_then(|step| join(&directory, step.strip_prefix("cd ")?)) {
             directory = moved;

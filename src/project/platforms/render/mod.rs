@@ -282,7 +282,6 @@ fn listen(app: &mut App, resource: &Resource<'_>, start: &build::Start) {
         node.get("envVars")
             .remark(Outcome::Changed(format!("PORT is {port}, the port in the start command")));
     } else if start.fixed_port.is_none() && variable.is_none() {
-        app.has_default_port = true;
         node.get("type").change("the app must listen on $PORT; if it has a fixed port, set that as `port`");
     }
 

@@ -1,25 +1,21 @@
 //! `deploy -f` and `plan -f` with a `fly.toml`, `render.yaml` or `app.json`. The missing secrets and databases are
 //! added first. Each app is then deployed as from a manifest, which exists only in memory.
 
-use super::{read, read_below, refusal, secret_command, show_differences};
+use super::{read_below, refusal, secret_command, show_differences};
 use crate::client::{Client, request, request_within};
 use crate::commands::apps::exec::environment;
 use crate::commands::apps::job;
 use crate::commands::databases::wait;
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, DeployArguments, SourceArguments};
-use crate::commands::deployments::deploy_plan::prompt_yes_no;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::commands::images::build::Checkout;
 use crate::commands::projects::{manage, secrets};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
-use crate::target::{MANIFEST, label_from};
 use data_encoding::{BASE64, HEXLOWER};
 use nodectl_model::app::config::Origin;
 use nodectl_project::compose::Secret;
-use nodectl_project::listing::Listing;
-use nodectl_project::platforms::{App, Conversion, Database, Format};
+use nodectl_project::platforms::{App, Conversion, Database};
 use nodectl_project::source::confine;
 use nodectl_proto::v1;
 use nodectl_proto::v1::databases_client::DatabasesClient;
@@ -44,23 +40,30 @@ pub struct Source {
 
 impl Source {
     /// Reads the file, and reports on its keys. `None` if the arguments name no deployment file.
-    /// `clone` is that of `--repo`.
-    pub fn find(what: &SourceArguments, clone: Option<&Checkout>, out: &Out) -> anyhow::Result<Option<Self>> {
+    pub fn find(what: &SourceArguments, out: &Out) -> anyhow::Result<Option<Self>> {
         let Some(file) = super::select(&what.file)? else { return Ok(None) };
-        // A commit may come from anyone, and the rights of a push are those for one app.
-        if what.build.is_checkout() && clone.is_none() {
-            return Err(Failure::usage(format!(
-                "{} cannot be deployed by a push or a connected repository",
-                file.display()
-            ))
-            .hint("run `nodectl project convert` on it in a clone, and commit the manifests")
-            .into());
-        }
+        let dir = what.dir.as_deref().unwrap_or(Path::new("."));
+        let top = dir.strip_prefix(".").unwrap_or(dir);
+        // A commit may come from anyone.
+        let check = |path: &Path| -> std::io::Result<()> {
+            if what.build.is_checkout() {
+                confine(dir, std::path::absolute(Path::new(".").join(path))?)?;
+            }
+            Ok(())
+        };
 
-        let top = clone.map_or(Path::new(""), |clone| clone.root.as_path());
+        check(file)?;
         let conversion = read_below(top, file, what.name.as_deref()).map_err(refusal)?;
-        for app in conversion.deployment.apps.iter().filter(|_| clone.is_some()) {
-            confine(top, conversion.root.join(&app.directory))?;
+        for app in &conversion.deployment.apps {
+            let directory = conversion.root.join(&app.directory);
+            let site = app.site_directory().map(|site| directory.join(site)).filter(|site| site.exists());
+            site.iter().chain([&directory]).try_for_each(|path| check(path))?;
+        }
+        // A push and a connected repository follow one app, or one project.
+        if what.commit_dir.is_some() && conversion.deployment.apps.len() > 1 {
+            return Err(Failure::usage(format!("{} has several apps, which one push cannot deploy", conversion.file))
+                .hint("run `nodectl deploy -f` on it in a clone, or `nodectl project convert` and commit the manifests")
+                .into());
         }
 
         let is_for_one_app = !what.volume.is_empty() || what.build.selects_method();
@@ -234,54 +237,6 @@ impl Source {
             .hint(format!("{}\nor deploy without them, with --yes", commands.join("\n")))
             .into())
     }
-}
-
-/// Asks a person whether the first deploy of a directory should use its deployment file, and returns the file if so.
-pub async fn offer(args: &DeployArguments, client: &Client, out: &Out) -> anyhow::Result<Option<PathBuf>> {
-    let what = &args.what;
-    let directory = what.dir.as_deref().unwrap_or(Path::new("."));
-    let has_choice = !what.file.is_empty()
-        || what.image.is_some()
-        || what.port.is_some()
-        || what.is_static
-        || what.environment.is_some()
-        || !what.volume.is_empty()
-        || what.build.selects_method()
-        || what.build.is_checkout();
-    if has_choice || args.yes || !confirm::is_interactive(out) || directory.join(MANIFEST).exists() {
-        return Ok(None);
-    }
-
-    let listing = Listing::of_directory_without(directory, |path| path.iter().count() > 1);
-    let names = ["fly.toml", "render.yaml", "render.yml", "app.json"].into_iter();
-    let mut names = names.filter(|name| {
-        listing.has(name)
-            && Format::of(name, &listing).is_some()
-            && Conversion::accepts(&directory.join(name))
-    });
-    let convert =
-        |name: &str| Some((directory.join(name), read(&directory.join(name), what.name.as_deref()).ok()?));
-    let Some((file, conversion)) = names.find_map(convert) else { return Ok(None) };
-
-    let of_directory =
-        directory.canonicalize()?.file_name().and_then(|name| label_from(&name.to_string_lossy()));
-    let apps: Vec<&str> = conversion.deployment.apps.iter().map(|app| app.name.as_str()).collect();
-    let databases = conversion.deployment.databases.iter().map(|it| it.name.as_str());
-    let existing = manage::list_apps(client).await?.apps;
-    let exists = |name: &str| existing.iter().any(|status| manage::app_of(status) == name);
-    if what.name.as_deref().or(of_directory.as_deref()).is_some_and(exists) {
-        return Ok(None);
-    }
-
-    // An app that an earlier answer created has the file's name, not the directory's.
-    let parts: Vec<String> = apps
-        .iter()
-        .copied()
-        .chain(databases)
-        .map(|name| if exists(name) { format!("{name} (exists)") } else { name.to_owned() })
-        .collect();
-    let question = format!("{} describes {}. Deploy from that file?", conversion.file, parts.join(", "));
-    Ok(prompt_yes_no(&format!("{} [y/N] ", plain(&question)))?.then_some(file))
 }
 
 /// Whether the app has databases, and no variable of its own points it to another one.

@@ -1,5 +1,6 @@
 //! `nodectl image build`, and the build step of `nodectl deploy`.
 
+mod missing_files;
 mod project;
 mod pull_request;
 mod repository;
@@ -80,7 +81,7 @@ pub struct BuildOptions {
     secret: Vec<String>,
     /// Build with this buildpack: a name, URL or path (repeatable)
     #[arg(long, conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
-    buildpack: Vec<String>,
+    pub buildpack: Vec<String>,
     /// The stack or image that buildpacks run on [default: heroku/heroku:24-build]
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
     stack: Option<String>,
@@ -190,7 +191,7 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
 
     // A deploy of the image sees no source, and so could not warn.
     let (root, deploy) = project.outline(&args.options)?;
-    let unused = crate::commands::deployments::unused::find(&root, &deploy);
+    let unused = crate::commands::deployments::unused::find(&root, &[], &deploy);
     let of_procfile = unused.into_iter().find(|it| it.file == "Procfile").map(|it| it.summary);
     crate::confirm::warn(of_procfile.as_slice());
 
@@ -219,6 +220,7 @@ async fn submit(
     limits: LimitArguments,
 ) -> anyhow::Result<v1::Task> {
     crate::commands::mcp::check_may_build()?;
+    missing_files::Problem::find(&spec, context.root()).map_or(Ok(()), missing_files::Problem::report)?;
     if let Some(warning) = &context.warning {
         say(Tone::Warn, warning);
     }

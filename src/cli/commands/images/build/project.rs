@@ -1,16 +1,18 @@
 //! Combines a source directory, its manifest and the command line into a build request.
 
+use super::missing_files::Problem;
 use super::{BuildOptions, repository};
 use crate::commands::apps::task::LimitArguments;
 use crate::failure::Failure;
 use anyhow::Context as _;
 use nodectl_model::manifest::{self, Manifest, SourceBuild};
 use nodectl_project::build_plan::{BuildPlan, Inputs, Summary};
+use nodectl_project::dockerfile::Dockerfile;
 use nodectl_project::listing::Listing;
 use nodectl_project::package::Package;
 use nodectl_project::source::{self, Context};
 use nodectl_project::unmarked;
-use nodectl_project::unused::{self, Dockerfile};
+use nodectl_project::unused;
 use nodectl_proto::v1::{self, build_spec::Method};
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
@@ -170,12 +172,14 @@ impl Project {
     /// The plan of the app's first build on an amd64 server.
     pub(crate) fn plan(&self, options: &BuildOptions) -> anyhow::Result<Summary> {
         let (spec, context) = self.request(options, &[])?;
+        let problem = Problem::find(&spec, context.root());
         let build = match spec.method {
             Some(Method::Buildpack(build)) => build,
             Some(Method::Dockerfile(build)) => {
                 return Ok(Summary {
                     method: "dockerfile",
                     from: Some(build.file_name),
+                    warnings: problem.iter().map(Problem::warning).collect(),
                     ..Summary::default()
                 });
             }

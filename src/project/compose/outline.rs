@@ -1,0 +1,113 @@
+//! Summarizes a translated project for the choice of a way to deploy. Start at [`Options::outline`].
+
+use super::development::is_supporting;
+use super::directory::is_database_file;
+use super::values::image_name;
+use super::yaml::{is_true, items};
+use super::{App, Deployed, Error, Options, Outcome, Source, Target};
+use crate::ways::{Build, Outline, Step, StepKind, Volume};
+use nodectl_model::manifest::image_volumes::holds_data;
+use serde_json::Value;
+use std::path::Path;
+
+/// Each round of reading finds at least one required variable.
+const REQUIRED_VARIABLES_MAX: usize = 40;
+/// Directories whose content a build or a start makes again.
+const GENERATED: [&str; 7] = [".next", ".venv", "bundle", "node_modules", "static", "staticfiles", "vendor"];
+
+impl Options {
+    /// Reads and translates the project, even if a fresh clone lacks its variables and env files.
+    ///
+    /// `app` is the name of the source's app. With `may_be_published`, a project that builds nothing may run the
+    /// source's image under any name.
+    pub(crate) fn outline(&self, app: &str, may_be_published: bool) -> Result<Outline, Error> {
+        let translate = |source: Source| {
+            let project = source.translate(Target::Cluster(&Deployed::default()))?;
+            Ok::<_, Error>((source, project))
+        };
+        let mut outline = Outline::default();
+        let (source, project) = self.load().and_then(translate).or_else(|error| {
+            outline.missing_values = Some(error.to_string());
+            self.load_with_placeholders().and_then(translate).map_err(|_| error)
+        })?;
+
+        outline.refusal = project.keys.iter().find_map(|report| match &report.outcome {
+            Outcome::Refused(reason) => Some(format!("{}: {reason}", report.key)),
+            _ => None,
+        });
+
+        let builds_nothing = source.services().all(|(_, service)| service["build"].is_null());
+        let is_own = |name: &str| {
+            let service = source.service(name);
+            let is_named = image_name(service) == app || ["app", "web"].contains(&name);
+            let is_published = is_named || (builds_nothing && may_be_published);
+            image_name(service) == app
+                || (!is_supporting(image_name(service)) && is_published)
+                || (service["build"].is_object() && !is_supporting(name) && name != "db")
+        };
+        outline.is_for_development =
+            source.runs_working_copy() || !project.apps.iter().any(|app| is_own(&app.service));
+
+        for app in &project.apps {
+            let service = source.service(&app.service);
+            let is_own = is_own(&app.service);
+            outline.apps.push(app.name.clone());
+            outline.volumes.extend(data_paths(app, service).map(|path| Volume::new(path, is_own)));
+            outline.builds.extend(build(&service["build"], is_own));
+            outline.steps.extend(step(app, service, is_own));
+        }
+        Ok(outline)
+    }
+
+    fn load_with_placeholders(&self) -> Result<Source, Error> {
+        let mut options = Self { has_config_set: true, ..self.clone() };
+        for _ in 0..REQUIRED_VARIABLES_MAX {
+            let mut loader = options.loader();
+            let result = options.read(&mut loader);
+
+            let mut required = loader.interpolator.absent;
+            required.retain(|name, has_default| !*has_default && !options.shell.contains_key(name));
+            if required.is_empty() {
+                return result.map_err(|error| Error::from(&error));
+            }
+            options.shell.extend(required.into_keys().map(|name| (name, "1".to_owned())));
+        }
+        options.load()
+    }
+}
+
+/// The targets of the mounts that keep data, and not code or settings.
+fn data_paths<'a>(app: &'a App, service: &'a Value) -> impl Iterator<Item = &'a str> {
+    let process = &app.manifest["process"][app.process_name];
+    let is_data = move |target: &&str| {
+        let at_target = |key: &str| items(&process[key]).iter().find(|it| it["path"] == *target);
+        let name = target.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+        let is_volume = at_target("files").is_none()
+            && at_target("volumes").is_some_and(|volume| volume["tmpfs"].is_null());
+        let is_database = name == "db" || is_database_file(name);
+        (is_volume || is_database) && holds_data(target) && !GENERATED.contains(&name)
+    };
+    let written = items(&service["volumes"]).iter().filter(|mount| !is_true(&mount["read_only"]));
+    written.filter_map(|mount| mount["target"].as_str()).filter(is_data)
+}
+
+fn build(table: &Value, is_own: bool) -> Option<Build> {
+    let context = Path::new(table["context"].as_str()?);
+    let is_last_stage = table["target"].is_null() && table["dockerfile_inline"].is_null();
+    let dockerfile = context.join(table["dockerfile"].as_str().unwrap_or("Dockerfile"));
+    (is_own && is_last_stage).then(|| Build { context: context.to_owned(), dockerfile })
+}
+
+/// `None` for the service that a plain build would replace.
+fn step(app: &App, service: &Value, is_own: bool) -> Option<Step> {
+    let kind = if !is_own {
+        StepKind::Service
+    } else if app.is_one_shot {
+        StepKind::Release
+    } else if app.process_name == "worker" && !service["command"].is_null() {
+        StepKind::Process
+    } else {
+        return None;
+    };
+    Some(Step::new(kind, &app.service))
+}
