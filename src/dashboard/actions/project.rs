@@ -45,6 +45,9 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                     "The project stops, and starts as it was at the backup. Its present data is backed up first."
                 }
                 p data-if="to" hidden { "A new project gets the backup's data. " (project) " stays as it is." }
+                div data-if="to" hidden {
+                    (checkbox("share_databases", "Let it use the same managed databases (--share-databases)", false))
+                }
             };
             ("Restore", body)
         }
@@ -85,6 +88,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Response<
                 project,
                 id: field("id"),
                 new_name: field("to"),
+                share_databases: is_checked(context, "share_databases"),
                 ..Default::default()
             };
             context.client.write(rpc::project_backups::RESTORE, request).await?

@@ -55,6 +55,9 @@ pub struct RestoreArguments {
     /// Make a new project of this name, and leave the original alone
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
+    /// Let the new project use the original's managed databases
+    #[arg(long, requires = "to")]
+    share_databases: bool,
     /// If the data does not fit twice, back up the present volumes and delete them first
     #[arg(long, conflicts_with = "to")]
     in_place: bool,
@@ -167,6 +170,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
         in_place: args.in_place,
         skip_space_check: args.ignore_space,
         partial: args.partial,
+        share_databases: args.share_databases,
         new_name: target.clone(),
     };
     // It has no deadline, since the server may have to pull images.

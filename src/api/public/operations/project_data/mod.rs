@@ -2,6 +2,7 @@
 //! their steps, and `content.rs` saves and installs everything but the volumes.
 
 mod content;
+mod copies;
 mod effects;
 mod index;
 mod order;
@@ -81,6 +82,9 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let backup = index::choose(&state, &source, request.id.trim())?;
         let mut content = Content::load(self, &state, &source, &backup.id)?;
         content.retarget(&state, &source, &target)?;
+        if target != source && !request.share_databases {
+            copies::check_databases(&state, &content)?;
+        }
         let mut plan = plan_restore(&state, &target, &content, backup);
         plan.needs_urls =
             target != source && content.record.as_ref().is_some_and(|it| !it.template.is_empty());
