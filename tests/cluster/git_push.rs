@@ -152,6 +152,40 @@ fn a_push_leaves_a_volume_behind_only_with_the_command_that_its_refusal_prints()
 }
 
 #[test]
+fn a_push_that_would_lose_data_is_refused_until_its_path_names_a_way() {
+    if !has_tools(&["git", "ssh"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let ada = Workstation::new(node.data.join("api.sock"));
+        ada.sh("nodectl git key add ~/key.pub; nodectl git remote").unwrap();
+        wait_for_port("127.0.0.1:7422");
+        let fly =
+            "[http_service]\ninternal_port = 8080\n[mounts]\nsource = \"data\"\ndestination = \"/data\"";
+        ada.sh(&format!("rm nodectl.toml; echo '{fly}' > fly.toml; mkdir scripts; cp Dockerfile scripts"))
+            .unwrap();
+        ada.sh("git add .; git commit -qm ways").unwrap();
+        let push = |path: &str| format!("git push ssh://git@127.0.0.1:7422/{path} main");
+
+        let refusal = ada.sh(&push("shop.git")).unwrap_err();
+        for part in ["fly.toml keeps /data", "--dir fly.toml", "--dir scripts/Dockerfile", "--dir Dockerfile"]
+        {
+            assert!(refusal.contains(part), "{refusal}");
+        }
+
+        ada.sh(&push("shop.git/fly.toml")).unwrap();
+        wait_for_page("shop", "one");
+        assert!(ada.sh("nodectl volume ls").unwrap().contains("data"));
+
+        ada.sh(&push("other.git/scripts/Dockerfile")).unwrap();
+        ada.sh(&format!("echo two > page; git commit -qam two; {}", push("other.git/scripts/Dockerfile")))
+            .unwrap();
+        wait_for_page("other", "two");
+    });
+}
+
+#[test]
 fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
     if !has_tools(&["git", "ssh"]) {
         return;

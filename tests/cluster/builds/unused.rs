@@ -1,36 +1,69 @@
-//! A deploy names the files that it does not use, with advice that works.
+//! A new app is deployed by its deployment file, or in a way that the user chooses. Each printed way works.
 
 use super::*;
 
-const BLUEPRINT: &str = r#"
-services:
-- { type: web, name: shop, preDeployCommand: "echo 'migrated' $HOME", disk: { name: data, mountPath: /data } }
-- { type: worker, name: mail, dockerCommand: sleep 900 }
-- { type: cron, name: report, schedule: "0 3 * * *", dockerCommand: "true" }
-"#;
+const IMAGE: &str = "FROM base\nSTOPSIGNAL SIGKILL\nEXPOSE 8080\nCMD httpd -f -p 8080 -h /";
+const FLY: &str = "app = 'elsewhere'\n[build]\nimage = 'served'\n[http_service]\ninternal_port = 8080\n\
+                   [mounts]\nsource = 'data'\ndestination = '/data'";
 
 #[test]
-fn following_the_advice_on_unused_files_ends_it() {
+fn the_only_deployment_file_is_deployed_now_and_later() {
     on_own_network(|| {
         let project = Project::new();
-        project.write("Dockerfile", "FROM base\nARG API\nSTOPSIGNAL SIGKILL\nCMD httpd -f -p $PORT -h /www");
-        project.write("render.yaml", BLUEPRINT);
-        project.ok("config set API=/v2 -a shop");
+        project.write("Dockerfile", IMAGE);
+        project.ok("image build -t served");
+        project.shell("rm Dockerfile; touch requirements.txt");
+        project.write("fly.toml", FLY);
 
-        let output = project.ok("deploy");
-        let (_, last_lines) = output.split_once("next: ").unwrap();
-        assert!(last_lines.contains("-v data:/data") && last_lines.contains("--build-arg API="), "{output}");
-        assert!(project.ok("releases shop").contains("render.yaml is not used"));
+        assert!(project.ok("deploy").contains("using the only deployment file: fly.toml keeps /data"));
+        let exec = |script: &str| project.node.ok(&["exec", "-a", "shop", "--", "sh", "-c", script]);
+        exec("echo saved >/data/record");
 
-        for (_, arguments) in last_lines.lines().filter_map(|line| line.split_once(": nodectl ")) {
-            let words = project.shell(&format!("printf '%s\\n' {arguments}"));
-            project.node.ok(&words.lines().collect::<Vec<_>>());
-        }
-        let output = project.ok("deploy -v data:/data --build-arg API=/v2");
-        assert!(!output.contains("it declares") && !output.contains("do not reach"), "{output}");
+        project.write("Dockerfile", "FROM missing");
+        project.write("fly.toml", format!("{FLY}\n[env]\nROUND = 'two'"));
+        assert!(project.ok("deploy").contains("using fly.toml, as the last deploy did"));
+        assert_eq!(exec("echo $ROUND; cat /data/record"), "two\nsaved\n");
+    });
+}
 
-        project.write("nodectl.toml", project.node.ok(&["app", "export", "shop"]));
-        let output = project.ok("plan --no-build");
-        assert!(!output.contains("render.yaml"), "{output}");
+#[test]
+fn a_script_that_would_lose_data_is_refused_with_ways_that_work() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.write("Dockerfile", IMAGE);
+        project.write(
+            "compose.yaml",
+            "services: { web: { build: ., ports: ['127.0.0.1:8000:8080'], volumes: ['./db:/srv/db'] } }",
+        );
+        project.write("db/empty.db", "seed");
+
+        let refusal = project.expect("deploy --yes", 1);
+        assert!(refusal.contains("compose.yaml keeps /srv/db"), "{refusal}");
+        let commands: Vec<&str> =
+            refusal.lines().filter_map(|it| it.trim().strip_prefix("nodectl ")).collect();
+        assert_eq!(commands, ["deploy -f compose.yaml", "deploy . --dockerfile Dockerfile -a shop"]);
+
+        let output = project.ok(commands[0]);
+        let command = output.lines().find_map(|line| line.split_once("at one: nodectl ")).expect(&output).1;
+        project.ok(&format!("{} --tls off", command.replace("HOST", "shop.test")));
+        assert!(project.ok("status shop-web").contains("http://shop.test"));
+
+        project.ok(commands[1]);
+        assert!(project.ok("deploy").contains("warning: compose.yaml is not used"));
+        assert!(project.ok("releases shop").contains("compose.yaml is not used"));
+    });
+}
+
+#[test]
+fn a_dockerfile_whose_binary_is_missing_is_not_built() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.write("Dockerfile", "FROM base\nCOPY shop /shop");
+        project.write("go.mod", "module shop");
+        project.write("main.go", "package main");
+
+        let refusal = project.expect("deploy", 1);
+        assert!(refusal.contains("copies shop") && refusal.contains("--buildpack heroku/go"), "{refusal}");
+        assert_eq!(project.builds().as_array().unwrap().len(), 1, "only that of the base image");
     });
 }

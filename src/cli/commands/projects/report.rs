@@ -107,3 +107,13 @@ fn show_differences(out: &Out, project: &Project) {
         say(tone, &plain(&format!("{word}: {}: {detail}", keys.join(", "))));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_refused_key_has_its_own_line() {
+        let text = "services:\n  db:\n    volumes: []\n  web:\n    image: a\n    volumes:\n      - b";
+        assert_eq!(super::line_of(text, "services.web.volumes[0]"), 6);
+        assert_eq!(super::line_of(text, ""), 1);
+    }
+}

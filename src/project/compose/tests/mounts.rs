@@ -279,3 +279,13 @@ fn name_of_a_volume_is_reported() {
     assert!(report("{ rows: { name: x }, same: { name: x } }").contains("rows and same have one name"));
     assert!(!report("{ rows: {}, other: {} }").contains("have one name"));
 }
+
+#[test]
+fn a_directory_with_the_name_of_a_database_file_is_not_refused() {
+    let text = "services: { db: { image: a, volumes: ['./init.db:/docker-entrypoint-initdb.d'] } }";
+    let is_refused = |file: &str| {
+        Fixture::new(&[("compose.yaml", text), (file, "a")]).deploy().keys.iter().any(|key| key.is_refused)
+    };
+    assert!(!is_refused("init.db/schema.sql"));
+    assert!(is_refused("init.db"));
+}

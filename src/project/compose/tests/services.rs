@@ -287,3 +287,18 @@ secrets: { token: { file: token } }
     pairs.sort();
     assert_eq!(pairs, ["inline-a inline-b", "web worker"]);
 }
+
+#[test]
+fn only_a_private_port_that_may_serve_http_is_offered_a_url() {
+    for (image, port, expected) in [
+        ("shop", "127.0.0.1:8000:8000", true),
+        ("flame", "5005:5005", true),
+        ("shop", "8000:8000", false),
+        ("postgres", "127.0.0.1:5432:5432", false),
+        ("mail", "127.0.0.1:25:25", false),
+    ] {
+        let project =
+            Fixture::of(&format!("services: {{ a: {{ image: {image}, ports: ['{port}'] }} }}")).deploy();
+        assert_eq!(project.apps[0].has_private_http_port, expected, "{image} {port}");
+    }
+}
