@@ -303,5 +303,7 @@ async fn failed_rollout_undoes_a_secret_only_if_its_command_fails() {
 
         revert(&world);
         assert_eq!(versions(&world), (2, Some(1), Some(next)), "{is_awaited} {follows_saved_value}");
+        let message = world.store.state().deployments_of(&key("shop")).last().unwrap().message.clone();
+        assert_eq!(message.contains("the secret KEY waits for the next deploy"), next > 1, "{message}");
     }
 }

@@ -444,6 +444,9 @@ impl ClusterState {
             let end = message.find(LOG_SEPARATOR).unwrap_or(message.len());
             message.insert_str(end, &format!("; the change of {} was undone", names.join(", ")));
         }
+        if status == DeploymentStatus::Reverted && self.feature_level >= LEVEL_8 {
+            self.finish_revert(fx, &deployment, &mut message);
+        }
         deployment.message = message.clone();
         deployment.modified = fx.index;
 

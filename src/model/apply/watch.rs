@@ -7,13 +7,15 @@
 //! takes a new release if they differ from the previous one's.
 
 use super::Effects;
+use crate::app::config::ConfigKey;
 use crate::app::rollback::{self, Purpose, Target};
 use crate::app::volume::Source;
 use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, UserNamespace};
 use crate::cluster::features::{LEVEL_3, LEVEL_7, LEVEL_8};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, ReleaseNumber};
-use crate::reason::Reason;
+use crate::instance::Desired;
+use crate::reason::{LOG_SEPARATOR, Reason};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -151,6 +153,35 @@ impl ClusterState {
             .stating(Fact::DeployEnded { has_failed: true });
         self.deployments.insert((key.clone(), deployment.id), Arc::new(deployment));
         self.put_app(fx, app);
+    }
+
+    /// The last steps in the revert of a failed rollout. Adds to its `message`.
+    pub(super) fn finish_revert(&mut self, fx: &Effects<'_>, failed: &Deployment, message: &mut String) {
+        let names = self.undeployed_secrets(failed).unwrap_or_default();
+        if !names.is_empty() {
+            let note = format!("; the change of the secret {} waits for the next deploy", names.join(", "));
+            message.insert_str(message.find(LOG_SEPARATOR).unwrap_or(message.len()), &note);
+        }
+
+        // A release that has served throughout is not restored, and its own watch goes on.
+        let was_replaced = !self
+            .instances_of(&failed.app)
+            .any(|it| Some(it.release) == failed.previous && it.desired == Desired::Run);
+        if was_replaced {
+            self.end_earlier_watches(fx, failed);
+        }
+    }
+
+    /// The app's own secrets that stay as the failed release had them, and that the previous one lacks.
+    fn undeployed_secrets(&self, failed: &Deployment) -> Option<Vec<String>> {
+        let config = self.config(&ConfigKey::of_app(&failed.app))?;
+        let new = &self.release(&failed.app, failed.release)?.spec.secrets;
+        let old = &self.release(&failed.app, failed.previous?)?.spec.secrets;
+        let waiting = config
+            .secrets
+            .iter()
+            .filter(|(name, secret)| new.get(*name) == Some(*secret) && old.get(*name) != Some(*secret));
+        Some(waiting.map(|(name, _)| name.clone()).collect())
     }
 
     /// Keeps the cause of one revert, such as an outage, from reverting the restored release too.

@@ -3,7 +3,7 @@
 use crate::ClusterState;
 use crate::app::separate_volumes::has_several_instances;
 use crate::app::volume::Mount;
-use crate::app::{AppSpec, DeployPolicy, ProcessSpec};
+use crate::app::{AppSpec, ProcessSpec};
 use crate::ids::{AppKey, ProcessName};
 use crate::project::main_process;
 use std::collections::BTreeSet;
@@ -44,7 +44,9 @@ pub(super) fn keep(
 
     // Two releases cannot run side by side on one volume.
     if !names.is_empty() && spec.deploy.strategy.tries_first() {
-        spec.deploy = DeployPolicy::clone(&present.deploy);
+        spec.deploy.strategy = present.deploy.strategy;
+        spec.deploy.canary = None;
+        spec.deploy.auto_promote = true;
     }
     names
 }

@@ -259,6 +259,22 @@ fn newer_deploy_takes_over_from_the_watch_unless_it_is_cancelled() {
 }
 
 #[test]
+fn failed_rollout_ends_the_watch_only_of_a_release_that_it_had_replaced() {
+    for (manifest, serving) in
+        [("[deploy]\nwatch = '1h'", 1), ("[deploy]\nwatch = '1h'\nstrategy = 'recreate'", 2)]
+    {
+        let mut shop = Shop::after_deploy(manifest);
+        shop.start_release("MODE", "worse");
+        let plan = shop.world.plan();
+        shop.world.apply(&plan);
+        shop.world.advance(Duration::from_secs(301));
+
+        assert_eq!(shop.serving(), 2, "{manifest}");
+        assert_eq!(shop.serving_after_crashes(2, 3), serving, "{manifest}");
+    }
+}
+
+#[test]
 fn instances_that_a_scale_added_do_not_condemn_the_release() {
     let mut shop = Shop::after_deploy("");
     shop.world.advance(Duration::from_secs(1));
