@@ -150,6 +150,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         sponsor: None,
         owners: Vec::new(),
         ended_sessions: Vec::new(),
+        is_personal: false,
         used: 0,
         grant: None,
     };
@@ -426,6 +427,7 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             sponsor: None,
             owners: Vec::new(),
             ended_sessions: Vec::new(),
+            is_personal: false,
             used: 0,
             grant: None,
         };

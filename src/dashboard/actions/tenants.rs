@@ -174,6 +174,7 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
         lifetime_s: None,
         login_lifetime_s: login_lifetime_s(context)?,
         uses: Some(1),
+        is_personal: false,
         grant: Some(grant),
     };
     let reply = context.client.write(rpc::tokens::CREATE, request).await?;

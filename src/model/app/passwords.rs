@@ -31,14 +31,17 @@ const QUALIFIERS: [&str; 20] = [
     "STORE",
     "USER",
 ];
+/// A name that ends in one of these holds a fact about a password, such as its file. A URL or a header may hold more.
+const ATTRIBUTES: &str =
+    "FILE PATH DIR NAME PREFIX LENGTH ALGORITHM ISSUER AUDIENCE TTL TIMEOUT LIFETIME EXPIRY";
 
 /// The whole value if its name suggests a password, or else the password of a URL.
 pub fn password_in<'a>(name: &str, value: &'a str) -> Option<&'a str> {
     let is_switch =
         ["", "0", "1", "true", "false", "yes", "no"].iter().any(|it| it.eq_ignore_ascii_case(value));
-    let is_path =
-        name == "PWD" || words(name).last().is_some_and(|it| matches!(it.as_str(), "FILE" | "PATH" | "DIR"));
-    if suggests_password(name) && !is_switch && !is_path {
+    let is_attribute = words(name).last().is_some_and(|last| ATTRIBUTES.split(' ').any(|it| it == last));
+    // The shell's `PWD` is a directory.
+    if suggests_password(name) && !is_switch && !is_attribute && name != "PWD" {
         return Some(value);
     }
     url_password(value)
@@ -55,6 +58,12 @@ pub fn suggests_password(name: &str) -> bool {
     };
     // Templates generate the values of `SERVICE_HEX_…`.
     name.starts_with("SERVICE_HEX") || words(name).iter().any(is_password)
+}
+
+/// The names of the variables that hold passwords.
+pub fn among<'a>(variables: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec<&'a str> {
+    let passwords = variables.into_iter().filter(|(name, value)| password_in(name, value).is_some());
+    passwords.map(|(name, _)| name.as_str()).collect()
 }
 
 /// The password before a URL's host, or else in its query, where JDBC has it.
@@ -95,7 +104,7 @@ mod tests {
         }
 
         let others = "KEYCLOAK_URL KEYBOARD MONKEY BYPASS_CACHE PASSENGER_APP_ENV COMPASS MAX_TOKENS TOKENIZER \
-                      SECRETARY BASALT PWD DB_PASSWORD_FILE tls.key.path KEY_DIR LOG_LEVEL";
+                      SECRETARY BASALT PWD DB_PASSWORD_FILE tls.key.path KEY_DIR CACHE_KEY_PREFIX TOKEN_TTL";
         for name in others.split_whitespace() {
             assert_eq!(password_in(name, "open sesame"), None, "{name}");
         }

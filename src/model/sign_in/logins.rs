@@ -172,10 +172,11 @@ impl ClusterState {
             let memberships = mapping.memberships(profile, Some(&*login));
             let is_admitted = provider.as_ref().is_some_and(|provider| provider.admits(profile));
 
-            // Replacing the provider says nothing about a user, so only a lower role revokes tokens.
-            if is_admitted && memberships != login.memberships {
+            // Replacing the provider says nothing about a user, so it revokes no tokens.
+            let has_same_issuer = provider.as_ref().is_some_and(|it| it.issuer == profile.issuer);
+            if has_same_issuer && (!is_admitted || memberships != login.memberships) {
                 let after = Operator { memberships: memberships.clone(), ..Operator::clone(&login) };
-                left_tokens.extend(self.tokens_left_by(&login, Some(&after)));
+                left_tokens.extend(self.tokens_left_by(&login, is_admitted.then_some(&after)));
             }
             if !is_admitted || memberships.is_none() != login.memberships.is_none() {
                 self.operators.remove(&login.id);
@@ -283,6 +284,7 @@ mod tests {
             sponsor: None,
             owners: vec![1],
             ended_sessions: Vec::new(),
+            is_personal: false,
         };
         assert!(apply(state, Action::CreateToken(token)));
 

@@ -18,9 +18,9 @@ use std::sync::Arc;
 pub const LOCAL_AUTHOR: &str = "operator";
 
 impl Token {
-    /// Whether it admits a limited number of people. It is no bearer token then.
+    /// Whether it admits other people, and not its creator's own computers or programs.
     pub fn is_invitation(&self) -> bool {
-        self.kind == TokenKind::Operator && self.uses_left.is_some()
+        self.kind == TokenKind::Operator && self.uses_left.is_some() && !self.is_personal
     }
 
     fn tenant(&self) -> Option<&TenantName> {

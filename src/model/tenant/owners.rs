@@ -112,6 +112,7 @@ mod tests {
             sponsor: None,
             owners: Vec::new(),
             ended_sessions: Vec::new(),
+            is_personal: false,
         };
         assert!(apply(state, Action::CreateToken(token)));
     }

@@ -21,6 +21,7 @@ impl From<&Token> for v1::Token {
             sponsor: token.sponsor.map(|account| account.0),
             owners: owners_to_wire(&token.owners),
             ended_sessions: token.ended_sessions.clone(),
+            is_personal: token.is_personal,
         }
     }
 }
@@ -42,6 +43,7 @@ impl TryFrom<v1::Token> for Token {
             sponsor: token.sponsor.map(Account),
             owners: owners_from_wire(&token.owners)?,
             ended_sessions: token.ended_sessions,
+            is_personal: token.is_personal,
         })
     }
 }

@@ -221,6 +221,7 @@ fn housekeeping(state: &ClusterState, node: NodeId) -> Vec<Action> {
         sponsor: None,
         owners: Vec::new(),
         ended_sessions: Vec::new(),
+        is_personal: false,
     };
     let image = ImageRecord {
         digest: apps::image(0),

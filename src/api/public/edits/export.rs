@@ -7,6 +7,7 @@ use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::edit::Edit;
+use nodectl_model::app::passwords;
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::built::{PROCESSES_LABEL, REVISION_LABEL};
 use nodectl_model::manifest::edit::Draft;
@@ -25,6 +26,13 @@ impl Api {
         let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
         let mut notes: Vec<String> =
             self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
+        let of_processes = release.spec.all_processes().flat_map(|process| &process.env);
+        let passwords = passwords::among(release.spec.manifest_env().iter().chain(of_processes)).join(", ");
+        if !passwords.is_empty() {
+            notes.push(format!(
+                "warning: the manifest has the value of {passwords}: to keep it out of git, move it to `nodectl config set`"
+            ));
+        }
         if names_image {
             if release.spec != stored.spec {
                 notes.push(

@@ -111,6 +111,7 @@ impl Api {
             login_lifetime,
             sponsor: caller_account(&state),
             owners,
+            is_personal: message.is_personal && state.feature_level >= LEVEL_8,
             ended_sessions: Vec::new(),
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;

@@ -3,10 +3,10 @@
 use super::*;
 
 impl World {
-    /// Logs in with a token for `billing` that `maker` creates. With `uses`, it is an invitation.
+    /// Logs in with a token for `billing` that `maker` creates. With `uses`, it is an invitation, except for `phone`.
     async fn admitted_by(&self, maker: &User, name: &str, uses: Option<u32>) -> User {
         let grant = json!({"tenant": "billing", "role": "TENANT_ROLE_OWNER"});
-        let request = json!({"kind": "TOKEN_KIND_OPERATOR", "grant": grant, "uses": uses});
+        let request = json!({"kind": "TOKEN_KIND_OPERATOR", "grant": grant, "uses": uses, "is_personal": name == "phone"});
         let reply = maker.call("Tokens/Create", request).await.unwrap();
         let token: nodectl_pki::Token = reply["token"].as_str().unwrap().parse().unwrap();
 
@@ -40,7 +40,7 @@ async fn removal_and_demotion_end_a_users_tokens_and_their_logins_but_not_teamma
         let boss = world.user(grant("billing", Role::Owner, None)).await;
         let ann = world.admitted_by(&boss, "ann", Some(1)).await;
         let laptop = world.admitted_by(&ann, "laptop", None).await;
-        let phone = world.admitted_by(&laptop, "phone", None).await;
+        let phone = world.admitted_by(&laptop, "phone", Some(1)).await;
         let cat = world.admitted_by(&ann, "cat", Some(2)).await;
         let of_cat = world.admitted_by(&cat, "ci", None).await;
         // Version 0.7 recorded only the creator's name.

@@ -87,7 +87,8 @@ async fn password_of_a_flag_is_encrypted_and_lasts_like_other_flags() {
 async fn repeating_a_password_from_level_7_makes_no_release() {
     let world = two_tenants().await;
     let deployer = world.user(grant("billing", Role::Deployer, None)).await;
-    let change = setting(&json!({"app": "shop"}), "API_KEY", PASSWORD);
+    let mut change = setting(&json!({"app": "shop"}), "API_KEY", PASSWORD);
+    change["is_import"] = json!(true);
     let mut request = deploying("app = 'shop'");
     request["env"] = json!({"ADMIN_PASSWORD": PASSWORD});
 
@@ -96,6 +97,14 @@ async fn repeating_a_password_from_level_7_makes_no_release() {
         deployer.ok("Config/Change", change.clone()).await;
         assert_eq!(deployer.call("Apps/Deploy", request.clone()).await.unwrap()["release"], "1");
     }
+
+    let status = deployer.ok("Apps/Status", json!({"target": "shop"})).await;
+    assert!(status.contains("stored unencrypted: API_KEY;"), "{status}");
+    assert!(
+        deployer.ok("Edits/Export", json!({"app": "shop"})).await.contains("has the value of ADMIN_PASSWORD")
+    );
+    change["is_import"] = json!(false);
+    assert!(deployer.ok("Config/Change", change).await.contains("API_KEY is stored as a secret"));
 }
 
 #[tokio::test]

@@ -103,6 +103,7 @@ async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()
         lifetime_s: parse_lifetime(args.expires.as_deref())?,
         login_lifetime_s: parse_login_lifetime(args.login_expires.as_deref())?,
         uses: args.uses,
+        is_personal: args.kind == TokenKind::Operator && args.uses.is_some(),
         grant: is_limited.then_some(v1::Grant { tenant: String::new(), role, app: args.app }),
     };
     show(&out, issue(&client, message).await?)
@@ -304,6 +305,7 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
         lifetime_s: Some(lifetime_s),
         login_lifetime_s: old.login_lifetime_s,
         uses,
+        is_personal: old.is_personal,
         grant: old.grant,
     };
     let made = issue(&client, message).await?;

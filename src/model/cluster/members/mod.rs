@@ -73,6 +73,8 @@ pub struct Token {
     pub owners: Vec<u128>,
     /// As [`Operator::ended_sessions`].
     pub ended_sessions: Vec<u64>,
+    /// It is no invitation, although its uses are limited.
+    pub is_personal: bool,
 }
 
 impl Token {

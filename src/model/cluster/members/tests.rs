@@ -37,6 +37,7 @@ impl World {
             sponsor: None,
             owners: Vec::new(),
             ended_sessions: Vec::new(),
+            is_personal: false,
             used: 0,
             grant: None,
         };

@@ -174,6 +174,7 @@ fn token() -> impl Strategy<Value = Token> {
             sponsor: None,
             owners: Vec::new(),
             ended_sessions: Vec::new(),
+            is_personal: false,
             used,
             grant: None,
         },

@@ -32,6 +32,7 @@ fn token(id: &str, role: Role) -> Token {
         sponsor: None,
         owners: Vec::new(),
         ended_sessions: Vec::new(),
+        is_personal: false,
         used: 0,
         grant: Some(Grant { tenant: name("billing"), role, app: None }),
     }

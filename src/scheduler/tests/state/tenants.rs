@@ -131,6 +131,7 @@ impl Cluster {
             sponsor: None,
             owners: Vec::new(),
             ended_sessions: Vec::new(),
+            is_personal: false,
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),
         }))

@@ -120,7 +120,7 @@ impl Api {
             return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
         }
 
-        let update = ConfigUpdate::sort(&state, &key, values)?;
+        let update = ConfigUpdate::sort(&state, &key, values, request.is_import)?;
         let touched = touched(&state, &key);
         let requested = request.roll.unwrap_or_default();
         let is_rolled = requested.deploy && !requested.dry_run;

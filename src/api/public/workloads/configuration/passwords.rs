@@ -5,7 +5,7 @@ use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
-use nodectl_model::app::config::{ConfigKey, Owner, check_variable, is_secret_description};
+use nodectl_model::app::config::{ConfigKey, Origin, Owner, check_variable, is_secret_description};
 use nodectl_model::app::passwords::password_in;
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, VALUE_BYTES_MAX};
 use nodectl_model::cluster::features::LEVEL_8;
@@ -24,14 +24,16 @@ pub(crate) struct ConfigUpdate {
 }
 
 impl ConfigUpdate {
-    /// A password that the config has unencrypted stays so until it changes, so that repeating it restarts nothing.
+    /// An import leaves a password unencrypted that the config has so, because scripts repeat it at every deploy.
     pub fn sort(
         state: &ClusterState,
         key: &ConfigKey,
         values: BTreeMap<String, Option<String>>,
+        is_import: bool,
     ) -> Result<Self, Fault> {
         let unreadable = key.app().map(|app| state.unreadable_variables(&app)).unwrap_or_default();
-        let present = |name: &str| state.config(key).and_then(|record| record.values.get(name));
+        let present =
+            |name: &str| state.config(key).filter(|_| is_import).and_then(|record| record.values.get(name));
 
         let mut plain = BTreeMap::new();
         let mut secrets = SecretValues::new();
@@ -192,6 +194,17 @@ impl Api {
         transaction.add_all(actions)?;
         Ok(changed)
     }
+}
+
+/// Names the passwords that a release has unencrypted from a config, where an earlier version stored them.
+pub(crate) fn warning(state: &ClusterState, spec: &AppSpec) -> Option<String> {
+    let is_of_config = |name: &str| matches!(spec.origin(name), Origin::App | Origin::Set(_));
+    let plain =
+        spec.env.iter().filter(|(name, value)| is_of_config(name) && needs_encryption(state, name, value));
+    let names: Vec<&str> = plain.map(|(name, _)| name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!("stored unencrypted: {}; `nodectl config set` now encrypts a password", names.join(", "))
+    })
 }
 
 /// Version 0.7 could not read such a secret back, and a config set could not have one.

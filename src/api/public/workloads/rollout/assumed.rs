@@ -69,7 +69,10 @@ impl Api {
 
         let values = config::wanted(state, &key, request.set, request.unset)?;
         let mut transaction = self.transaction(state);
-        self.add_config_update(&mut transaction, &ConfigUpdate::sort(state, &key, values)?)?;
+        self.add_config_update(
+            &mut transaction,
+            &ConfigUpdate::sort(state, &key, values, request.is_import)?,
+        )?;
         state.clone_from(transaction.state());
         Ok(())
     }

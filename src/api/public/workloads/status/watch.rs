@@ -3,6 +3,7 @@
 use super::findings::Findings;
 use super::{show, why};
 use crate::host::Host;
+use crate::public::workloads::configuration::passwords;
 use crate::public::workloads::rollout::{exposed_routes, kills, restore_points};
 use crate::public::workloads::{redact, target};
 use crate::stream::stopped;
@@ -56,6 +57,7 @@ impl Query {
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
             if let Some(release) = target::release_of(&view.state, app) {
+                status.warnings.extend(passwords::warning(&view.state, &release.spec));
                 status.warnings.extend(exposed_routes::describe(&view.state, &app.key, &release.spec));
             }
             status.warnings.extend(self.api.layer_warnings(&view.state, app).await);

@@ -69,7 +69,7 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     }
     out.line("left out:")?;
     left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
-    out.note("the manifests have their [env], headers and password hashes: read them before you commit them");
+    out.note("the manifests have headers and password hashes: read them before you commit them");
     Ok(())
 }
 
