@@ -43,5 +43,5 @@ pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
 pub use rollout::verdict::{on_node, quote_log};
-pub use rollout::watch::{crash_loop_revert, may_have_migrated};
+pub use rollout::watch::{crash_loop_revert, may_have_migrated, needs_evidence};
 pub use work_queue::WorkQueue;

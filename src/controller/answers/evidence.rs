@@ -101,8 +101,7 @@ pub(super) async fn find_failure(
         let target = Target { state, app: &deployment.app, release: deployment.release, process };
         let mut pages = Vec::new();
         let mut first_reply = None;
-        for path in std::iter::once(&baseline.path).chain(&baseline.other_paths) {
-            let page = baseline.at(path);
+        for page in baseline.each_path() {
             if let Some(reply) =
                 target.request_twice(inspector, &page).await.filter(|it| it.outcome.is_error())
             {
@@ -117,22 +116,31 @@ pub(super) async fn find_failure(
     None
 }
 
-/// Passes if `previous` serves the pages that fail. The error is the reason not to revert.
+/// The result of starting the previous release. Each text is a reason not to revert.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Trial {
+    Passed,
+    Failed(String),
+    Impossible(String),
+}
+
+/// Requests the pages from a new instance of a process of `previous`.
 pub(super) async fn try_previous(
     inspector: &dyn Inspector,
     state: &ClusterState,
     previous: &Release,
-    failure: &Failure,
-) -> Result<(), String> {
+    process: &ProcessName,
+    pages: &[FrontPage],
+) -> Trial {
     let number = previous.number;
-    let target = Target { state, app: &previous.app, release: number, process: &failure.process };
-    let pages: Vec<_> = failure.pages.iter().map(|page| target.own_page(page)).collect();
+    let target = Target { state, app: &previous.app, release: number, process };
+    let pages: Vec<_> = pages.iter().map(|page| target.own_page(page)).collect();
 
     tracing::info!(app = %previous.app, release = number.0, "trying the previous release before a revert");
-    match within(TRIAL_TIMEOUT, inspector.try_release(previous, &failure.process, &pages)).await {
-        Ok(None) => Ok(()),
-        Ok(Some(failure)) => Err(format!("v{number} {failure}")),
-        Err(error) => Err(format!("v{number} could not be tried: {error}")),
+    match within(TRIAL_TIMEOUT, inspector.try_release(previous, process, &pages)).await {
+        Ok(None) => Trial::Passed,
+        Ok(Some(failure)) => Trial::Failed(format!("v{number} {failure}")),
+        Err(error) => Trial::Impossible(format!("v{number} could not be tried: {error}")),
     }
 }
 

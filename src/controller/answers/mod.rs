@@ -1,8 +1,8 @@
 //! The leader's loop that judges a new release by its responses. It reverts only on evidence that a revert will help,
 //! and otherwise keeps the release and warns.
 //!
-//! `rollout.rs` decides about new instances that do not serve their page, `watch.rs` about a release whose requests
-//! fail afterwards, and `volumes.rs` names the volumes that a release may have migrated. They are pure: `evidence.rs`
+//! `rollout.rs` decides about new instances that do not serve their page, `watch.rs` about a release that fails
+//! afterwards, and `volumes.rs` names the volumes that a release may have migrated. They are pure: `evidence.rs`
 //! makes their requests.
 
 mod evidence;
@@ -16,15 +16,18 @@ pub use evidence::{Inspector, Target};
 
 use crate::store::Store;
 use crate::usage::{History, INTERVAL, RequestTotals};
+use evidence::Trial;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
-use nodectl_model::app::Deployment;
+use nodectl_model::app::front_page::FrontPage;
+use nodectl_model::app::{Deployment, Release};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, ProcessName};
 use nodectl_model::reason::Reason;
 use nodectl_model::time::Timestamp;
-use nodectl_scheduler::{crash_loop_revert, may_have_migrated};
+use nodectl_scheduler::{crash_loop_revert, needs_evidence};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +42,7 @@ const TRIAL_PAUSE: Duration = Duration::from_secs(15);
 enum Suspicion {
     Stalled(rollout::Stalled),
     Regressed(RequestTotals),
-    /// A crash loop that the scheduler leaves to this loop, because of a volume.
+    /// A crash loop that the scheduler leaves to this loop.
     Crashing,
 }
 
@@ -92,7 +95,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, inspector: Arc<dyn Inspector>, us
 fn find_crashing(state: &ClusterState, now: Timestamp) -> Vec<Arc<Deployment>> {
     let crashing = state.apps.values().filter(|app| crash_loop_revert(state, app, now).is_some());
     let watched = crashing.filter_map(|app| state.watched_deployment(&app.key));
-    watched.filter(|deployment| may_have_migrated(state, deployment)).cloned().collect()
+    watched.filter(|deployment| needs_evidence(state, deployment)).cloned().collect()
 }
 
 /// Gathering evidence takes time, so each decision reads the state again.
@@ -138,18 +141,16 @@ impl Examiner<'_> {
         let previous = match watch::release_to_try(state, deployment) {
             Ok(previous) => previous,
             Err(obstacle) => {
-                return self.propose(deployment, watch::keep(deployment, totals, &failure, &obstacle)?).await;
+                return self
+                    .propose(deployment, keep(deployment, &failure.describe(totals), &obstacle, None)?)
+                    .await;
             }
         };
 
-        self.propose(deployment, ChangeKind::ExtendWatch { app: deployment.app.clone() }).await;
-        if let Err(cause) = evidence::try_previous(self.inspector, state, &previous, &failure).await {
-            let deployment = self.still_serving(deployment)?;
-            if let Some(warning) = watch::keep(&deployment, totals, &failure, &cause) {
-                self.propose(&deployment, warning).await;
-            }
-            sleep(TRIAL_PAUSE).await;
-            return None;
+        if let Trial::Failed(cause) | Trial::Impossible(cause) =
+            self.try_previous(deployment, &previous, &failure.process, &failure.pages).await
+        {
+            return self.keep_after_trial(deployment, &failure.describe(totals), &cause).await;
         }
 
         // An outage may have ended during the trial.
@@ -160,18 +161,66 @@ impl Examiner<'_> {
         self.propose(&deployment, verdict).await
     }
 
+    /// A crash loop serves nobody, so it is reverted unless there is evidence against that.
     async fn examine_crashes(&self, deployment: &Deployment) -> Option<()> {
-        let written =
-            evidence::find_written_volume(self.inspector, &self.store.view().state, deployment).await;
+        const FAULT: &str = "it keeps crashing";
 
-        let deployment = self.still_serving(deployment)?;
         let state = &self.store.view().state;
         let revert = crash_loop_revert(state, state.app(&deployment.app)?, self.store.now())?;
-        let verdict = match written {
-            Some(volume) => keep(&deployment, "it keeps crashing", &volumes::describe(&volume), None)?,
-            None => revert,
-        };
-        self.propose(&deployment, verdict).await
+        if let Some(volume) = evidence::find_written_volume(self.inspector, state, deployment).await {
+            let deployment = self.still_serving(deployment)?;
+            return self
+                .propose(&deployment, keep(&deployment, FAULT, &volumes::describe(&volume), None)?)
+                .await;
+        }
+
+        if let Ok(previous) = watch::release_to_try(state, deployment)
+            && let Some((process, baseline)) = deployment.baselines.first_key_value()
+        {
+            match self.try_previous(deployment, &previous, process, &baseline.each_path()).await {
+                Trial::Failed(cause) => return self.keep_after_trial(deployment, FAULT, &cause).await,
+                Trial::Passed if watch::crashes_quickly(state, deployment) => {
+                    self.await_crash(deployment).await?
+                }
+                Trial::Passed | Trial::Impossible(_) => {}
+            }
+        }
+        let deployment = self.still_serving(deployment)?;
+        self.propose(&deployment, revert).await
+    }
+
+    /// Waits for a crash of an attempt that has yet to start, since an outage may have ended during the trial. `None`
+    /// if the watch ends first.
+    async fn await_crash(&self, deployment: &Deployment) -> Option<()> {
+        let before = self.store.view().state;
+        while !watch::has_crashed_since(&before, &self.store.view().state, deployment) {
+            sleep(INTERVAL / 4).await;
+            self.still_serving(deployment).filter(|it| it.is_watched(self.store.now()))?;
+        }
+        Some(())
+    }
+
+    async fn try_previous(
+        &self,
+        deployment: &Deployment,
+        previous: &Release,
+        process: &ProcessName,
+        pages: &[FrontPage],
+    ) -> Trial {
+        let state = &self.store.view().state;
+        if state.feature_level >= LEVEL_8 {
+            self.propose(deployment, ChangeKind::ExtendWatch { app: deployment.app.clone() }).await;
+        }
+        evidence::try_previous(self.inspector, state, previous, process, pages).await
+    }
+
+    async fn keep_after_trial(&self, deployment: &Deployment, fault: &str, cause: &str) -> Option<()> {
+        let deployment = self.still_serving(deployment)?;
+        if let Some(warning) = keep(&deployment, fault, cause, None) {
+            self.propose(&deployment, warning).await;
+        }
+        sleep(TRIAL_PAUSE).await;
+        Some(())
     }
 
     /// The present record of a finished deployment, unless another has taken its place.

@@ -177,13 +177,13 @@ async fn trial_passes_only_if_the_previous_release_serves() {
     let previous = world.state.release(&key("shop"), ReleaseNumber(1)).unwrap();
 
     for (trial, expected) in [
-        (Ok(None), Ok(())),
-        (Ok(Some("now fails too")), Err("v1 now fails too")),
-        (Err("no node has memory"), Err("v1 could not be tried: no node has memory")),
+        (Ok(None), Trial::Passed),
+        (Ok(Some("now fails too")), Trial::Failed("v1 now fails too".into())),
+        (Err("no node has memory"), Trial::Impossible("v1 could not be tried: no node has memory".into())),
     ] {
-        let result =
-            evidence::try_previous(&Nodes { trial, ..NODES }, &world.state, previous, &failure).await;
-        assert_eq!(result, expected.map_err(str::to_owned));
+        let nodes = Nodes { trial, ..NODES };
+        let result = evidence::try_previous(&nodes, &world.state, previous, &web(), &failure.pages).await;
+        assert_eq!(result, expected);
     }
 }
 
@@ -270,6 +270,13 @@ fn each_warm_up_gets_the_whole_deadline() {
     assert_eq!(deployment(&world).deadline_at.since(world.now), Duration::from_secs(300));
 }
 
+fn with_new_image(mut world: World) -> World {
+    let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(2))).unwrap();
+    Arc::make_mut(release).image =
+        nodectl_model::ids::Digest::new(&format!("sha256:{}", "b".repeat(64))).unwrap();
+    world
+}
+
 #[tokio::test]
 async fn release_that_has_written_to_its_volume_is_kept() {
     use DeploymentStatus::{Reverted, Running};
@@ -277,7 +284,7 @@ async fn release_that_has_written_to_its_volume_is_kept() {
     for (is_written, status, is_kept) in
         [(Ok(true), Running, true), (Err("no answer"), Running, true), (Ok(false), Reverted, false)]
     {
-        let mut world = deploying(DATA);
+        let mut world = with_new_image(deploying(DATA));
         let stalled = stall(&mut world, "its front page fails: GET / answered 500");
         let nodes = Nodes { is_written, ..NODES };
         let written = evidence::find_written_volume(&nodes, &world.state, &deployment(&world)).await;
@@ -290,8 +297,12 @@ async fn release_that_has_written_to_its_volume_is_kept() {
 }
 
 #[test]
-fn writes_of_the_old_instance_do_not_count() {
-    let mut world = deploying(DATA);
+fn writes_of_old_code_do_not_count() {
+    let mut same_image = deploying(DATA);
+    stall(&mut same_image, "still starting: GET / answered 503");
+    assert!(volumes::used_by(&same_image.state, &deployment(&same_image)).is_empty());
+
+    let mut world = with_new_image(deploying(DATA));
     assert!(volumes::used_by(&world.state, &deployment(&world)).is_empty());
 
     world.advance(Duration::from_secs(7));
@@ -336,23 +347,27 @@ fn maintenance_page_is_kept_if_only_variables_changed_and_no_old_instance_is_lef
 }
 
 #[test]
-fn crash_loop_of_a_new_image_on_a_volume_waits_for_the_search_for_writes() {
-    for (rest, is_left_to_the_search) in [(DATA, true), ("", false)] {
-        let mut world = deploying(rest);
-        settle(&mut world);
-        let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(2))).unwrap();
-        Arc::make_mut(release).image =
-            nodectl_model::ids::Digest::new(&format!("sha256:{}", "b".repeat(64))).unwrap();
-        let id = world.state.instances_of(&key("shop")).next().unwrap().id;
+fn crash_loop_waits_for_evidence_and_for_a_crash_after_the_trial() {
+    let mut world = deploying("");
+    settle(&mut world);
+    let id = world.state.instances_of(&key("shop")).next().unwrap().id;
+    let crash = |world: &mut World, attempt: u32| {
         world.report(id, |seen| {
+            seen.attempt = attempt;
             seen.phase = Phase::Backoff;
             seen.ready = false;
-            seen.failures = 3;
+            seen.failures = attempt;
             seen.last_exit = Some(nodectl_model::instance::Exit::Code(1));
         });
+    };
 
-        assert_eq!(find_crashing(&world.state, world.now).len(), usize::from(is_left_to_the_search));
-        world.apply(&world.plan());
-        assert_eq!(deployment(&world).status == DeploymentStatus::Done, is_left_to_the_search);
-    }
+    crash(&mut world, 3);
+    world.apply(&world.plan());
+    assert_eq!(deployment(&world).status, DeploymentStatus::Done);
+    assert_eq!(find_crashing(&world.state, world.now).len(), 1);
+
+    let before = world.state.clone();
+    assert!(!watch::has_crashed_since(&before, &world.state, &deployment(&world)));
+    crash(&mut world, 4);
+    assert!(watch::has_crashed_since(&before, &world.state, &deployment(&world)));
 }

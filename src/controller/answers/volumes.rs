@@ -5,15 +5,17 @@ use nodectl_model::app::Deployment;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::time::Timestamp;
+use nodectl_scheduler::may_have_migrated;
 
-/// The volumes that the deployment has taken over from the previous release, each with the time from which a write
+/// The volumes that new code has taken over from the previous release, each with the time from which a write
 /// is the new release's. One that an old instance still uses is left out: old code evidently can open it.
 pub(super) fn used_by<'a>(
     state: &'a ClusterState,
     deployment: &'a Deployment,
 ) -> Vec<(&'a VolumeRecord, Timestamp)> {
     let app = &deployment.app;
-    let Some(previous) = deployment.previous.and_then(|number| state.release(app, number)) else {
+    let previous = deployment.previous.and_then(|number| state.release(app, number));
+    let Some(previous) = previous.filter(|_| may_have_migrated(state, deployment)) else {
         return Vec::new();
     };
     let mounts = |instance: &Instance, key: &VolumeKey| {

@@ -1,6 +1,6 @@
-//! Decides about a watched release whose requests fail. Pure.
+//! Decides about a watched release whose requests fail, or that crashes. Pure.
 //!
-//! It is reverted only if a page of its baseline fails, a fresh instance of the previous release serves that page,
+//! Errors revert it only if a page of its baseline fails, a fresh instance of the previous release serves that page,
 //! and the page then still fails.
 
 use crate::usage::RequestTotals;
@@ -10,6 +10,7 @@ use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Release, Strategy};
 use nodectl_model::command::ChangeKind;
 use nodectl_model::ids::ProcessName;
+use nodectl_model::instance::Phase;
 use nodectl_model::reason::Reason;
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::quote_log;
@@ -25,7 +26,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    fn describe(&self, totals: RequestTotals) -> String {
+    pub fn describe(&self, totals: RequestTotals) -> String {
         format!("{}, and {}", counts(totals), self.pages[0].describe(self.reply.outcome))
     }
 }
@@ -59,15 +60,6 @@ pub(super) fn release_to_try(state: &ClusterState, deployment: &Deployment) -> R
     Ok(previous)
 }
 
-pub(super) fn keep(
-    deployment: &Deployment,
-    totals: RequestTotals,
-    failure: &Failure,
-    cause: &str,
-) -> Option<ChangeKind> {
-    super::keep(deployment, &failure.describe(totals), cause, None)
-}
-
 /// The verdict once the previous release has served the pages of `tried`. `latest` is the failure after that.
 pub(super) fn decide_after_trial(
     deployment: &Deployment,
@@ -81,7 +73,8 @@ pub(super) fn decide_after_trial(
     }
     let previous = deployment.previous?;
     if !deployment.is_watched(now) {
-        return keep(deployment, totals, latest, &format!("its watch ended before v{previous} had started"));
+        let cause = format!("its watch ended before v{previous} had started");
+        return super::keep(deployment, &latest.describe(totals), &cause, None);
     }
 
     let message = format!(
@@ -97,6 +90,25 @@ pub(super) fn decide_after_trial(
         deployment: deployment.id,
         status,
         message,
+    })
+}
+
+/// Whether an instance crashes soon after each start. The watch would not outlast another round of a slow loop.
+pub(super) fn crashes_quickly(state: &ClusterState, deployment: &Deployment) -> bool {
+    state.instances_of(&deployment.app).any(|it| it.release == deployment.release && it.observed.failures > 1)
+}
+
+/// Whether an attempt that had not started in `before` has ended.
+pub(super) fn has_crashed_since(
+    before: &ClusterState,
+    state: &ClusterState,
+    deployment: &Deployment,
+) -> bool {
+    state.instances_of(&deployment.app).any(|it| {
+        let earlier_attempt = before.instance(it.id).map_or(0, |earlier| earlier.observed.attempt);
+        it.release == deployment.release
+            && it.observed.phase == Phase::Backoff
+            && it.observed.attempt > earlier_attempt
     })
 }
 

@@ -23,6 +23,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The status of a maintenance page, and of many apps that are still starting.
 pub const UNAVAILABLE: PageOutcome = PageOutcome::Status(503);
 const PATH_BYTES_MAX: usize = 200;
+const TOKEN_BYTES_MIN: usize = 16;
 
 /// For each process with a baseline, the page that its new instances must serve.
 pub type Baselines = BTreeMap<ProcessName, FrontPage>;
@@ -77,6 +78,11 @@ impl FrontPage {
         Self { path: path.to_owned(), other_paths: Vec::new(), ..self.clone() }
     }
 
+    /// The requests for its own path and for the others.
+    pub fn each_path(&self) -> Vec<Self> {
+        std::iter::once(&self.path).chain(&self.other_paths).map(|path| self.at(path)).collect()
+    }
+
     /// `GET / answered 500`.
     pub fn describe(&self, outcome: PageOutcome) -> String {
         format!("GET {} {outcome}", self.path)
@@ -119,7 +125,7 @@ impl FrontPage {
     }
 }
 
-/// Whether `path` may take the place of `/` in the page of a process. It must have no query and only one spelling,
+/// Whether `path` may take the place of `/` in the page of a process. It must have no query or token, one spelling,
 /// and no route may treat it differently: the request bypasses the proxy.
 pub fn is_open_path(key: &AppKey, spec: &AppSpec, name: &ProcessName, path: &str) -> bool {
     let Some(port) = spec.processes.get(name).and_then(|process| process.port) else { return false };
@@ -127,12 +133,19 @@ pub fn is_open_path(key: &AppKey, spec: &AppSpec, name: &ProcessName, path: &str
         && path.len() <= PATH_BYTES_MAX
         && path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte))
         && !path.contains("//")
-        && !path.contains("/.");
+        && !path.contains("/.")
+        && !path.split('/').any(may_be_token);
 
     let path = path.to_ascii_lowercase();
     let applies = |rule: &&Rule| rule.path != "/" && path.starts_with(&rule.path.to_ascii_lowercase());
     let is_open = |rule: &Rule| rule.to.process == *name && forwards_unchanged(rule, port);
     is_plain && rules(key, spec).iter().filter(applies).all(is_open)
+}
+
+/// Feeds and webhooks have their credential in the path.
+fn may_be_token(segment: &str) -> bool {
+    segment.len() >= TOKEN_BYTES_MIN
+        && segment.bytes().any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
 }
 
 /// Whether the rule passes everybody's request to `port`, as it is and over HTTP/1.
@@ -203,7 +216,7 @@ pub fn advice(process: &ProcessName) -> String {
 pub fn maintenance_advice(app: &str, process: &str, message: &str) -> Option<String> {
     UNAVAILABLE.is_in(message).then(|| {
         format!(
-            "if that is a maintenance page, run `nodectl app set {process}.health.tcp=true --force -a {app}`"
+            "if that is a maintenance page, turn this check off with `nodectl app set {process}.health.tcp=true --force -a {app}`"
         )
     })
 }
@@ -250,7 +263,17 @@ mod tests {
         let spec = crate::manifest::parse("f", text).unwrap().spec;
 
         assert!(is_open_path(&key, &spec, &web, "/api/v1/items.json"));
-        for path in ["/admin", "/Admin/x", "//admin", "/x/../admin", "/%61dmin", "/a?key=1", "/a b", "*"] {
+        for path in [
+            "/admin",
+            "/Admin/x",
+            "//admin",
+            "/x/../admin",
+            "/%61dmin",
+            "/a?key=1",
+            "/a b",
+            "*",
+            "/feed/9f3c1a7be2d04c55.ics",
+        ] {
             assert!(!is_open_path(&key, &spec, &web, path), "{path}");
         }
     }
@@ -260,7 +283,7 @@ mod tests {
         let advice = |message| maintenance_advice("shop", "web", message);
         assert_eq!(
             advice("still starting: GET / answered 503").unwrap(),
-            "if that is a maintenance page, run `nodectl app set web.health.tcp=true --force -a shop`"
+            "if that is a maintenance page, turn this check off with `nodectl app set web.health.tcp=true --force -a shop`"
         );
         assert_eq!(advice("still starting: GET / answered 502"), None);
         assert_eq!(advice("GET /up on port 80 answered 503"), None);

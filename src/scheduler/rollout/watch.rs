@@ -9,10 +9,15 @@ use nodectl_model::command::ChangeKind;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::time::Timestamp;
 
-/// The revert of a crash loop, unless the controller must first look at the app's volumes.
+/// The revert of a crash loop, unless the controller gathers evidence first.
 pub(super) fn plan_revert(ctx: &Context<'_>, app: &App) -> Option<ChangeKind> {
     let revert = crash_loop_revert(ctx.state, app, ctx.now)?;
-    (!may_have_migrated(ctx.state, ctx.state.watched_deployment(&app.key)?)).then_some(revert)
+    (!needs_evidence(ctx.state, ctx.state.watched_deployment(&app.key)?)).then_some(revert)
+}
+
+/// Whether a volume or a trial of the previous release can show that a revert would not help.
+pub fn needs_evidence(state: &ClusterState, deployment: &Deployment) -> bool {
+    !deployment.baselines.is_empty() || may_have_migrated(state, deployment)
 }
 
 /// Whether the deployment ran new code in a server with a volume.

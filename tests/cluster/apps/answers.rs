@@ -156,13 +156,19 @@ fn release_on_a_volume_stays_for_its_writes_or_its_maintenance_page() {
         };
         assert_ends(&deploy(": >/data/schema1"), 0, &["v1 serves"]);
 
-        assert_ends(&deploy(BROKEN), 1, &["answered 500"]);
+        assert_ends(&deploy(": >/data/log; status=500"), 1, &["answered 500"]);
         wait_until_served_by("v1", 60);
 
         assert_ends(&deploy("status=503"), 0, &["only variables changed", "v3 serves"]);
         assert_eq!(get("shop.localhost", "/").expect("a response").body_text(), "v3");
 
         assert_ends(&deploy(""), 0, &["v4 serves"]);
+        let command = ["nc", "-p", "8080", "-ll", "-e", "/bin/answer"];
+        let newer =
+            image::busybox_with_scripts(dir, "shop:1", &command, &[("bin/answer", ANSWER.to_owned())]);
+        node.ok(&["image", "load", &newer.display().to_string()]);
+        assert_ends(&deploy(BROKEN), 1, &["answered 500"]);
+        wait_until_served_by("v4", 60);
         let migrated = deploy(": >/data/schema2; [ $path = / ] && status=500");
         assert_ends(&migrated, 0, &["kept although web does not serve GET /", "has written to volume"]);
         assert_eq!(get("shop.localhost", "/api").expect("a response").status, 200);
