@@ -19,7 +19,7 @@ const PUBLIC_EXTENSIONS: &str = "html htm css js mjs cjs map md mdx rst svg png 
 /// A copy or a compressed form of a file is as private as the file.
 const COPY_EXTENSIONS: &str = "gz bz2 xz zst br zip 7z tar bak backup old orig save copy tmp";
 const SSH_KEYS: [&str; 4] = ["id_rsa", "id_dsa", "id_ecdsa", "id_ed25519"];
-const SAMPLE_WORDS: &str = "example sample template dist";
+const SAMPLE_WORDS: &str = "example sample template";
 const ENV_EXTENSIONS: &str = "local prod production staging dev development";
 const DATABASE_EXTENSIONS: &str = "sqlite sqlite3 db db3 mdb accdb duckdb kdbx";
 const DUMP_HEADERS: [&str; 4] =
@@ -79,6 +79,8 @@ fn by_content(head: &[u8]) -> Option<Kind> {
         (line.starts_with("-----BEGIN ") && line.contains("PRIVATE KEY"))
             || line.starts_with("PuTTY-User-Key-File")
             || line.starts_with("AGE-SECRET-KEY-1")
+            || line.starts_with("aws_secret_access_key")
+            || line.trim_start().starts_with("client-key-data:")
     };
     let is_account = text.contains("\"private_key\"") && text.contains("PRIVATE KEY-----");
 
@@ -125,7 +127,9 @@ fn by_name(path: &Path, head: &[u8]) -> Option<Kind> {
         ["credentials", "json"] if !is_translation => Some(Kind::PrivateKey),
         [stem, .., "json"] if stem.starts_with("client_secret") => Some(Kind::PrivateKey),
         [_, .., "env"] if is_settings => Some(Kind::EnvFile),
-        [.., "env", last] if is_settings && is_among(last, ENV_EXTENSIONS) => Some(Kind::EnvFile),
+        [.., "env", last] | [.., "env", last, "local"] if is_settings && is_among(last, ENV_EXTENSIONS) => {
+            Some(Kind::EnvFile)
+        }
         [_, .., "sql" | "dump" | "pgdump" | "bson" | "rdb"] => Some(Kind::Dump),
         // Windows leaves its thumbnails in directories of images.
         ["thumbs", "db"] => None,
@@ -167,7 +171,7 @@ mod tests {
     fn private_file_is_recognized_by_its_name() {
         for (names, expected) in [
             ("id_rsa ssh/id_ed25519.bak server.key privkey.pem site.p12 credentials.json", Kind::PrivateKey),
-            ("prod.env prod.env~ env.production PROD.ENV app.env.local", Kind::EnvFile),
+            ("prod.env prod.env~ env.production PROD.ENV app.env.local env.production.local", Kind::EnvFile),
             ("dump.sql old/shop.sql.gz shop.dump dump.rdb shop.sql.1", Kind::Dump),
             ("db.sqlite3 shop.db shop.db-wal shop.sqlite.bak", Kind::Database),
             ("terraform.tfstate terraform.tfstate.17.backup prod.tfvars", Kind::StateFile),
@@ -183,6 +187,7 @@ mod tests {
         let chain = format!("-----BEGIN CERTIFICATE-----\nYQ==\n-----END CERTIFICATE-----\n{KEY}");
         for (name, content, expected) in [
             ("deploy_key", KEY, Kind::PrivateKey),
+            ("credentials", "[default]\naws_secret_access_key = a", Kind::PrivateKey),
             ("site.pem", chain.as_str(), Kind::PrivateKey),
             ("account.json", r#"{"private_key": "-----BEGIN PRIVATE KEY-----\nYQ=="}"#, Kind::PrivateKey),
             ("data.bin", "SQLite format 3\0", Kind::Database),

@@ -119,11 +119,26 @@ async fn environments_without_production_need_nothing_until_it_arrives() {
     }
     assert_eq!(warning(&world, "shop-staging"), None);
 
-    deploy(&world, &text, "").await.unwrap();
+    let notes = world.deploy(&text).await.unwrap().notes.join("\n");
+    assert!(notes.contains("warning: shop-staging also uses the database main"), "{notes}");
     assert!(warning(&world, "shop-staging").unwrap().contains("database main with the production app shop"));
     assert_eq!(warning(&world, "shop"), None);
     edit(&world, "shop-staging").await;
     deploy(&world, &text, "staging").await.unwrap_err();
+
+    let restricted =
+        text.replace("[environment.qa]", "route = [{ host = 'a.test', allow = '::1' }]\n[environment.qa]");
+    deploy(&world, &restricted, "staging").await.unwrap();
+    deploy(&world, &restricted, "staging").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn variable_of_a_flag_is_not_inherited() {
+    let world = world().await;
+    let text = format!("app = 'shop'\nenv.STORE = 'mysql://db.test/shop'\n{STAGING}");
+    deploy(&world, &text, "").await.unwrap();
+    let env = [("STORE".to_owned(), "mysql://ann:password@db.test/copy".to_owned())].into();
+    world.apps().deploy(v1::DeployRequest { env, ..request(&text, "staging") }).await.unwrap();
 }
 
 #[tokio::test]

@@ -13,7 +13,9 @@ use crate::cluster::records::BUILD_SECRETS;
 use crate::ids::{AppKey, AppName, ConfigSetName, TenantName};
 use crate::manifest::inherited::{Inherited, Reference};
 use crate::manifest::{Manifest, ManifestError};
+use crate::routes::exposure::adds_restriction;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The usual names of the production environment.
 pub const PRODUCTION_NAMES: [&str; 2] = ["production", "prod"];
@@ -54,6 +56,8 @@ pub struct Context {
     pub name: String,
     /// The environment's apps, by their top-level names.
     pub renamed_apps: BTreeMap<String, String>,
+    /// The variables that the deploy sets with `--env`.
+    pub variables: Vec<String>,
 }
 
 /// The effect of a deploy on the environment that its app remembers.
@@ -94,7 +98,7 @@ impl ClusterState {
         let replaced_name = context.renamed_apps.iter().find(|(_, app)| *app == key.app.as_str());
         let original = replaced_name.map_or(&manifest.variant.original, |(name, _)| name).clone();
         let production = production_apps(manifest, &original);
-        let inherited = self.inherited_resources(key, manifest);
+        let inherited = self.inherited_resources(key, manifest, &context.variables);
         self.check_unshared(key, manifest, &production, &inherited)?;
 
         let is_adoption = |before: &str| before.is_empty() && is_production(&selected);
@@ -134,6 +138,21 @@ impl ClusterState {
             }
         }
         None
+    }
+
+    /// The warnings for a deploy of production, about the environments that have inherited the resources of `spec`.
+    pub fn sharing_warnings(&self, key: &AppKey, spec: &AppSpec) -> Vec<String> {
+        let warn = |app: &Arc<App>| {
+            let is_its = |it: &&Environment| it.production.iter().any(|name| name == key.app.as_str());
+            let Environment { name, inherited, .. } = self.environment_of(app).filter(is_its)?;
+            let used = self.resources_in(key, spec);
+            let resource = inherited.iter().find(|it| used.contains(*it))?;
+            Some(format!(
+                "warning: {} also uses the {resource}: in [environment.{name}], name its own or the same, and deploy it",
+                app.key.app
+            ))
+        };
+        self.apps_of(&key.tenant).filter_map(warn).collect()
     }
 
     fn environment_of(&self, app: &App) -> Option<&Environment> {
@@ -177,8 +196,15 @@ impl ClusterState {
         let production = self.production_resources(&key.tenant, production);
         let name = &manifest.variant.environment;
 
+        // A new restriction does not wait for a decision on what the app shares already.
+        let is_restricted = |app: &&Arc<App>| {
+            self.active_release(app)
+                .is_some_and(|it| adds_restriction(&it.spec.routes, &manifest.spec.routes))
+        };
+        let kept = self.app(key).filter(is_restricted).map(|app| self.resources_of(app)).unwrap_or_default();
+
         let mut errors = Vec::new();
-        for (resource, setting) in inherited {
+        for (resource, setting) in inherited.iter().filter(|(resource, _)| !kept.contains(resource)) {
             let Some((app, _)) = production.iter().find(|(_, used)| used.contains(resource)) else {
                 continue;
             };
@@ -194,11 +220,18 @@ impl ClusterState {
     }
 
     /// The resources that the app would get from top-level keys.
-    fn inherited_resources<'a>(&self, key: &AppKey, manifest: &'a Manifest) -> Vec<(String, &'a Inherited)> {
+    fn inherited_resources<'a>(
+        &self,
+        key: &AppKey,
+        manifest: &'a Manifest,
+        flags: &[String],
+    ) -> Vec<(String, &'a Inherited)> {
         let spec = &manifest.spec;
         let own = self.config(&ConfigKey::of_app(key));
-        let is_set_on_app =
-            |name: &str| own.is_some_and(|it| it.values.contains_key(name) || it.secrets.contains_key(name));
+        let is_set_on_app = |name: &str| {
+            flags.iter().any(|flag| flag == name)
+                || own.is_some_and(|it| it.values.contains_key(name) || it.secrets.contains_key(name))
+        };
         let is_overridden = |name: &str| {
             is_set_on_app(name) || spec.env.contains_key(name) || spec.secrets.contains_key(name)
         };
@@ -246,17 +279,20 @@ impl ClusterState {
         let of_build = self.readable(&BUILD_SECRETS, &build_secrets_key(&app.key)).unwrap_or_default();
         let mut resources: BTreeSet<String> = of_build.iter().map(|name| format!("secret {name}")).collect();
         for release in self.current_releases(app) {
-            let spec: &AppSpec = &release.spec;
-            let network = &spec.network;
-            let secrets =
-                spec.secret_references().map(|it| &it.name).chain(network.published_secrets.values());
-            let variables = spec.env.iter().chain(spec.all_processes().flat_map(|process| &process.env));
-
-            resources.extend(secrets.map(|name| format!("secret {name}")));
-            resources.extend(network.attached.values().map(|name| format!("database {name}")));
-            resources.extend(network.depends_on.iter().map(|it| self.describe_dependency(&app.key, it)));
-            resources.extend(databases_in(variables));
+            resources.extend(self.resources_in(&app.key, &release.spec));
         }
+        resources
+    }
+
+    fn resources_in(&self, key: &AppKey, spec: &AppSpec) -> BTreeSet<String> {
+        let network = &spec.network;
+        let secrets = spec.secret_references().map(|it| &it.name).chain(network.published_secrets.values());
+        let variables = spec.env.iter().chain(spec.all_processes().flat_map(|process| &process.env));
+
+        let mut resources: BTreeSet<String> = secrets.map(|name| format!("secret {name}")).collect();
+        resources.extend(network.attached.values().map(|name| format!("database {name}")));
+        resources.extend(network.depends_on.iter().map(|it| self.describe_dependency(key, it)));
+        resources.extend(databases_in(variables));
         resources
     }
 

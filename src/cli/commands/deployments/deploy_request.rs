@@ -126,6 +126,7 @@ async fn prepare(
     message.set_tag_policy(if args.build.pull { TagPolicy::Stored } else { TagPolicy::Follow });
     let mut options = args.build.clone();
     options.env = message.env.clone();
+    options.deploy_environment.variables = message.env.keys().cloned().collect();
 
     let directory = match &source {
         Source::Code { dir } | Source::Site { dir } | Source::Manifest { dir, .. } => Some(dir.clone()),

@@ -86,7 +86,8 @@ pub fn has_plain_password(route: &RouteSpec) -> bool {
         && !route.host.as_deref().is_some_and(|host| host == LOCALHOST || is_under_localhost(host))
 }
 
-fn adds_restriction(before: &[RouteSpec], after: &[RouteSpec]) -> bool {
+/// Whether a route protects more than before, or a new one restricts access.
+pub fn adds_restriction(before: &[RouteSpec], after: &[RouteSpec]) -> bool {
     after.iter().any(|route| match same_route(before, route.host.as_deref(), &route.path, &route.options) {
         Some(old) => !missing_keys(&old.options, &route.options).is_empty(),
         None => route.options.restricts_access(),

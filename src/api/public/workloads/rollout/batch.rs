@@ -132,8 +132,7 @@ fn read_entries(requests: Vec<v1::DeployRequest>) -> Result<Vec<Entry>, Fault> {
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
         let mut manifest = manifest::parse_environment(&source.file_name, &source.text, environment)
             .map_err(Fault::Manifest)?;
-        manifest
-            .follow_renamed(&super::environments::context(request.environment_context.as_ref()).renamed_apps);
+        manifest.follow_renamed(&super::environments::context_of(&request).renamed_apps);
 
         let key = AppKey { tenant: tenant(&request.tenant)?, app: manifest.app };
         auth::check_app(&key)?;

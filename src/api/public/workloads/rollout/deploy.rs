@@ -238,9 +238,9 @@ impl Api {
         if request.refuse_if_superseded {
             super::superseded::check(&state, &app, &record.digest)?;
         }
+        let environment = super::environments::select(&state, &app, &mut deploy_source, &request)?;
         let passwords = self.take_flag_passwords(&state, &app, &record.digest, &mut request.env)?;
         let state = passwords.transaction.state().clone();
-        let environment = super::environments::select(&state, &app, &mut deploy_source, &request)?;
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let preview = crate::public::forge::confinement(&state, &app)?;
         let template = preview.as_ref().and_then(Confinement::template);
@@ -287,9 +287,9 @@ impl Api {
             None => super::privileges::check(&state, &app, &passwords.omitted_from(&resolved.spec))?,
         }
         if from != SpecFrom::Edit {
-            resolved
-                .notes
-                .extend(Box::pin(self.check_site_files(&state, &app, (&record.digest, &image))).await?);
+            let check = self.check_site_files(&state, &app, (&record.digest, &image), &resolved.spec.routes);
+            let note = Box::pin(check).await?;
+            resolved.notes.extend(note);
         }
         nodectl_project::staticfile::check_access(&image.labels, &resolved.spec)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
@@ -351,6 +351,7 @@ impl Api {
             exposed_routes::describe(&state, &app, &spec).iter().map(|text| format!("warning: {text}")),
         );
         notes.extend(spec_notes(&state, &app, &spec, request.reset_scale));
+        notes.extend(state.sharing_warnings(&app, &spec));
         notes.extend(kept.notes);
 
         let keeps_stopped = patched.is_some_and(|(given, _)| given.keeps_stopped);

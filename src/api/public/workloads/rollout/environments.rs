@@ -23,7 +23,7 @@ pub(super) fn select(
 ) -> Result<Outcome, Fault> {
     match &mut source.by {
         By::Manifest(manifest) if source.from != SpecFrom::Edit && request.patch.is_none() => {
-            plan(state, key, manifest, request.environment_context.as_ref())
+            plan(state, key, manifest, context_of(request))
         }
         By::Manifest(_) | By::Image { .. } => Ok(state.keep_environment(key)),
     }
@@ -46,28 +46,31 @@ pub(crate) fn check_build(
     let key = AppKey { tenant: tenant.clone(), app: manifest.app.clone() };
     auth::check_app(&key)?;
 
-    let outcome = plan(state, &key, &mut manifest, given.context.as_ref())?;
+    let outcome = plan(state, &key, &mut manifest, context(given.context.clone(), given.variables.clone()))?;
     refuse_replacement(&key, outcome.replacement.as_deref(), given.replace)?;
     Ok(manifest.spec.network.depends_on)
 }
 
-pub(super) fn context(given: Option<&v1::EnvironmentContext>) -> Context {
-    let given = given.cloned().unwrap_or_default();
-    Context { name: given.name, renamed_apps: given.renamed_apps }
+pub(super) fn context_of(request: &v1::DeployRequest) -> Context {
+    context(request.environment_context.clone(), request.env.keys().cloned().collect())
+}
+
+fn context(given: Option<v1::EnvironmentContext>, variables: Vec<String>) -> Context {
+    let v1::EnvironmentContext { name, renamed_apps } = given.unwrap_or_default();
+    Context { name, renamed_apps, variables }
 }
 
 fn plan(
     state: &ClusterState,
     key: &AppKey,
     manifest: &mut Manifest,
-    given: Option<&v1::EnvironmentContext>,
+    context: Context,
 ) -> Result<Outcome, Fault> {
     // A preview gets only what its original allows it, whatever its manifest inherits.
     if confinement(state, key)?.is_some() {
         return Ok(Outcome::default());
     }
 
-    let context = context(given);
     let mut names = context.renamed_apps.keys().chain([&context.name]).filter(|name| !name.is_empty());
     names.try_for_each(|name| crate::public::workloads::target::app_name(name).map(drop))?;
     state.plan_environment(key, manifest, &context).map_err(Fault::Manifest)
