@@ -296,6 +296,7 @@ fn a_failed_build_and_a_renamed_branch_are_reported() {
         forge.sh("echo NONSENSE >> Dockerfile; commit broken; git push -q origin main").unwrap();
         forge.sh(connect).unwrap();
         forge.wait_for_output("nodectl alert ls", "build-failed");
+        a_revert_fails_the_status_of_its_commit(&forge);
 
         forge.sh("git push -q origin main:trunk").unwrap();
         forge
@@ -309,6 +310,18 @@ fn a_failed_build_and_a_renamed_branch_are_reported() {
         forge.sh("nodectl git repo rm").unwrap();
         assert!(!forge.sh("nodectl cluster show").unwrap().contains("shop"));
     });
+}
+
+fn a_revert_fails_the_status_of_its_commit(forge: &Forge) {
+    forge.sh("sed -i /NONSENSE/d Dockerfile; commit good; git push -q origin main").unwrap();
+    forge.wait_for_status("Deployed");
+
+    let crashing = r#"ENTRYPOINT ["sh", "-c", "httpd -p 8080 -h /www; sleep 6; exit 1"]"#;
+    forge.sh(&format!("echo '{crashing}' >> Dockerfile; commit crashing; git push -q origin main")).unwrap();
+    forge.wait_for_status("Deployed");
+    forge.wait_for_output("nodectl releases shop", "reverted");
+    assert!(forge.wait_for_status("Reverted after its rollout").contains("\"failure\""));
+    forge.wait_for_page("shop.example.com", "good");
 }
 
 fn a_compose_file_becomes_a_project_without_previews(forge: &Forge, connect: &str) {
