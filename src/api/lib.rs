@@ -152,6 +152,8 @@ struct Api {
     unauthenticated: Arc<Semaphore>,
     /// Cancelled when the server stops: watches end then, so that they don't hold it up.
     stopping: CancellationToken,
+    /// `store` is a private copy, and a handler must have no effect outside it; see `public::dry_runs`.
+    is_dry_run: bool,
 }
 
 impl Api {
@@ -176,6 +178,13 @@ impl Api {
     /// See [`nodectl_controller::services::report`].
     async fn report_service(&self, used: &ClusterState, service: Service, error: Option<String>) {
         nodectl_controller::services::report(&*self.store, used, service, error).await;
+    }
+
+    /// Waits until this node's proxy has the routes of the log index.
+    async fn wait_for_routes(&self, index: u64) {
+        if !self.is_dry_run {
+            self.host.wait_for_routes(index).await;
+        }
     }
 
     /// The caller's name in events.
@@ -240,6 +249,7 @@ pub fn server_routes(
         push_gate: Arc::default(),
         unauthenticated: public::cluster::members::unauthenticated_limit(),
         stopping,
+        is_dry_run: false,
     };
 
     api.spawn_loops(tasks);

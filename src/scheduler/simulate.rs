@@ -240,6 +240,11 @@ fn describe_in_place(state: &ClusterState, key: &ProcessKey) -> String {
     format!("warning: no node can take an extra instance of {}, so {effect}", key.process)
 }
 
+/// The state once the scheduler has finished its work, if all instances become ready.
+pub fn settled(state: &ClusterState) -> ClusterState {
+    settle_present(state).state
+}
+
 /// Returns a copy of the state with all down nodes marked up.
 pub fn all_back(state: &ClusterState) -> ClusterState {
     let mut back = state.clone();

@@ -21,7 +21,7 @@ pub(crate) const ITEMS_MAX: usize = 20_000;
 const DEPTH_MAX: u32 = 100;
 
 /// Makes the request's body fail before it completes a message with too many items.
-pub(super) fn limit(request: Request<Body>) -> Request<Body> {
+pub(crate) fn limit(request: Request<Body>) -> Request<Body> {
     let path = request.uri().path();
     // The lists that nodes send each other grow with the cluster.
     let is_limited = policy::find_path(path)

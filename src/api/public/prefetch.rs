@@ -26,6 +26,10 @@ impl Api {
         image: &Digest,
         spec: &AppSpec,
     ) -> Result<Vec<String>, Fault> {
+        if self.is_dry_run {
+            return Ok(Vec::new());
+        }
+
         let nodes: BTreeSet<NodeId> = state.instances_of(app).map(|instance| instance.node).collect();
         let missing_on = |id: NodeId| {
             let node = state.nodes.get(&id).filter(|node| node.status == NodeStatus::Up)?;

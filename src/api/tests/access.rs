@@ -52,7 +52,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
             [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()
         }
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
-        "Priorities" | "Waits" => operators,
+        "DryRuns" | "Priorities" | "Waits" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,

@@ -7,6 +7,7 @@ mod batch;
 mod blobs;
 mod config;
 mod databases;
+mod dry_runs;
 mod edits;
 mod environments;
 mod events;

@@ -64,6 +64,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Disks",
                     "nodectl.v1.Dns",
                     "nodectl.v1.Drills",
+                    "nodectl.v1.DryRuns",
                     "nodectl.v1.Edits",
                     "nodectl.v1.Events",
                     "nodectl.v1.GitDeploys",

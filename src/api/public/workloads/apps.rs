@@ -228,7 +228,7 @@ impl v1::apps_server::Apps for Api {
         }
 
         let reply = self.change(action).await?;
-        self.host.wait_for_routes(reply.get_ref().index).await;
+        self.wait_for_routes(reply.get_ref().index).await;
         Ok(reply.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 
@@ -279,7 +279,7 @@ impl v1::apps_server::Apps for Api {
         crate::auth::check_app(&key)?;
         let mut reply = self.change_app(request, |app| Action::SetStopped { app, stopped: false }).await?;
         // Until then, the proxy refuses the caller's next request instead of holding it.
-        self.host.wait_for_routes(reply.get_ref().index).await;
+        self.wait_for_routes(reply.get_ref().index).await;
 
         let state = self.store.view().state;
         reply.get_mut().notes.extend(super::storage::volume_warnings::opened_by_tasks(&state, &key));

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::PUBLIC_SERVICES;
+use nodectl_proto::v1;
 use prost_reflect::MessageDescriptor;
 
 /// The callers that may use each method in the tenant `billing`, besides administrators: its viewer,
@@ -19,6 +20,7 @@ const ALLOWED: &[(&str, &str)] = &[
          SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
     ("viewer deployer app owner", "Logs/Search Logs/GetRetention History/Requests History/Incidents"),
+    ("deployer app owner", "DryRuns/Show"),
     ("viewer deployer owner", "Priorities/GetLimit"),
     ("viewer deployer app owner", "Waits/ForDeployment Waits/ForRemoval"),
     ("viewer deployer app owner other", "SelfService/Get SelfService/CreateTenant"),
@@ -217,4 +219,30 @@ async fn a_server_without_an_authorizer_denies_members() {
     world.user(None).await.ok("Apps/List", json!({})).await;
     let member = world.user(grant("default", Role::Owner, None)).await;
     member.is_denied("Apps/List", json!({}), "a user may not call").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dry_run_needs_the_rights_of_its_call() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    deployer.ok("Apps/Deploy", deploying("app = 'shop'")).await;
+    let other_app = world.user(grant("billing", Role::Deployer, Some("blog"))).await;
+    let other_tenant = world.user(grant("search", Role::Owner, None)).await;
+
+    let shop = v1::AppRequest { tenant: "billing".into(), app: "shop".into(), ..Default::default() };
+    let shop = data_encoding::BASE64.encode(&shop.encode_to_vec());
+    for (user, method, is_allowed) in [
+        (&deployer, "Apps/Stop", true),
+        (&other_app, "Apps/Stop", false),
+        (&other_tenant, "Apps/Stop", false),
+        (&deployer, "Nodes/SetMode", false),
+        (&deployer, "Tokens/Revoke", false),
+    ] {
+        let result = user.call("DryRuns/Show", json!({"method": method, "request": shop})).await;
+        assert_eq!(
+            result.err().map(|it| it.code()),
+            (!is_allowed).then_some(Code::PermissionDenied),
+            "{method}"
+        );
+    }
 }

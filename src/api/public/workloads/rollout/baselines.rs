@@ -53,7 +53,7 @@ impl Api {
                 only => std::slice::from_mut(only),
             };
             let mut requests = Vec::new();
-            for step in steps {
+            for step in steps.iter_mut().filter(|_| !self.is_dry_run) {
                 requests.push(self.add_baselines(&view.state, step));
             }
             join_all(requests).await;

@@ -1,0 +1,276 @@
+//! Describes the difference that a call makes to the cluster's state.
+//!
+//! The sentences have no ids, times or sizes, so that they stay the same while nothing relevant happens.
+
+use crate::auth;
+use crate::public::workloads::rollout::plan::{image_difference, to_plan_differences};
+use nodectl_model::ClusterState;
+use nodectl_model::app::describe::differences;
+use nodectl_model::app::{App, Deployment, Release, Stage};
+use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber};
+use nodectl_model::instance::Desired;
+use nodectl_model::project::common::differing;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
+use nodectl_scheduler::simulate::settled;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The state before and after a call.
+struct Change {
+    before: ClusterState,
+    after: ClusterState,
+}
+
+pub(super) struct States {
+    immediate: Change,
+    /// Both once the scheduler has finished, so that work in progress is not attributed to the call.
+    settled: Change,
+}
+
+/// An instance's slot, release, generation and node. A simulation's ids mean nothing.
+type Placement = (u32, ReleaseNumber, u64, NodeId);
+
+impl States {
+    /// Slow in a large cluster.
+    pub fn settle(before: ClusterState, after: ClusterState) -> Self {
+        let settled = Change { before: settled(&before), after: settled(&after) };
+        Self { immediate: Change { before, after }, settled }
+    }
+
+    /// The dry run without its reply, as the caller may see it.
+    pub fn describe(&self) -> v1::DryRun {
+        let Self { immediate, settled } = self;
+        let mut dry_run = v1::DryRun::default();
+        let mut affects_others = false;
+        for key in self.apps() {
+            let mut effects = immediate.of_app(&key);
+            effects.extend(settled.of_instances(&key));
+            if !auth::sees_app(&key) {
+                affects_others |= !effects.is_empty();
+                continue;
+            }
+            dry_run.effects.extend(effects);
+            dry_run.apps.extend(immediate.differences(&key));
+        }
+        if affects_others {
+            dry_run.effects.push("Apps that you cannot see are affected too.".to_owned());
+        }
+
+        dry_run.effects.extend(settled.of_variables());
+        dry_run.effects.extend(settled.of_volumes());
+        dry_run.effects.extend(immediate.of_nodes());
+        dry_run.effects.extend(immediate.of_access());
+        dry_run
+    }
+
+    fn apps(&self) -> BTreeSet<AppKey> {
+        let Self { immediate: Change { before, after }, settled } = self;
+        let mut apps: BTreeSet<AppKey> = keys(differing(&before.apps, &after.apps));
+        apps.extend(differing(&before.deployments, &after.deployments).map(|((app, _), _)| app.clone()));
+        apps.extend(settled.before.instances_differing(&settled.after).map(|it| it.app.clone()));
+        apps
+    }
+}
+
+impl Change {
+    fn of_app(&self, key: &AppKey) -> Vec<String> {
+        let Some((before, after)) = self.before.app(key).zip(self.after.app(key)) else { return Vec::new() };
+        let mut effects = Vec::new();
+        if after.removing && !before.removing {
+            effects.push(format!("{key} is removed, with its releases and routes."));
+        } else if after.stopped && !before.stopped {
+            effects.push(format!("{key} serves no requests and runs no jobs until it is started."));
+        } else if before.stopped && !after.stopped {
+            effects.push(format!("{key} is started."));
+        }
+        for (process, count) in
+            after.scale.iter().filter(|(name, count)| before.scale.get(*name) != Some(*count))
+        {
+            effects.push(format!("{key}/{process} is held at a count of {count}."));
+        }
+        effects.extend(self.of_rollout(before, after));
+        effects
+    }
+
+    fn of_rollout(&self, before: &App, after: &App) -> Vec<String> {
+        let key = &before.key;
+        let old = running_deployment(&self.before, before);
+        let new = running_deployment(&self.after, after);
+        let mut effects = Vec::new();
+        if let Some((old, new)) = old.zip(new).filter(|(old, new)| old.id == new.id) {
+            let number = new.release;
+            if new.promoted && !old.promoted {
+                effects.push(format!("v{number} of {key} gets all traffic."));
+            }
+            if new.paused_at.is_some() != old.paused_at.is_some() {
+                let verb = if new.paused_at.is_some() { "waits" } else { "continues" };
+                effects.push(format!("The rollout of v{number} of {key} {verb}."));
+            }
+            return effects;
+        }
+
+        effects.extend(old.map(|old| format!("The rollout of v{} of {key} is cancelled.", old.release)));
+        if let Some(number) = after.target.filter(|_| after.target != before.target || new.is_some()) {
+            let replaced = before.serving.filter(|serving| *serving != number);
+            effects.push(match replaced {
+                Some(serving) => format!("v{number} of {key} replaces v{serving}."),
+                None => format!("{key} runs v{number}."),
+            });
+        }
+        if new.is_some_and(|new| new.stage == Stage::Preparing) {
+            effects.push(format!("The release command of {key} runs first."));
+        }
+        effects
+    }
+
+    fn differences(&self, key: &AppKey) -> Option<v1::AppDifferences> {
+        let old = intended_release(&self.before, key)?;
+        let new = intended_release(&self.after, key)?;
+        let mut changed = differences(Some(&old.spec), &new.spec);
+        changed.splice(0..0, image_difference(Some(&old.image), &new.image));
+        let may_read = auth::has_role(&key.tenant, Some(&key.app), Role::Deployer);
+        (may_read && !changed.is_empty()).then(|| v1::AppDifferences {
+            app: key.to_string(),
+            differences: to_plan_differences(changed, false),
+        })
+    }
+
+    fn of_instances(&self, key: &AppKey) -> Vec<String> {
+        let mut processes = BTreeMap::<&ProcessName, [BTreeSet<Placement>; 2]>::new();
+        for (side, state) in [&self.before, &self.after].into_iter().enumerate() {
+            for it in state.instances_of(key).filter(|it| it.desired == Desired::Run) {
+                let placements = &mut processes.entry(&it.process).or_default()[side];
+                placements.insert((it.slot, it.release, it.generation, it.node));
+            }
+        }
+
+        let mut effects = Vec::new();
+        for (process, [before, after]) in processes {
+            let ended = before.difference(&after).count();
+            let started = after.difference(&before).count();
+            let replaced = ended.min(started);
+            for (verb, count) in
+                [("Replaces", replaced), ("Stops", ended - replaced), ("Starts", started - replaced)]
+            {
+                let noun = if count == 1 { "instance" } else { "instances" };
+                effects.extend((count > 0).then(|| format!("{verb} {count} {noun} of {key}/{process}.")));
+            }
+        }
+        effects
+    }
+
+    fn of_variables(&self) -> Vec<String> {
+        let Self { before, after } = self;
+        let mut effects = Vec::new();
+        for key in keys(differing(&before.configs, &after.configs)) {
+            if !auth::has_role(&key.tenant, key.app().as_ref().map(|it| &it.app), Role::Viewer) {
+                continue;
+            }
+            let [old, new] = [before, after].map(|state| {
+                let config = state.config(&key);
+                let values =
+                    config.iter().flat_map(|it| &it.values).map(|(name, value)| (name, (Some(value), None)));
+                let secrets =
+                    config.iter().flat_map(|it| &it.secrets).map(|(name, it)| (name, (None, Some(it))));
+                values.chain(secrets).collect::<BTreeMap<_, _>>()
+            });
+            let set = new.iter().filter(|(name, value)| old.get(*name) != Some(*value)).map(|(name, _)| name);
+            effects.extend(listed(set).map(|names| format!("Sets {names} in the config of {key}.")));
+            let unset = old.keys().filter(|name| !new.contains_key(*name));
+            effects.extend(listed(unset).map(|names| format!("Deletes {names} from the config of {key}.")));
+        }
+
+        // An app's own secrets are the variables above.
+        for id in keys(differing(&before.secrets, &after.secrets)) {
+            let newest = |state: &ClusterState| state.secrets.get(&id)?.versions.keys().last().copied();
+            let is_own = [before, after].iter().any(|state| state.owner_of_secret(&id).is_some());
+            if is_own || !auth::has_role(&id.tenant, None, Role::Viewer) {
+                continue;
+            }
+            match (newest(before), newest(after)) {
+                (Some(_), None) => effects.push(format!("Deletes the secret {id}.")),
+                (None, Some(_)) => effects.push(format!("Creates the secret {id}.")),
+                (old, new) if old != new => effects.push(format!("Changes the secret {id}.")),
+                _ => {}
+            }
+        }
+        effects
+    }
+
+    fn of_volumes(&self) -> Vec<String> {
+        let Self { before, after } = self;
+        let mut effects = Vec::new();
+        let mut trashed = BTreeSet::new();
+        for entry in keys(differing(&before.trash, &after.trash)) {
+            let volume = &entry.0;
+            let effect = match (before.trash.contains_key(&entry), after.trash.contains_key(&entry)) {
+                (false, true) => "goes to the trash",
+                (true, false) if after.volumes.contains_key(volume) => "returns from the trash",
+                (true, false) => "is deleted from the trash",
+                _ => continue,
+            };
+            effects.extend(auth::sees_app(&volume.app).then(|| format!("Volume {volume} {effect}.")));
+            trashed.insert(volume.clone());
+        }
+
+        for (volume, _) in differing(&before.volumes, &after.volumes) {
+            if !after.volumes.contains_key(volume) && !trashed.contains(volume) && auth::sees_app(&volume.app)
+            {
+                effects.push(format!("Volume {volume} is deleted for good."));
+            }
+        }
+        effects
+    }
+
+    fn of_nodes(&self) -> Vec<String> {
+        let changed = keys(differing(&self.before.nodes, &self.after.nodes));
+        let nodes = changed.iter().filter_map(|id| self.after.nodes.get(id));
+        let describe = |node: &Arc<nodectl_model::cluster::node::Node>| {
+            let effect = match (node.draining, node.cordoned) {
+                (true, _) => "is drained",
+                (false, true) => "gets no new instances",
+                (false, false) => "accepts instances",
+            };
+            format!("Node {} {effect}.", node.name)
+        };
+        nodes.filter(|_| auth::is_administrator()).map(describe).collect()
+    }
+
+    /// Only owners and administrators can make these changes, and the methods' replies name the same users and tokens.
+    fn of_access(&self) -> Vec<String> {
+        let Self { before, after } = self;
+        let tokens = keys(differing(&before.tokens, &after.tokens));
+        let revoked = tokens.iter().filter(|id| !after.tokens.contains_key(*id));
+        let mut effects: Vec<String> = revoked.map(|id| format!("Token {id} is revoked.")).collect();
+
+        for id in keys(differing(&before.operators, &after.operators)) {
+            match (before.operators.get(&id), after.operators.get(&id)) {
+                (Some(old), None) => effects.push(format!("The login of {} ends.", old.name)),
+                (Some(old), Some(new)) if old.memberships != new.memberships => {
+                    effects.push(format!("The roles of {} change.", old.name));
+                }
+                _ => {}
+            }
+        }
+        effects
+    }
+}
+
+fn keys<'a, K: Ord + Clone + 'a, V: 'a>(entries: impl Iterator<Item = (&'a K, &'a V)>) -> BTreeSet<K> {
+    entries.map(|(key, _)| key.clone()).collect()
+}
+
+fn listed(names: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let names: Vec<String> = names.map(|name| name.to_string()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+fn running_deployment<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Deployment>> {
+    state.deployments.get(&(app.key.clone(), app.deployment?))
+}
+
+fn intended_release<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a Arc<Release>> {
+    let app = state.app(key)?;
+    state.release(key, app.target.or(app.serving)?)
+}

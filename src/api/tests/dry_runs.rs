@@ -1,0 +1,112 @@
+//! Dry runs: what they name, and that they change nothing.
+
+use super::World;
+use nodectl_proto::rpc::{self, Method};
+use nodectl_proto::v1::{self, dry_runs_client::DryRunsClient};
+use prost::Message;
+use tonic::Status;
+
+const SHOP: &str = "app = 'shop'\n[process.web]\ncount = 2";
+
+async fn dry_run<Q: Message, R>(
+    world: &World,
+    method: Method<Q, R>,
+    request: Q,
+) -> Result<v1::DryRun, Status> {
+    let before = world.store.state();
+    let request = v1::DryRunRequest { method: method.name.into(), request: request.encode_to_vec().into() };
+    let reply = DryRunsClient::new(world.channel.clone()).show(request).await;
+    assert!(world.store.state() == before, "{} changed the state", method.name);
+    Ok(reply?.into_inner())
+}
+
+fn shop() -> v1::AppRequest {
+    v1::AppRequest { app: "shop".into(), ..Default::default() }
+}
+
+fn set(name: &str) -> v1::ChangeConfigRequest {
+    let owner = Some(v1::config_key::Owner::App("shop".into()));
+    v1::ChangeConfigRequest {
+        key: Some(v1::ConfigKey { tenant: String::new(), owner }),
+        set: [(name.to_owned(), "red".to_owned())].into(),
+        roll: Some(v1::RollRequest { deploy: true, ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn dry_run_names_the_effects_of_a_call() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+
+    let stop = dry_run(&world, rpc::apps::STOP, shop()).await.unwrap();
+    assert_eq!(
+        stop.effects,
+        ["shop serves no requests and runs no jobs until it is started.", "Stops 2 instances of shop/web."]
+    );
+    assert!(dry_run(&world, rpc::apps::START, shop()).await.unwrap().effects.is_empty());
+
+    let scale =
+        v1::ScaleRequest { app: "shop".into(), counts: [("web".into(), 3)].into(), ..Default::default() };
+    assert_eq!(
+        dry_run(&world, rpc::apps::SCALE, scale).await.unwrap().effects,
+        ["shop/web is held at a count of 3.", "Starts 1 instance of shop/web."]
+    );
+
+    let change = dry_run(&world, rpc::config::CHANGE, set("COLOUR")).await.unwrap();
+    assert_eq!(
+        change.effects,
+        [
+            "v2 of shop replaces v1.",
+            "Replaces 2 instances of shop/web.",
+            "Sets COLOUR in the config of app shop."
+        ]
+    );
+    assert_eq!(change.apps[0].differences[0].key, "env.COLOUR");
+    assert!(!format!("{:?}", change.apps).contains("red"));
+}
+
+#[tokio::test]
+async fn dry_run_of_a_removal_names_the_config_and_the_volume() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+    v1::config_client::ConfigClient::new(world.channel.clone()).change(set("COLOUR")).await.unwrap();
+    world.settle();
+
+    let removal =
+        dry_run(&world, rpc::apps::REMOVE, v1::AppRequest { volumes: true, ..shop() }).await.unwrap();
+    assert_eq!(
+        removal.effects,
+        [
+            "shop is removed, with its releases and routes.",
+            "Stops 1 instance of shop/web.",
+            "Deletes COLOUR from the config of app shop.",
+            "Volume shop/data.1 goes to the trash.",
+        ]
+    );
+}
+
+#[tokio::test]
+async fn fingerprint_changes_with_a_deploy_but_not_with_a_restart() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    world.deployed(&format!("{SHOP}\nenv.A = '1'")).await;
+    let rollback = || v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    let shown = dry_run(&world, rpc::apps::ROLLBACK, rollback()).await.unwrap().fingerprint;
+
+    world.apps().restart(v1::RestartRequest { target: "shop".into(), ..Default::default() }).await.unwrap();
+    world.settle();
+    assert_eq!(dry_run(&world, rpc::apps::ROLLBACK, rollback()).await.unwrap().fingerprint, shown);
+
+    world.deployed(&format!("{SHOP}\nenv.A = '2'")).await;
+    assert_ne!(dry_run(&world, rpc::apps::ROLLBACK, rollback()).await.unwrap().fingerprint, shown);
+}
+
+#[tokio::test]
+async fn dry_run_fails_as_its_call_would_and_for_a_method_with_outside_effects() {
+    let world = World::new().await;
+    assert_eq!(dry_run(&world, rpc::apps::STOP, shop()).await.unwrap_err().code(), tonic::Code::NotFound);
+
+    let refusal = dry_run(&world, rpc::apps::DEPLOY, v1::DeployRequest::default()).await.unwrap_err();
+    assert!(refusal.message().starts_with("\"Apps/Deploy\" has no dry run"), "{refusal}");
+}
