@@ -22,6 +22,7 @@ mod log_search;
 mod logs;
 mod loopback;
 mod pages;
+mod remarks;
 mod scope;
 mod shell;
 pub mod sign_in;
@@ -142,8 +143,8 @@ impl Dashboard {
         };
 
         // Changes use this request's client, not the feed's, so that the audit log has its address.
-        let client = Client(viewer.client.with_tenant(tenant));
-        let feed = self.feeds.of(viewer.name, tenant, &client);
+        let connection = viewer.client.with_tenant(tenant);
+        let feed = self.feeds.of(viewer.name, tenant, &Client::new(connection.clone()));
         match feed.loaded().await.denial {
             Some(Denial::Credentials) => {
                 return self.login_page(
@@ -165,7 +166,7 @@ impl Dashboard {
             return http::error(status, message);
         }
 
-        let client = Client(client.0.with_request_id_of(&request.headers));
+        let client = Client::new(connection.with_request_id_of(&request.headers));
         let context = pages::Context::new(feed, client, path.to_owned(), fields, &self);
         match context.path.strip_prefix("do/") {
             Some(action) if is_post => actions::perform(action.to_owned(), context.clone()).await,

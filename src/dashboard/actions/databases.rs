@@ -1,7 +1,7 @@
 //! Creates, attaches, copies and removes managed databases. The server does the work, and the database's page
 //! follows it.
 
-use super::dialogs::{checkbox, dialog, dialog_url};
+use super::dialogs::{checkbox, deploy_checkbox, dialog, dialog_url};
 use super::{Outcome, is_checked, number, roll, rolled, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, input, local_time, quote};
@@ -29,8 +29,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
         }
         "db-detach" => {
             let body = html! {
-                p { (app) " loses the database's URL and its access to it. The data stays." }
-                (checkbox("deploy", "Deploy the change now", true))
+                (deploy_checkbox())
             };
             ("Detach", format!("Detach {name} from {app}"), format!("detach {database} {of_app}"), body)
         }
@@ -52,7 +51,6 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
         }
         "db-remove" => {
             let body = html! {
-                p { "It stops, and its data stays in the trash for a week. Its backups stay too." }
                 (input("Type its name to confirm", "confirm", "", "", true))
             };
             ("Remove", format!("Remove {name}"), format!("rm {database}"), body)
@@ -99,7 +97,7 @@ async fn attach_fields(context: &Context) -> Result<Markup, Status> {
         }
         (input("Variable", "variable", "", "DATABASE_URL, or REDIS_URL for Valkey", false))
         @if databases.len() > 1 { (checkbox("replace", "Detach the database that has this variable now", false)) }
-        (checkbox("deploy", "Deploy the change now", true))
+        (deploy_checkbox())
     })
 }
 
@@ -169,10 +167,8 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         }
         "db-backup" => return back_up(context, name).await,
         "db-attach" | "db-detach" => return change_attachment(context, action == "db-attach").await,
-        "db-remove" if field("confirm") != name => {
-            return Err(Status::invalid_argument(format!("type {name} to confirm")));
-        }
         "db-remove" => {
+            super::check_typed(context, &name)?;
             let request = v1::RemoveDatabaseRequest { name: name.clone(), ..Default::default() };
             let notes = client.write(rpc::databases::REMOVE, request).await?.notes;
             let message = [vec![format!("Removing {name}.")], notes].concat().join("\n");

@@ -1,7 +1,7 @@
 //! Plans and deploys an image, a repository or a manifest, and rolls back.
 
 use super::dialogs::{checkbox, dialog, leave_volumes_checkbox};
-use super::{Outcome, is_checked, number, repository, with_warnings};
+use super::{Outcome, is_checked, number, repository};
 use crate::Repository;
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
@@ -45,6 +45,7 @@ async fn plan_dialog(context: &Context) -> Result<(String, Markup), Status> {
     let body = html! {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
+        input type="hidden" name="replaces" value=[plan.compared_with];
         input type="hidden" name="shown" value=(plan.notes.join("\n"));
         @if !plan.left_volumes.is_empty() { (leave_volumes_checkbox()) }
         @if plan.compared_with.is_some() { (checkbox("force", "Supersede a rollout in progress (--force)", false)) }
@@ -147,6 +148,13 @@ pub(super) async fn deploy(context: &Context) -> Result<Outcome, Status> {
         leave_volumes: is_checked(context, "leave_volumes"),
         ..request
     };
+
+    let plan = context.client.write(rpc::apps::PLAN, request.clone()).await?;
+    if plan.compared_with != context.field("replaces").parse().ok() {
+        let message =
+            format!("somebody has deployed or removed {} since this plan: create it again", plan.app);
+        return Err(Status::failed_precondition(message));
+    }
     Ok(started(context, context.client.write(rpc::apps::DEPLOY, request).await?).await)
 }
 
@@ -164,7 +172,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
     Ok(started(context, context.client.write(rpc::apps::ROLLBACK, request).await?).await)
 }
 
-/// Opens the app's page, once the feed has the app. It warns only of things that the dialog has not shown.
+/// Opens the app's page, once the feed has the app.
 async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
     let mut changes = context.feed.snapshot.subscribe();
     let is_listed = changes.wait_for(|snapshot| {
@@ -173,9 +181,7 @@ async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
     });
     let _ = tokio::time::timeout(std::time::Duration::from_secs(2), is_listed).await;
 
-    let mut warnings = reply.notes.clone();
-    warnings.retain(|note| widgets::is_warning(note) && !context.field("shown").contains(note.as_str()));
-    let message = with_warnings(format!("Deploying {} v{}.", reply.app, reply.release), &warnings);
+    let message = format!("Deploying {} v{}.", reply.app, reply.release);
     Outcome::Moved(message, format!("/ui/apps/{}", reply.app))
 }
 

@@ -15,34 +15,24 @@ struct Confirmation {
     action: &'static str,
     field: &'static str,
     title: &'static str,
+    /// Empty if the dialog shows the server's plan.
     effect: &'static str,
     command: &'static str,
 }
 
 #[rustfmt::skip]
 const CONFIRMATIONS: &[Confirmation] = &[
-    Confirmation { action: "restart", field: "target", title: "Restart {}", command: "restart {}",
-        effect: "Its instances are replaced by new ones of the same release." },
-    Confirmation { action: "stop", field: "app", title: "Stop {}", command: "app stop {}",
-        effect: "All its instances stop, and it serves no requests until it is started." },
-    Confirmation { action: "start", field: "app", title: "Start {}", command: "app start {}",
-        effect: "Its instances start again." },
-    Confirmation { action: "promote", field: "app", title: "Promote {}", command: "rollout promote {}",
-        effect: "The new release receives all traffic, and the old one is retired." },
-    Confirmation { action: "abort", field: "app", title: "Abort the rollout of {}", command: "rollout abort {}",
-        effect: "The app returns to the release that served before." },
-    Confirmation { action: "pause", field: "app", title: "Pause the rollout of {}", command: "rollout pause {}",
-        effect: "The rollout and its deadline wait until you resume it." },
-    Confirmation { action: "resume", field: "app", title: "Resume the rollout of {}", command: "rollout resume {}",
-        effect: "The rollout continues." },
-    Confirmation { action: "cordon", field: "node", title: "Cordon {}", command: "node cordon {}",
-        effect: "It keeps its instances, but receives no new ones." },
-    Confirmation { action: "uncordon", field: "node", title: "Uncordon {}", command: "node uncordon {}",
-        effect: "It accepts instances again, and a drain ends." },
-    Confirmation { action: "drain", field: "node", title: "Drain {}", command: "node drain {}",
-        effect: "Its instances move to other nodes, and it receives no new ones." },
-    Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "user token rm {}",
-        effect: "The token and all logins made with it stop working, which may include yours." },
+    Confirmation { action: "restart", field: "target", title: "Restart {}", command: "restart {}", effect: "" },
+    Confirmation { action: "stop", field: "app", title: "Stop {}", command: "app stop {}", effect: "" },
+    Confirmation { action: "start", field: "app", title: "Start {}", command: "app start {}", effect: "" },
+    Confirmation { action: "promote", field: "app", title: "Promote {}", command: "rollout promote {}", effect: "" },
+    Confirmation { action: "abort", field: "app", title: "Abort the rollout of {}", command: "rollout abort {}", effect: "" },
+    Confirmation { action: "pause", field: "app", title: "Pause the rollout of {}", command: "rollout pause {}", effect: "" },
+    Confirmation { action: "resume", field: "app", title: "Resume the rollout of {}", command: "rollout resume {}", effect: "" },
+    Confirmation { action: "cordon", field: "node", title: "Cordon {}", command: "node cordon {}", effect: "" },
+    Confirmation { action: "uncordon", field: "node", title: "Uncordon {}", command: "node uncordon {}", effect: "" },
+    Confirmation { action: "drain", field: "node", title: "Drain {}", command: "node drain {}", effect: "" },
+    Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "user token rm {}", effect: "" },
     Confirmation { action: "key-remove", field: "key", title: "Remove key {}", command: "git key rm {}",
         effect: "The key can no longer push." },
     Confirmation { action: "task-cancel", field: "id", title: "Cancel task {}", command: "job task cancel {}",
@@ -79,7 +69,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
     let of_app = format!("-a {}", quote(app));
     let (title, command, body) = match action {
         "scale" => scale(context)?,
-        "rollback" => rollback(context).await?,
+        "rollback" => rollback(context)?,
         "config-set" => {
             let command = format!(
                 "config set {}=VALUE {of_app}",
@@ -87,11 +77,9 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             );
             (format!("Set a variable of {app}"), command, variable(context).await?)
         }
-        "config-unset" => (
-            format!("Unset {name}"),
-            format!("config unset {} {of_app}", quote(name)),
-            checkbox("deploy", "Deploy the change now", true),
-        ),
+        "config-unset" => {
+            (format!("Unset {name}"), format!("config unset {} {of_app}", quote(name)), deploy_checkbox())
+        }
         "secret-set" => {
             let body = html! {
                 (name_field(name))
@@ -105,12 +93,11 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         }
         "remove" => {
             let body = html! {
-                p { "Its instances stop, and its releases and routes are deleted. This cannot be undone." }
                 label {
                     "Type the app's name to confirm" input name="confirm" required autocomplete="off"
                         autocapitalize="off";
                 }
-                (checkbox("volumes", "Also delete its volumes; they stay in the trash for a week", false))
+                (checkbox("volumes", "Also move its volumes to the trash (--volumes)", false))
             };
             (format!("Remove {app}"), format!("app rm {}", quote(app)), body)
         }
@@ -125,8 +112,8 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         _ if super::jobs::ACTIONS.contains(&action) => super::jobs::open_dialog(action, context),
         "silence" => {
             let body = html! {
-                label { "Hours" input name="hours" type="number" min="1" value="1" required; }
-                label { "Reason" input name="reason"; }
+                label { "Hours" input name="hours" type="number" min="1" value="1" required data-flag="--for" data-unit="h"; }
+                label { "Reason" input name="reason" data-flag="--reason"; }
             };
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
@@ -152,7 +139,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             (
                 known.title.replace("{}", subject),
                 known.command.replace("{}", &quote(subject)),
-                html! { p { (known.effect) } @if action == "token-revoke" { (tenants::last_owner_field()) } },
+                html! { @if !known.effect.is_empty() { p { (known.effect) } } @if action == "token-revoke" { (tenants::last_owner_field()) } },
             )
         }
     };
@@ -179,6 +166,7 @@ pub(super) fn dialog(
     html! { form class="fields" method="post" action=(url) {
         h2 id="dialog-title" { (title) }
         (body)
+        (super::plan::region(url))
         (widgets::command(&format!("nodectl {command}")))
         p class="error" role="alert" {}
         div class="actions" {
@@ -204,6 +192,13 @@ pub(super) fn result(title: &str, body: Markup, next: Option<&str>) -> Markup {
 pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
     html! { label class="check" {
         input type="checkbox" name=(name) checked[is_checked] data-flag=[widgets::flag_of(label)]; (label)
+    } }
+}
+
+/// The box whose absence is `--no-deploy`.
+pub(super) fn deploy_checkbox() -> Markup {
+    html! { label class="check" {
+        input type="checkbox" name="deploy" checked data-flag-unless="--no-deploy"; "Deploy the change now"
     } }
 }
 
@@ -249,28 +244,14 @@ fn scale(context: &Context) -> Result<Content, Status> {
     Ok((format!("Scale {app}"), format!("scale {} -a {app}", counts.join(" ")), body))
 }
 
-async fn rollback(context: &Context) -> Result<Content, Status> {
-    let (app, release) = (context.field("app"), number("the release", context.field("release"))?);
-    let request =
-        v1::CompareRequest { app: app.to_owned(), to: release.into(), values: true, ..Default::default() };
-    let rollback =
-        v1::RollbackRequest { app: app.to_owned(), release: Some(release.into()), ..Default::default() };
-
-    let preview = context.read(rpc::volume_lifecycle::PREVIEW_ROLLBACK, rollback).await;
-    let warnings = preview.unwrap_or_default().warnings;
+fn rollback(context: &Context) -> Result<Content, Status> {
+    let app = context.field("app");
+    let release = number("the release", context.field("release"))?;
     let body = html! {
-        @for warning in &warnings { p class="banner" { (warning) } }
-        input type="hidden" name="shown" value=(super::with_warnings(String::new(), &warnings));
-        @match context.read(rpc::apps::COMPARE, request).await {
-            Ok(reply) => { (widgets::differences(&reply.differences)) }
-            Err(error) => { (widgets::unavailable(&error)) }
-        }
-        p { "Of these, the app keeps its present secrets, access restrictions and mounted volumes." }
         (checkbox("with_secrets", "Take secrets and restrictions back too (--with-secrets)", false))
         @if let Some(status) = context.app(app).filter(|status| !status.edits.is_empty()) {
-            p { "The app keeps its edits:" }
+            (checkbox("discard_edits", "Drop these edits (--discard-edits)", false))
             (widgets::list(&status.edits))
-            (checkbox("discard_edits", "Drop them instead (--discard-edits)", false))
         }
         (checkbox("run_release_command", "Run the release command again (--run-release-command)", false))
         (checkbox("force", "Supersede a rollout in progress (--force)", false))
@@ -291,6 +272,6 @@ async fn variable(context: &Context) -> Result<Markup, Status> {
                 "\n" (current.map_or("", String::as_str))
             }
         }
-        (checkbox("deploy", "Deploy the change now", true))
+        (deploy_checkbox())
     })
 }

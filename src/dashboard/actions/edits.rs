@@ -1,6 +1,8 @@
 //! Changes to a running app: its settings, domains, visibility and secrets, and its exported manifest.
 
-use super::dialogs::{checkbox, dialog, dialog_url, secret_value_field};
+use super::dialogs::{
+    checkbox, deploy_checkbox, dialog, dialog_url, leave_volumes_checkbox, secret_value_field,
+};
 use super::{Outcome, config_key, deploy, is_checked, roll, rolled, secret_value, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
@@ -8,16 +10,8 @@ use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 8] = [
-    "settings",
-    "settings-apply",
-    "visibility",
-    "export",
-    "domain-add",
-    "domain-remove",
-    "app-secret",
-    "variables",
-];
+pub(super) const ACTIONS: [&str; 7] =
+    ["settings", "visibility", "export", "domain-add", "domain-remove", "app-secret", "variables"];
 
 /// The keys that have a field of their own in a process's dialog, with a label and an example.
 const PROCESS_KEYS: [(&str, &str, &str); 5] = [
@@ -39,17 +33,14 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             let title =
                 if process.is_empty() { format!("Change {app}") } else { format!("Change {app}/{process}") };
             let command = format!("app set KEY=VALUE {of_app}");
-            dialog(&title, &url, settings_fields(process), &command, "Show changes", false)
+            dialog(&title, &url, settings_fields(process), &command, "Deploy", false)
         }
         "visibility" => {
-            let (word, is_public, effect) = if is_checked(context, "public") {
-                ("public", true, "Anyone who reaches the cluster can open it at its default hosts.")
-            } else {
-                ("private", false, "Only other apps can then reach it, at its internal name.")
-            };
+            let is_public = is_checked(context, "public");
+            let word = if is_public { "public" } else { "private" };
             let (title, command) =
                 (format!("Make {app} {word}"), format!("app set public={is_public} {of_app}"));
-            dialog(&title, &url, html! { p { (effect) } }, &command, &format!("Make {word}"), true)
+            dialog(&title, &url, html! {}, &command, &format!("Make {word}"), true)
         }
         "export" => {
             let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
@@ -62,9 +53,8 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
         }
         "domain-remove" => {
             let host = context.field("host");
-            let body = html! { p { "All routes of this host are removed from " (app) "." } };
             let command = format!("domain rm {} {of_app}", quote(host));
-            dialog(&format!("Remove {host}"), &url, body, &command, "Remove", true)
+            dialog(&format!("Remove {host}"), &url, html! {}, &command, "Remove", true)
         }
         "variables" => {
             let body = html! {
@@ -73,7 +63,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                     textarea name="variables" rows="8" required spellcheck="false" autocomplete="off" autocapitalize="off" {}
                 }
                 (checkbox("secret", "Store them as secrets: encrypted, and never shown again", true))
-                (checkbox("deploy", "Deploy the change now", true))
+                (deploy_checkbox())
             };
             dialog(
                 &format!("Add variables to {app}"),
@@ -92,7 +82,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                         required spellcheck="false" autocomplete="off" autocapitalize="off";
                 }
                 (secret_value_field())
-                (checkbox("deploy", "Deploy the change now", true))
+                (deploy_checkbox())
             };
             let command =
                 format!("secret set {} {of_app}", quote(if name.is_empty() { "NAME" } else { name }));
@@ -122,6 +112,7 @@ fn settings_fields(process: &str) -> Markup {
             "Keys to return to their defaults"
             input name="unset" placeholder="such as web.cpu_max" spellcheck="false" autocapitalize="off";
         }
+        (leave_volumes_checkbox())
     }
 }
 
@@ -163,10 +154,9 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let leave_volumes = is_checked(context, "leave_volumes");
     let options = Some(v1::EditOptions { wait_ms: ROLLOUT_WAIT_MS, leave_volumes, ..Default::default() });
     let reply: v1::EditReply = match action {
-        "settings" => return preview(context).await,
         "app-secret" => return set_secret(context).await,
         "variables" => return add_variables(context).await,
-        "settings-apply" => {
+        "settings" => {
             context
                 .client
                 .write(rpc::edits::SET, v1::EditRequest { options, ..edit_request(context) })
@@ -197,7 +187,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
 
     let headline =
         if reply.changed { rolled(reply.rollout.as_slice()) } else { vec!["Nothing changed.".to_owned()] };
-    Ok(Outcome::Done([headline, reply.notes].concat().join("\n")))
+    Ok(Outcome::Done(headline.join("\n")))
 }
 
 fn words(text: &str) -> Vec<String> {
@@ -219,43 +209,6 @@ fn edit_request(context: &Context) -> v1::EditRequest {
     v1::EditRequest { app, set, unset, ..Default::default() }
 }
 
-/// Shows the differences, in a dialog that carries the edit to `settings-apply`.
-async fn preview(context: &Context) -> Result<Outcome, Status> {
-    let request = edit_request(context);
-    if request.set.is_empty() && request.unset.is_empty() {
-        return Err(Status::invalid_argument("fill in at least one field"));
-    }
-
-    let options = Some(v1::EditOptions { dry_run: true, wait_ms: ROLLOUT_WAIT_MS, ..Default::default() });
-    let reply = context.client.write(rpc::edits::SET, v1::EditRequest { options, ..request.clone() }).await?;
-    if !reply.changed {
-        return Ok(Outcome::Done("Nothing would change.".to_owned()));
-    }
-
-    let is_warning = |note: &String| widgets::is_warning(note);
-    let (warnings, notes): (Vec<String>, Vec<String>) = reply.notes.iter().cloned().partition(is_warning);
-    let body = html! {
-        (widgets::differences(&reply.differences))
-        @for warning in &warnings { p class="banner" { (widgets::prose(warning)) } }
-        div class="dim" { (widgets::list(&notes)) }
-        @if !request.set.is_empty() && !request.unset.is_empty() {
-            p class="dim" { "In the CLI, the defaults return with " code { "nodectl app unset" } "." }
-        }
-        @if warnings.iter().any(|it| it.starts_with(nodectl_proto::UNMOUNT_WARNING)) {
-            (super::dialogs::leave_volumes_checkbox())
-        }
-        input type="hidden" name="set" value=(request.set.join("\n"));
-        input type="hidden" name="unset" value=(request.unset.join(" "));
-    };
-    let (verb, words) =
-        if request.set.is_empty() { ("unset", &request.unset) } else { ("set", &request.set) };
-    let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
-    let command = format!("app {verb} {} -a {}", words.join(" "), quote(&request.app));
-
-    let url = widgets::url("do/settings-apply", &[("app", request.app.as_str())]);
-    Ok(Outcome::Dialog(dialog(&format!("Change {}", request.app), &url, body, &command, "Deploy", false)))
-}
-
 async fn set_secret(context: &Context) -> Result<Outcome, Status> {
     let variable = context.field("name").trim().to_owned();
     let request = v1::SetAppSecretRequest {
@@ -270,7 +223,7 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
     let reply = context.client.write(rpc::edits::SET_SECRET, request).await?;
     let headline =
         if reply.changed { format!("Changed {variable}.") } else { format!("{variable} is unchanged.") };
-    Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
+    Ok(Outcome::Done([vec![headline], rolled(&reply.apps)].concat().join("\n")))
 }
 
 async fn add_variables(context: &Context) -> Result<Outcome, Status> {
@@ -283,11 +236,11 @@ async fn add_variables(context: &Context) -> Result<Outcome, Status> {
         return Err(Status::invalid_argument("the text has no KEY=value line"));
     }
 
-    let (changed, apps, notes) = if is_checked(context, "secret") {
+    let (changed, apps) = if is_checked(context, "secret") {
         let app = context.field("app").to_owned();
         let request = v1::SetAppSecretRequest { app, variables, roll, ..Default::default() };
         let reply = context.client.write(rpc::edits::SET_SECRET, request).await?;
-        (reply.changed_variables, reply.apps, reply.notes)
+        (reply.changed_variables, reply.apps)
     } else {
         let request = v1::ChangeConfigRequest {
             key: config_key(context),
@@ -297,12 +250,12 @@ async fn add_variables(context: &Context) -> Result<Outcome, Status> {
             ..Default::default()
         };
         let reply = context.client.write(rpc::config::CHANGE, request).await?;
-        (reply.changed_variables, reply.apps, reply.notes)
+        (reply.changed_variables, reply.apps)
     };
     let headline = if changed.is_empty() {
         "Nothing changed.".to_owned()
     } else {
         format!("Set {}.", changed.join(", "))
     };
-    Ok(Outcome::Done([vec![headline], skipped, rolled(&apps), notes].concat().join("\n")))
+    Ok(Outcome::Done([vec![headline], skipped, rolled(&apps)].concat().join("\n")))
 }

@@ -13,6 +13,7 @@ mod dialogs;
 mod edits;
 mod jobs;
 mod operations;
+mod plan;
 mod project;
 mod project_removal;
 mod projects;
@@ -27,6 +28,7 @@ mod volumes;
 use super::http;
 use super::pages::Context;
 use super::widgets;
+use super::wording::for_browser;
 use ::http::{Response, StatusCode};
 use maud::Markup;
 use nodectl_base::background;
@@ -75,7 +77,12 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
 }
 
 /// Runs the action in a task of its own, so that closing the page never leaves a change half made.
-pub(super) async fn perform(action: String, context: Context) -> Response<Body> {
+pub(super) async fn perform(action: String, mut context: Context) -> Response<Body> {
+    context.client = context.client.for_action(plan::intent(&context));
+    if let Some(action) = action.strip_prefix("try/") {
+        return http::json(&plan::dry_run(action, &context).await);
+    }
+
     let task = background::spawn(async move { dispatch(&action, &context).await });
     task.await
         .unwrap_or_else(|_| http::error(StatusCode::INTERNAL_SERVER_ERROR, "the action failed unexpectedly"))
@@ -95,6 +102,14 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
             Ok(response) => return response,
             Err(error) => Err(error),
         },
+        _ => Box::pin(run(action, context)).await,
+    };
+    respond(context, result)
+}
+
+/// The actions whose reply is not a stream.
+async fn run(action: &str, context: &Context) -> Result<Outcome, Status> {
+    match action {
         "plan" => deploy::plan(context).await,
         "build-cancel" => builds::cancel(context),
         "deploy" => deploy::deploy(context).await,
@@ -121,9 +136,7 @@ async fn dispatch(action: &str, context: &Context) -> Response<Body> {
         _ if receivers::ACTIONS.contains(&action) => Box::pin(receivers::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),
-    };
-
-    respond(context, result)
+    }
 }
 
 fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body> {
@@ -138,7 +151,7 @@ fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body>
                 Code::FailedPrecondition => StatusCode::CONFLICT,
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             };
-            http::error(status, &crate::wording::for_browser(error.message()))
+            http::error(status, &for_browser(error.message()))
         }
     }
 }
@@ -151,7 +164,7 @@ fn reply(context: &Context, outcome: Outcome) -> Value {
         Outcome::Moved(message, location) => (message, Some(location)),
     };
 
-    let message = crate::wording::for_browser(&message);
+    let message = with_remarks(context, &message);
     let mut reply = json!({"message": message});
     if message.lines().any(widgets::is_warning) {
         let body = widgets::message(&message);
@@ -162,6 +175,20 @@ fn reply(context: &Context, outcome: Outcome) -> Value {
         reply["location"] = json!(scope.location(&location));
     }
     reply
+}
+
+/// Adds the warnings and notes of the action's replies, except those that its dialog has shown.
+fn with_remarks(context: &Context, message: &str) -> String {
+    let plain = |text: &str| for_browser(text).replace('`', "");
+    let mut message = message.to_owned();
+    for remark in context.client.remarks() {
+        let text = plain(remark.trim_start_matches("warning: "));
+        let known = plain(&format!("{message}\n{}", context.field("shown")));
+        if !text.lines().all(|line| known.contains(line.trim())) {
+            message = format!("{message}\n{remark}");
+        }
+    }
+    for_browser(&message)
 }
 
 fn unknown_action() -> Status {
@@ -187,8 +214,8 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
         }
         "token-revoke" => {
             let request = v1::RevokeTokenRequest { id: field("id"), force: is_checked(context, "force") };
-            let reply = client.write(rpc::tokens::REVOKE, request).await?;
-            return Ok(with_warnings("Revoked the token.".to_owned(), &reply.warnings));
+            client.write(rpc::tokens::REVOKE, request).await?;
+            return Ok("Revoked the token.".to_owned());
         }
         "key-add" => {
             let app = if is_checked(context, "only_app") { field("app") } else { String::new() };
@@ -240,8 +267,7 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
 }
 
 fn report(reply: v1::ChangeReply, done: String) -> String {
-    let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
-    [vec![headline], reply.notes].concat().join("\n")
+    if reply.changed { done } else { "Nothing changed.".to_owned() }
 }
 
 fn with_warnings(message: String, warnings: &[String]) -> String {
@@ -253,6 +279,14 @@ fn number(name: &str, text: &str) -> Result<u32, Status> {
     text.trim()
         .parse()
         .map_err(|_| Status::invalid_argument(format!("{name} must be a whole number, not {text:?}")))
+}
+
+/// Refuses unless the user has typed `name`.
+fn check_typed(context: &Context, name: &str) -> Result<(), Status> {
+    match plan::is_dry_run(context) || context.field("confirm").trim() == name {
+        true => Ok(()),
+        false => Err(Status::invalid_argument(format!("type {name} to confirm"))),
+    }
 }
 
 fn is_checked(context: &Context, name: &str) -> bool {
@@ -289,14 +323,11 @@ async fn scale(context: &Context) -> Result<Outcome, Status> {
 
 async fn remove(context: &Context) -> Result<Outcome, Status> {
     let app = context.field("app");
-    if context.field("confirm").trim() != app {
-        return Err(Status::invalid_argument(format!("type {app} to confirm")));
-    }
+    check_typed(context, app)?;
     let request =
         v1::AppRequest { app: app.to_owned(), volumes: is_checked(context, "volumes"), ..Default::default() };
-    let reply = context.client.write(rpc::apps::REMOVE, request).await?;
-    let message = [vec![format!("Removing {app}.")], reply.notes].concat().join("\n");
-    Ok(Outcome::Moved(message, widgets::url("apps", &[])))
+    context.client.write(rpc::apps::REMOVE, request).await?;
+    Ok(Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[])))
 }
 
 fn config_key(context: &Context) -> Option<v1::ConfigKey> {
@@ -322,7 +353,7 @@ async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Statu
 
     let reply = context.client.write(rpc::config::CHANGE, request).await?;
     let headline = if reply.changed { format!("Changed {name}.") } else { format!("{name} is unchanged.") };
-    Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
+    Ok(Outcome::Done([vec![headline], rolled(&reply.apps)].concat().join("\n")))
 }
 
 /// As in the CLI, one trailing newline is not part of the value.
@@ -358,6 +389,6 @@ async fn set_node_mode(context: &Context, action: &str) -> Result<Outcome, Statu
         _ => (Some(false), Some(false), "Uncordoned"),
     };
     let request = v1::SetNodeModeRequest { node: node.to_owned(), cordoned, draining, ..Default::default() };
-    let reply = context.client.write(rpc::nodes::SET_MODE, request).await?;
-    Ok(Outcome::Done([vec![format!("{done} {node}.")], reply.staying].concat().join("\n")))
+    context.client.write(rpc::nodes::SET_MODE, request).await?;
+    Ok(Outcome::Done(format!("{done} {node}.")))
 }

@@ -1,7 +1,7 @@
 //! The dialogs and actions for tenants and their users.
 
 use super::dialogs::{Content, checkbox};
-use super::{Outcome, is_checked, quota, unknown_action, with_warnings};
+use super::{Outcome, is_checked, quota, unknown_action};
 use crate::identity::role_name;
 use crate::pages::Context;
 use crate::widgets::{self, quote};
@@ -71,18 +71,11 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             )
         }
         "user-remove" => {
-            let (command, effect) = match context.field("tenant") {
-                "" => (format!("user rm {id}"), "The login stops working.".to_owned()),
-                tenant => (
-                    format!("--tenant {} user rm {id}", quote(tenant)),
-                    format!("The user loses all access to tenant {tenant}."),
-                ),
+            let command = match context.field("tenant") {
+                "" => format!("user rm {id}"),
+                tenant => format!("--tenant {} user rm {id}", quote(tenant)),
             };
-            (
-                format!("Remove {name}"),
-                command,
-                html! { p { (effect) " Open connections are closed." } (keep_tokens_field()) (last_owner_field()) },
-            )
+            (format!("Remove {name}"), command, html! { (keep_tokens_field()) (last_owner_field()) })
         }
         _ => return Err(unknown_action()),
     })
@@ -125,7 +118,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
             };
             let reply = client.write(rpc::tenants::SET_ROLE, request).await?;
             let message = format!("{name} now has the role {}.", role_name(role));
-            with_warnings(with_departure(message, reply.departure), &reply.warnings)
+            with_departure(message, reply.departure)
         }
         "user-remove" => {
             let request = v1::RemoveUserRequest {
@@ -135,7 +128,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 keep_tokens: keep_tokens(context),
             };
             let reply = client.write(rpc::tenants::REMOVE_USER, request).await?;
-            with_warnings(with_departure(format!("Removed {name}."), reply.departure), &reply.warnings)
+            with_departure(format!("Removed {name}."), reply.departure)
         }
         _ => return Err(unknown_action()),
     };
@@ -144,9 +137,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
 }
 
 async fn remove_tenant(context: &Context, name: &str) -> Result<Outcome, Status> {
-    if context.field("confirm").trim() != name {
-        return Err(Status::invalid_argument(format!("type {name} to confirm")));
-    }
+    super::check_typed(context, name)?;
 
     let (client, identity) = (&context.client, context.identity());
     if identity.is_administrator {

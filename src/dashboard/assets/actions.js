@@ -2,10 +2,16 @@
 
 import { followFields } from "./command.js";
 import { parse } from "./patch.js";
+import { Plan } from "./plan.js";
 
 const dialog = document.getElementById("dialog");
 
 const OUTPUT_LENGTH_MAX = 200_000;
+// A dialog opens with its plan, unless that takes longer.
+const PLAN_WAIT_MS = 1000;
+
+// The plan of each form that has one.
+const plans = new WeakMap();
 
 // Shows a deploy's output in `view`, and returns the reply that follows it.
 async function follow(response, view) {
@@ -38,12 +44,39 @@ async function request(url, options, output) {
   return response.json().catch(() => ({ error: fallback }));
 }
 
-function open(html) {
-  dialog.replaceChildren(parse(html));
-  dialog.querySelectorAll("form").forEach(followFields);
+async function open(html) {
+  const content = parse(html);
+  content.querySelectorAll("form").forEach(followFields);
+  const region = content.querySelector("[data-plan]");
+  if (region) {
+    const plan = new Plan(region.closest("form"), region);
+    plans.set(plan.form, plan);
+    await Promise.race([plan.refresh(), new Promise((resolve) => setTimeout(resolve, PLAN_WAIT_MS))]);
+  }
+
+  dialog.replaceChildren(content);
   if (!dialog.open) dialog.showModal();
   const first = ["[data-focus]", "input:not([type=hidden], [type=checkbox], [readonly]), textarea, select", "[type=submit]"];
   first.map((selector) => dialog.querySelector(selector)).find(Boolean).focus({ preventScroll: true });
+}
+
+// Sends a form, with the fingerprint of its plan.
+async function send(form, body) {
+  const plan = plans.get(form);
+  if (plan && !plan.isCurrent) {
+    await plan.refresh();
+    if (plan.needsReading) return { error: "Check the plan above, and confirm again." };
+  }
+  if (plan) {
+    body.set("plan", plan.fingerprint);
+    body.set("shown", plan.region.textContent);
+  }
+
+  // A browser repeats a POST by itself when a reused connection breaks.
+  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
+  if (reply.error) await plan?.refresh();
+  return reply;
 }
 
 export async function submit(form, body = new URLSearchParams(new FormData(form))) {
@@ -54,9 +87,7 @@ export async function submit(form, body = new URLSearchParams(new FormData(form)
   form.ariaBusy = "true";
   if (button) button.textContent = button.dataset.busy;
   if (error) error.textContent = "";
-  // A browser repeats a POST by itself when a reused connection breaks.
-  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
-  const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
+  const reply = await send(form, body);
   form.ariaBusy = null;
   if (button) button.textContent = label;
 

@@ -1,7 +1,8 @@
 // @ts-check
 // Keeps a dialog's command and its explanation in step with its fields.
 //
-// A field with `data-flag` adds that flag. An element with `data-if` or `data-unless` is shown only while the named
+// A field with `data-flag` adds that flag, and an empty box adds its `data-flag-unless`.
+// An element with `data-if` or `data-unless` is shown only while the named
 // field has a value, or has none.
 
 /** @param {HTMLFormElement} form */
@@ -47,11 +48,12 @@ function withArguments(command, values) {
 /** @param {HTMLFormElement} form */
 function flags(form) {
   return [...form.querySelectorAll("input")].flatMap((input) => {
-    const { flag } = input.dataset;
+    const { flag, flagUnless, unit = "" } = input.dataset;
+    if (flagUnless) return input.checked ? [] : [flagUnless];
     const value = input.value.trim();
     if (!flag || !value || input.disabled) return [];
     if (input.type === "checkbox") return input.checked ? [flag] : [];
-    return [flag, quote(input.type === "datetime-local" ? new Date(value).toISOString() : value)];
+    return [flag, quote(input.type === "datetime-local" ? new Date(value).toISOString() : value + unit)];
   });
 }
 

@@ -228,7 +228,10 @@ fn shows_text_and_no_secrets(session: &Curl) {
     let plan =
         post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "already exists").json();
     let request = plan["html"].as_str().unwrap().split("name=\"request\" value=\"").nth(1).unwrap();
-    post("deploy", &[("request", request.split('"').next().unwrap())]).expect(200, "Deploying shop v2");
+    let request = ("request", request.split('"').next().unwrap());
+    // As if the plan had been made before the app existed.
+    post("deploy", &[request]).expect(409, "somebody has deployed or removed shop");
+    post("deploy", &[request, ("replaces", "1")]).expect(200, "Deploying shop v2");
     wait_for("the rollout", SOON, || {
         let page = session.get("/ui/apps/shop").body;
         (page.contains("<span>v2</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
@@ -245,9 +248,11 @@ fn shows_text_and_no_secrets(session: &Curl) {
 fn edits_the_app(session: &Curl) {
     let post =
         |action: &str, body: &str| same_origin(session).post(&format!("/ui/do/{action}?app=shop"), body);
-    post("settings", "key.web.memory=64MB").expect(200, "process.web.memory");
+    let plan = post("try/settings", "key.web.memory=64MB").expect(200, "process.web.memory").json();
+    let shown = plan["fingerprint"].as_str().unwrap();
+    post("settings", &format!("key.web.memory=65MB&plan={shown}")).expect(409, "The plan has changed");
     assert!(!session.get("/ui/do/export?app=shop").expect(200, "process.web").body.contains("64MB"));
-    post("settings-apply", "set=web.memory%3D64MB").expect(200, "Deploying shop");
+    post("settings", &format!("key.web.memory=64MB&plan={shown}")).expect(200, "Deploying shop");
     post("settings", "set=web.memroy%3D1GB").expect(400, "memroy");
 
     post("domain-add", "host=store.localhost&tls=off").expect(200, "Deploying shop");
