@@ -23,6 +23,10 @@ fn ci_guide_migrates_only_in_its_apply_job() {
         project.write("nodectl.toml", format!("app = 'shop'\ndatabases = ['main']\n{build}\n{staging}"));
         project.write("pack/bin/detect", "#!/bin/sh\necho Pack");
         project.write("pack/bin/compile", "#!/bin/sh\npsql $(cat $3/DATABASE_URL) -f $1/migration.sql");
+        project.write(
+            "nodectl-cluster.toml",
+            format!("database.main = {{ engine = 'postgres', image = '{TAG}' }}"),
+        );
         project.write("Procfile", "web: exec httpd -f -p $PORT");
         project.write("migration.sql", "create table orders (item text);");
         project.ok(&format!("image load {}", postgres.display()));

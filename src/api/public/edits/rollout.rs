@@ -259,6 +259,7 @@ impl Api {
                 warnings: keep::warnings(&reply.notes),
                 tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
                 job_processes: spec.metadata.job_processes.clone(),
+                environment: spec.metadata.environment.clone(),
                 ..Metadata::default()
             });
         }
