@@ -150,7 +150,7 @@ async fn app_of_an_earlier_version_is_recognized_by_its_name() {
     assert_eq!(warning(&world, "shop-staging"), None);
 
     forget_environments(&world);
-    assert!(warning(&world, "shop-staging").unwrap().contains("database main"));
+    assert!(warning(&world, "shop-staging").unwrap().contains("shares the database main with"));
     assert_eq!(warning(&world, "shop-worker"), None);
 }
 

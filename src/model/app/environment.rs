@@ -2,7 +2,7 @@
 //!
 //! Resources are compared by their descriptions, such as `database main`, which releases also record.
 
-use super::config::ConfigKey;
+use super::config::{ConfigKey, Origin};
 use super::database_url::database_in;
 use super::network::Dependency;
 use super::secret::build_secrets_key;
@@ -121,13 +121,21 @@ impl ClusterState {
     /// The warning for an environment that runs with resources of production, and has not chosen to.
     pub fn environment_warning(&self, app: &App) -> Option<String> {
         // A preview has only what its original allows it.
-        self.active_release(app).filter(|release| !release.spec.network.is_isolated)?;
+        let spec = &self.active_release(app).filter(|release| !release.spec.network.is_isolated)?.spec;
+        let mut own = self.resources_of(app);
+        // These come with a database or a dependency.
+        for (_, secret) in
+            spec.secrets.iter().filter(|(name, _)| matches!(spec.origin(name), Origin::Dependency(_)))
+        {
+            own.remove(&format!("secret {}", secret.name));
+        }
+
         let remembered = self.environment_of(app);
         let candidates =
             remembered.map_or_else(|| guess_production(&app.key.app), |it| it.production.clone());
 
         for (production, used) in self.production_resources(&app.key.tenant, &candidates) {
-            let mut shared: Vec<String> = self.resources_of(app).intersection(&used).cloned().collect();
+            let mut shared: Vec<String> = own.intersection(&used).cloned().collect();
             shared.retain(|resource| remembered.is_none_or(|it| it.inherited.contains(resource)));
             if !shared.is_empty() {
                 return Some(format!(

@@ -119,8 +119,8 @@ fn describe(files: &PrivateFiles) -> String {
 
 fn advice(files: &PrivateFiles) -> String {
     format!(
-        "If such a file is a download, {}. Otherwise it has leaked: remove it, or untrack it and list it in \
-         .gitignore, deploy, and replace the credentials in it",
+        "Unless such a file is meant to be public, it has leaked: remove it, or untrack it and list it in .gitignore, \
+         then deploy and replace the credentials in it. For a download, {}",
         listing(files)
     )
 }
