@@ -30,7 +30,7 @@ from steps import FEATURES, SLOW_VERBS, VERBS, Step, parse
 
 ROOT = Path(__file__).resolve().parents[2]
 # Together they use every verb but the slow ones, and take about two minutes on two cores.
-FIXED_SEEDS = [7, 96, 259, 284, 285]
+FIXED_SEEDS = [7, 40, 96, 284, 285]
 STEPS = 35
 ROUNDS = 10
 
