@@ -101,14 +101,15 @@ fn a_rollback_that_keeps_an_edit_does_not_make_a_secret_plain() {
 fn a_password_reaches_the_app_but_not_an_export_which_still_matches() {
     with_lab(|lab| {
         let host = lab.init("");
-        host.deploy("shop", "");
-        host.ok("config set SMTP_PASSWORD=hunter1 -a shop");
+        host.deploy("shop", "[env]\nCACHE_URL = 'redis://localhost'");
+        host.ok("config set SMTP_PASSWORD=hunter1 CACHE_URL=redis://:hunter3@cache -a shop");
         host.ok("config set API_TOKEN=hunter2 --set common");
         assert_eq!(host.ok("exec shop -- sh -c 'echo $SMTP_PASSWORD'"), "hunter1\n");
         assert_eq!(host.ok("config get API_TOKEN --set common"), "hunter2\n");
 
         host.ok("cluster export copy");
         assert!(!host.shell("cat copy/*").contains(PASSWORD));
+        assert_contains(&host.shell("cat copy/*"), "redis://localhost");
         host.ok("apply copy --check");
     });
 }

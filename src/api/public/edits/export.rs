@@ -131,8 +131,15 @@ fn without_replaced_values(state: &ClusterState, release: &Release) -> std::sync
     let mut release = release.clone();
     let spec = std::sync::Arc::make_mut(&mut release.spec);
     let manifest = spec.config.as_mut().map_or(&mut spec.env, |config| &mut config.manifest);
-    for name in state.own_secret_variables(&release.app) {
-        manifest.remove(&name);
+    for (name, secret) in
+        state.config(&ConfigKey::of_app(&release.app)).into_iter().flat_map(|it| &it.secrets)
+    {
+        // `config set` often overrides a default for development, such as a URL without a password.
+        let is_default = secret.name.is_readable()
+            && manifest.get(name).is_some_and(|value| passwords::password_in(name, value).is_none());
+        if !is_default {
+            manifest.remove(name);
+        }
     }
     release.into()
 }
