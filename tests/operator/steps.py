@@ -16,7 +16,8 @@ TEMPLATE_APP = "notes-web"
 PREVIEWS = tuple(f"{app}-{suffix}" for app in APPS for suffix in ("try", "pr-1"))
 HOSTS = ("one.test", "two.test", "three.test")
 KEYS = ("color", "hostname")
-VARIABLES = ("API_KEY", "TITLE")
+# Neither name suggests a password, so `config set` stores a plain value.
+VARIABLES = ("LICENCE", "TITLE")
 VOLUMES = ("data", "uploads")
 FILES = ("a", "b")
 # A new commit changes the page, and may also change, add or remove one key of the manifest.
