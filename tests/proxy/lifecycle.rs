@@ -84,6 +84,19 @@ async fn killed_proxy_restarts_with_its_table_and_serves_queued_connections() {
     proxy.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxy_that_holds_the_ports_without_its_control_socket_is_replaced() {
+    let mut proxy = Proxy::start().await;
+    let pid = proxy.supervisor().pid().unwrap();
+    drop(proxy.supervisor.take());
+    std::fs::remove_file(proxy.config.run_dir.join("proxy.sock")).unwrap();
+
+    proxy.config.http = vec![proxy.address];
+    proxy.supervisor = Some(Supervisor::start_or_adopt(proxy.config.clone()).await.unwrap());
+    assert_ne!(proxy.supervisor().pid(), Some(pid));
+    proxy.end().await;
+}
+
 /// A node that came back a moment ago does not know its table yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adopted_proxy_crash_before_the_first_table_drops_no_connections() {

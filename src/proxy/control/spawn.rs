@@ -110,7 +110,11 @@ fn worker_count(config: &Config) -> usize {
 /// One with other hop addresses, or none, is stopped too, but its sockets are kept
 /// so that clients queue for its successor.
 pub fn adopt(config: &Config) -> Result<Left, Error> {
-    let Some((link, pid)) = connect(&config.run_dir)? else { return Ok(Left::Nothing) };
+    let Some((link, pid)) = connect(&config.run_dir)? else {
+        // A proxy that is exiting may hold the ports after its control socket has closed.
+        stop_left_running(&config.run_dir);
+        return Ok(Left::Nothing);
+    };
     let Some(pidfd) = open_listener(pid)? else {
         tracing::info!(pid, "replacing a control socket that no proxy serves");
         // A proxy that is still starting holds the ports, but has not yet taken over the socket.
