@@ -217,6 +217,9 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
         } }
     });
     let interruptions: Vec<String> = reply.interruptions.iter().map(interruption).collect();
+    let losses: Vec<String> = reply.volumes.iter().map(describe_loss).collect();
+    let mut others: Vec<String> = reply.databases.iter().map(|it| it.message.clone()).collect();
+    others.extend(reply.preempted.iter().map(|it| format!("preempts {it}")));
     let has_new_unplaced = reply.unplaced.iter().any(|it| !reply.unplaced_before.contains(it));
 
     html! {
@@ -228,13 +231,19 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
                     }
                 }
             }
+            @if !losses.is_empty() {
+                li { (badge((Tone::Failed, "data loss"))) div { (widgets::list(&losses)) } }
+            }
+            @if !others.is_empty() {
+                li { (badge((Tone::Degraded, "affected"))) div { (widgets::list(&others)) } }
+            }
             @if has_new_unplaced {
                 li { (badge((Tone::Failed, "unplaced"))) div { (widgets::list(&reply.unplaced)) } }
             }
             @if !interruptions.is_empty() {
                 li { (badge((Tone::Degraded, "downtime"))) div { (widgets::list(&interruptions)) } }
             }
-            @if !reply.without_quorum && !has_new_unplaced {
+            @if !reply.without_quorum && !has_new_unplaced && losses.is_empty() {
                 li { (badge((Tone::Ready, "recovers"))) div {
                     (plural(reply.moves.len(), "instance")) " would move, within about "
                         (reply.within_ms.div_ceil(1000)) " s."
@@ -247,9 +256,29 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
     }
 }
 
+fn describe_loss(loss: &v1::SimulatedVolumeLoss) -> String {
+    let newest_copy_ms = loss.standby_age_ms.into_iter().chain(loss.backup_age_ms).min();
+    match newest_copy_ms.map(|age_ms| age_ms.div_ceil(60_000) as usize) {
+        Some(minutes) => {
+            format!("{} would lose its last {} of changes", loss.volume, plural(minutes, "minute"))
+        }
+        None => format!("{} has no backup and would lose everything", loss.volume),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loss_of_a_volume_counts_from_its_newest_copy() {
+        let loss = v1::SimulatedVolumeLoss { volume: "shop/data.1".into(), ..Default::default() };
+        assert_eq!(describe_loss(&loss), "shop/data.1 has no backup and would lose everything");
+
+        let loss =
+            v1::SimulatedVolumeLoss { backup_age_ms: Some(3_600_000), standby_age_ms: Some(90_000), ..loss };
+        assert_eq!(describe_loss(&loss), "shop/data.1 would lose its last 2 minutes of changes");
+    }
 
     #[test]
     fn capacity_is_not_blamed_for_an_instance_that_its_volume_pins() {
