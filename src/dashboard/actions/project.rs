@@ -82,6 +82,11 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Response<
             };
             context.client.write(rpc::project_backups::CREATE, request).await?
         }
+        "project-restore" if field("to") == project => {
+            return Err(Status::invalid_argument(format!(
+                "a copy needs another name than {project}; leave the field empty to restore {project} itself"
+            )));
+        }
         "project-restore" => {
             let request = v1::RestoreProjectRequest {
                 tenant,
