@@ -40,7 +40,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Sta
         "db-password" => {
             let body = html! {
                 p { "Its apps are rolled out twice, and can connect throughout." }
-                (checkbox("now", "Revoke the old password first; apps cannot connect until they are rolled out", false))
+                (checkbox("now", "Revoke the old password first; apps cannot connect until they are rolled out (--now)", false))
             };
             ("Change", format!("Change the password of {name}"), format!("db password {}", quote(name)), body)
         }

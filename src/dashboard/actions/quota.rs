@@ -67,7 +67,7 @@ pub(super) async fn self_service_dialog(context: &Context) -> Result<Content, St
     let body = html! {
         (checkbox("on", "Let users create their own tenants", policy.is_on))
         div class="columns" {
-            label { "Tenants per user" input name="per_user" type="number" min="1" required value=(policy.tenants_per_user); }
+            label { "Tenants per user" input name="per_user" type="number" min="1" required value=(policy.tenants_per_user) data-flag="--per-user"; }
             (role_field("Least role needed", role_name(policy.role())))
         }
         label {
@@ -77,7 +77,7 @@ pub(super) async fn self_service_dialog(context: &Context) -> Result<Content, St
         p { "Each new tenant gets this quota:" }
         (fields(policy.quota.unwrap_or_default()))
     };
-    Ok(("Set up self-service".to_owned(), "tenant self-service on --per-user N".to_owned(), body))
+    Ok(("Set up self-service".to_owned(), "tenant self-service on --role ROLE".to_owned(), body))
 }
 
 /// Returns the message for the user.

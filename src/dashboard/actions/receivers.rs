@@ -16,7 +16,7 @@ pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Content, St
     let name = context.field("name");
     let (title, command, body) = match action {
         "receiver-add" => {
-            let command = format!("alert receiver add {}NAME --slack -", tenant_prefix(context));
+            let command = format!("alert receiver add {}NAME --KIND -", tenant_prefix(context));
             ("Add a receiver".to_owned(), command, receiver_fields())
         }
         "receiver-test" => {
@@ -116,12 +116,12 @@ fn receiver_fields() -> Markup {
                 autocomplete="off" autocapitalize="off";
         }
         div class="columns" {
-            label { "From" input name="from" placeholder="for email" autocapitalize="off"; }
-            label { "To" input name="to" placeholder="for email" autocapitalize="off"; }
+            label { "From" input name="from" placeholder="for email" autocapitalize="off" data-flag="--from"; }
+            label { "To" input name="to" placeholder="for email" autocapitalize="off" data-flag="--to"; }
         }
         label { "Teams" input name="teams" placeholder="all" autocapitalize="off"; }
-        (checkbox("critical_only", "Only critical alerts", false))
-        (checkbox("deploys", "Also finished deploys", false))
+        (checkbox("critical_only", "Only critical alerts (--critical-only)", false))
+        (checkbox("deploys", "Also finished deploys (--deploys)", false))
         p class="dim" { "The URL and the password are stored encrypted, and are never shown again." }
     }
 }

@@ -55,15 +55,15 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             let tenant = &context.identity().tenant;
             let body = html! {
                 (role_field("Role", "deployer"))
-                label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off"; }
-                label { "Days until the role ends" input name="days" type="number" min="1" placeholder="no limit"; }
+                label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off" data-flag="--app"; }
+                label { "Days until the role ends" input name="days" type="number" min="1" placeholder="no limit" data-flag="--login-expires" data-unit="d"; }
             };
-            let command = format!("tenant invite {} --role deployer", quote(tenant));
+            let command = format!("tenant invite {} --role ROLE", quote(tenant));
             (format!("Invite a user to {tenant}"), command, body)
         }
         "user-role" => {
             let (tenant, role) = (quote(context.field("tenant")), context.field("role"));
-            let command = format!("--tenant {tenant} user set {id} {}", quote(role));
+            let command = format!("--tenant {tenant} user set {id} ROLE");
             (
                 format!("Change the role of {name}"),
                 command,

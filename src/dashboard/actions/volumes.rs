@@ -30,12 +30,16 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             "The newest backups are restored into a scratch instance without a network, which must pass its health \
              check and uptests. The app itself is not touched.",
         ),
-        "undelete" => ("Undelete", "volume undelete", "It leaves the trash, and its app can mount it again."),
+        "undelete" => ("Undelete", "volume undelete", ""),
         _ => return Err(unknown_action()),
     };
-    let (title, command) = (format!("{verb} {subject}"), format!("{command}{argument}"));
+    let title = format!("{verb} {subject}");
+    let command = match context.field("id") {
+        "" => format!("{command}{argument}"),
+        id => format!("{command}{argument} --id {}", quote(id)),
+    };
     let body = html! {
-        p { (effect) }
+        @if !effect.is_empty() { p { (effect) } }
         @if action == "undelete" {
             (checkbox("replace", "Move a newer volume of this name to the trash; stop its app first (--replace)", false))
         }

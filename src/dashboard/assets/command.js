@@ -32,16 +32,19 @@ function showRelevant(form) {
 }
 
 /**
- * Replaces the counts of processes, and the role, which is the last word.
+ * Replaces the counts of processes, and placeholders such as `ROLE` by the field of that name.
  * @param {string} command
  * @param {FormData} values
  */
 function withArguments(command, values) {
   const words = command.split(" ").map((word) => {
+    const given = /^(APP|NAME|NEW|ROLE)$/.test(word) ? String(values.get(word.toLowerCase()) ?? "").trim() : "";
+    if (given) return quote(given);
+    if (word === "--KIND") return `--${values.get("kind") === "email" ? "smtp" : values.get("kind")}`;
+
     const [process, count] = word.split("=");
     return count !== undefined && values.has(`count.${process}`) ? `${process}=${values.get(`count.${process}`)}` : word;
   });
-  if (values.has("role")) words[words.length - 1] = String(values.get("role"));
   return words.join(" ");
 }
 
