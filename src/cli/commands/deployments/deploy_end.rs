@@ -105,7 +105,8 @@ pub fn finish(
         crate::confirm::warn(&[shortfall.to_owned()]);
     }
     rollout.show_places(out)?;
-    if let Some(previous) = deployment.previous.filter(|_| deployment.watch_ms > 0) {
+    let may_revert = deployment.watch_ms > 0 && !Reason::Kept.is_in(&deployment.warning);
+    if let Some(previous) = deployment.previous.filter(|_| may_revert) {
         let watch = Span(Duration::from_millis(deployment.watch_ms));
         out.note(format!("a crash loop within {watch} reverts it to v{previous}"));
     }
