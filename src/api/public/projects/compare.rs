@@ -75,6 +75,7 @@ impl Comparison {
             }
         }
 
+        summary.warnings.extend(self.kept_values(request));
         summary.warnings.extend(instance.clear_passwords(&project));
         let Instance { inputs, mut urls, ports, .. } = instance;
         summary.variables.extend(inputs.into_iter().map(|input| v1::ProjectVariable {
@@ -145,11 +146,22 @@ impl Comparison {
         }
     }
 
+    /// Names the values that a new Compose text takes from the last deploy.
+    fn kept_values(&self, request: &Request) -> Option<String> {
+        let names =
+            request.record.variables.keys().filter(|name| !self.message.variables.contains_key(*name));
+        let names: Vec<&str> = names.map(String::as_str).collect();
+        (!self.message.compose.is_empty() && !names.is_empty()).then(|| {
+            format!("these are not set, so they keep the values of the last deploy: {}", names.join(", "))
+        })
+    }
+
     fn apply_values(&self, request: &mut Request) -> Result<()> {
         let message = &self.message;
         let record = &mut request.record;
         if !message.compose.is_empty() {
-            record.variables.clear();
+            record.variables.retain(|name, _| refers_to(&message.compose, name));
+            record.overridden.clear();
             record.is_copy = false;
         }
         let given =
@@ -409,6 +421,11 @@ fn convert(request: &Request) -> Result<(Instance, Project)> {
     Ok((instance, project))
 }
 
+/// Whether a Compose text has `$NAME` or `${NAME…}`, or passes the variable on by its bare name.
+fn refers_to(text: &str, name: &str) -> bool {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').any(|word| word == name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -434,5 +451,29 @@ mod tests {
         };
         assert_eq!(convert(&set("SIGNUP").1).unwrap().1.apps[0].variables()["SIGNUP"], "false");
         assert_eq!(set("image").0.refusals, ["the template has no variable image that reaches a service"]);
+    }
+
+    #[test]
+    fn new_compose_text_keeps_the_values_that_it_still_uses() {
+        let compose = "services:\n  web:\n    image: shop:1\n    environment: { A: '${DB_PASSWORD}', B: $HOST, C: $MODE }";
+        let stored = [("DB_PASSWORD", "hunter2"), ("HOST", "old"), ("MODE", "fast"), ("UNUSED", "x")];
+        let given = [("HOST", "new"), ("MODE", "")];
+        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+
+        let mut request = Request { project: "shop".into(), ..Request::default() };
+        request.template.compose = compose.into();
+        request.record.variables = stored.map(owned).into();
+        let message = v1::DeployProjectRequest {
+            compose: compose.into(),
+            variables: given.map(owned).into(),
+            ..Default::default()
+        };
+        let comparison =
+            Comparison { message, running: BTreeMap::new(), is_update: true, state: ClusterState::default() };
+        let (summary, request) = comparison.summarize(request);
+
+        assert_eq!(request.record.variables, [("DB_PASSWORD", "hunter2"), ("HOST", "new")].map(owned).into());
+        let warning = "these are not set, so they keep the values of the last deploy: DB_PASSWORD".to_owned();
+        assert!(summary.warnings.contains(&warning), "{summary:?}");
     }
 }
