@@ -46,7 +46,7 @@ struct TagUse {
 type Tag = (TenantName, ImageName);
 
 /// The registry's digest for a tag, and the result of the pull if one was needed.
-type Answer = Result<(Digest, Result<(), String>), String>;
+type Answer = Result<(Digest, Result<(), Fault>), Fault>;
 
 impl Api {
     /// Asks the registry about the request's image, and sets `keeps_digest` if the app must not follow its tag.
@@ -96,7 +96,7 @@ impl Api {
         let scope = ImageScope::of_caller(tenant.clone());
         let digest = match self.digest_in_registry(state, &scope, name).await {
             Ok(digest) => digest,
-            Err(cause) => return (tag, Err(cause.to_string())),
+            Err(cause) => return (tag, Err(cause)),
         };
 
         let reference = name.to_string();
@@ -107,7 +107,7 @@ impl Api {
             tracing::info!(%name, %digest, "a tag has moved in its registry");
             let progress = Progress::new().0;
             let pull = self.ensure_image(tenant, &reference, PullPolicy::Always, &progress);
-            pulled = Box::pin(pull).await.map(drop).map_err(|cause| cause.to_string());
+            pulled = Box::pin(pull).await.map(drop);
         }
         (tag, Ok((digest, pulled)))
     }
