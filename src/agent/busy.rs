@@ -4,8 +4,10 @@
 //! flight starts a *long check*, which may wait as long as a request. If that times out too, every request ahead
 //! of it has used up its time, and the instance is stuck however many new requests arrive.
 //! The timeout does not limit the body of a response, so the long check is repeated while a body makes progress.
+//! With or without requests, no timeout counts while `activity.rs` excuses the instance.
 
-use super::{Answer, Containers, Gate, requests};
+use super::activity::{Patience, TIMEOUTS_MAX};
+use super::{Activity, Answer, Containers, Gate, requests};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nodectl_base::background;
@@ -15,12 +17,11 @@ use nodectl_model::project::Assignment;
 use nodectl_runtime::network::incoming::Incoming;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The proxy's timeout for a route that sets none.
 pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// An endless stream must not block the only worker, or hide a deadlock, for ever.
-const LONG_CHECKS_MAX: u32 = 10;
 
 /// The requests of one attempt, through the proxy or not.
 pub(crate) struct Traffic {
@@ -30,6 +31,7 @@ pub(crate) struct Traffic {
     has_requests: Box<dyn Fn() -> BoxFuture<'static, Option<bool>> + Send + Sync>,
     /// Within the last `request_timeout`.
     has_streamed: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
+    activity: Box<dyn Fn() -> Activity + Send + Sync>,
 }
 
 impl Traffic {
@@ -47,13 +49,15 @@ impl Traffic {
         let has_http_check =
             spec.liveness.iter().chain([&spec.health]).any(|it| matches!(it.check, Check::Http { .. }));
         let asks_proxy = serves_http(assignment) || (has_http_check && spec.port.is_some());
+        let host = Arc::clone(&containers);
+        let activity = Box::new(move || host.activity(instance, attempt));
         let sources = Arc::new(Sources { gate, containers, instance, attempt, has_http_check, asks_proxy });
 
         let stream_sources = Arc::clone(&sources);
         let has_streamed =
             Box::new(move || Arc::clone(&stream_sources).has_streamed(request_timeout).boxed());
         let has_requests = Box::new(move || Arc::clone(&sources).has_requests().boxed());
-        Some(Self { instance, request_timeout, has_requests, has_streamed })
+        Some(Self { instance, request_timeout, has_requests, has_streamed, activity })
     }
 }
 
@@ -132,6 +136,9 @@ pub(crate) enum Verdict {
 pub(crate) struct Timeouts<'a> {
     traffic: Option<&'a Traffic>,
     state: State,
+    heeds_work: bool,
+    /// `None` while the instance responds.
+    patience: Option<Patience>,
 }
 
 enum State {
@@ -147,8 +154,9 @@ enum State {
 }
 
 impl<'a> Timeouts<'a> {
-    pub fn new(traffic: Option<&'a Traffic>) -> Self {
-        Self { traffic, state: State::Responsive }
+    /// An `exec` always excuses a timeout. The instance's own work does so only if this `heeds_work`.
+    pub fn new(traffic: Option<&'a Traffic>, heeds_work: bool) -> Self {
+        Self { traffic, state: State::Responsive, heeds_work, patience: None }
     }
 
     /// `check` repeats the check with the given timeout.
@@ -158,8 +166,27 @@ impl<'a> Timeouts<'a> {
     {
         let Some(traffic) = self.traffic.filter(|_| answer.is_timeout()) else {
             self.state = State::Responsive;
+            self.patience = None;
             return Verdict::Counts(1);
         };
+
+        let now = Instant::now();
+        let patience = self.patience.get_or_insert_with(|| {
+            let patience = Patience::new(traffic.request_timeout, now);
+            if self.heeds_work { patience } else { patience.ignoring_work() }
+        });
+        let is_excused = patience.excuses((traffic.activity)(), now);
+
+        match self.judge_by_requests(traffic, check).await {
+            Verdict::Counts(_) if is_excused => Verdict::Undecided,
+            verdict => verdict,
+        }
+    }
+
+    async fn judge_by_requests<F>(&mut self, traffic: &Traffic, check: impl FnOnce(Duration) -> F) -> Verdict
+    where
+        F: Future<Output = Answer> + Send + 'static,
+    {
         let instance = traffic.instance.0;
 
         match &mut self.state {
@@ -184,10 +211,11 @@ impl<'a> Timeouts<'a> {
                     None => Verdict::Undecided,
                     Some(Ok(late)) if !late.is_timeout() => {
                         self.state = State::Responsive;
+                        self.patience = None;
                         Verdict::Late(late)
                     }
                     Some(_) => {
-                        if *long_checks < LONG_CHECKS_MAX && (traffic.has_streamed)().await {
+                        if *long_checks < TIMEOUTS_MAX && (traffic.has_streamed)().await {
                             tracing::debug!(instance, "a response is still streaming; waiting for it");
                             *long_checks += 1;
                             *long_check =

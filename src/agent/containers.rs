@@ -2,6 +2,7 @@
 //! container to the runtime, and `watcher` follows it to its end.
 
 mod companions;
+mod execs;
 mod exits;
 mod launch;
 mod layers;
@@ -25,6 +26,7 @@ mod writers;
 mod environment;
 
 use environment::with_secrets;
+pub use execs::Exec;
 use exits::{exit_of, start_failure};
 use mounts::{MountReservation, is_at};
 use nodectl_base::{background, clock};
@@ -37,7 +39,7 @@ use watcher::remove;
 use withheld::WithheldVolumes;
 
 use super::leases::{Confirmed, Leases};
-use super::{Answer, Containers, Ended};
+use super::{Activity, Answer, Containers, Ended};
 use nodectl_base::telemetry::figures;
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::layer_files::KeptLayer;
@@ -128,6 +130,7 @@ struct WatchedContainer {
     /// The status of its latest response to a health check's `GET /`; 0 before the first.
     last_status: Arc<AtomicU16>,
     restraint: Arc<writers::Restraint>,
+    execs: Arc<execs::Execs>,
     /// The failure of its `pre_stop` command, once that has run.
     pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
 }
@@ -266,6 +269,7 @@ impl Host {
             let host = self.clone();
             stops.spawn(async move {
                 host.run_pre_stop(&watched, None).await;
+                watched.execs.explain_end("was stopped with its node".into());
                 watched.stop(None, None).await;
             });
         }
@@ -321,6 +325,7 @@ impl Containers for Host {
 
     async fn stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) {
         let Some(watched) = self.get(instance, attempt) else { return };
+        watched.execs.explain_end(self.describe_stop(instance));
         watched.stop(policy.signal, Some(policy.grace)).await;
     }
 
@@ -330,8 +335,9 @@ impl Containers for Host {
         self.run_pre_stop(&watched, policy.pre_stop.as_ref()).await
     }
 
-    async fn kill(&self, instance: InstanceId, attempt: u32) {
+    async fn kill(&self, instance: InstanceId, attempt: u32, reason: String) {
         if let Some(watched) = self.get(instance, attempt) {
+            watched.execs.explain_end(format!("was killed ({reason})"));
             watched.restraint.resume(&watched.container);
             watched.container.kill().await;
         }
@@ -405,6 +411,10 @@ impl Containers for Host {
             tracing::warn!(%error, %instance, "could not list a container's connections");
             Vec::new()
         })
+    }
+
+    fn activity(&self, instance: InstanceId, attempt: u32) -> Activity {
+        self.get(instance, attempt).map(|watched| self.activity_of(&watched)).unwrap_or_default()
     }
 
     fn paused_until(&self, instance: InstanceId) -> Option<std::time::Instant> {

@@ -7,6 +7,7 @@
 //! image store. `engine`, `step`, `track` and the report queue are public for the simulator, which performs
 //! the effects itself.
 
+mod activity;
 mod answer;
 mod busy;
 mod check;
@@ -30,6 +31,7 @@ pub mod track;
 mod visitor;
 pub mod volumes;
 
+pub use activity::Activity;
 pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
@@ -87,8 +89,8 @@ pub trait Containers: Send + Sync + 'static {
         attempt: u32,
         policy: &StopPolicy,
     ) -> impl Future<Output = Option<String>> + Send;
-    /// Kills immediately. The exit is reported like any other.
-    fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
+    /// Kills immediately. The exit is reported like any other, and the users of an `exec` get the `reason`.
+    fn kill(&self, instance: InstanceId, attempt: u32, reason: String) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.
     fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String>;
     /// Runs the instance's uptests up to the first failure. `None`: the instance or the node stopped.
@@ -119,6 +121,8 @@ pub trait Containers: Send + Sync + 'static {
     fn kept_layers(&self, instance: InstanceId) -> Vec<KeptLayer>;
     /// The TCP connections that the attempt serves; empty if they cannot be listed.
     fn connections(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = Vec<Incoming>> + Send;
+    /// The attempt's signs of work; none if it has ended.
+    fn activity(&self, instance: InstanceId, attempt: u32) -> Activity;
     /// The end of the instance's latest pause for a backup, which is in the future while it lasts.
     fn paused_until(&self, instance: InstanceId) -> Option<std::time::Instant>;
 }

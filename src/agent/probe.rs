@@ -90,7 +90,9 @@ pub(crate) async fn run_with_traffic<C: Containers>(
     let health = async {
         let mut proved = probe.proved;
         let mut probes_sent = 0u32;
-        let mut timeouts = Timeouts::new(traffic.as_ref());
+        // A command runs in the container, so its own work would be an excuse.
+        let is_command = matches!(probe.health.check, Check::Command { .. });
+        let mut timeouts = Timeouts::new(traffic.as_ref(), !is_command);
         if let Some(interval) = probe.health.start_interval.filter(|_| !proved) {
             tokio::time::sleep(interval).await;
         }
@@ -122,7 +124,8 @@ pub(crate) async fn run_with_traffic<C: Containers>(
 
     let life = async {
         is_up.notified().await;
-        let mut timeouts = Timeouts::new(traffic.as_ref());
+        // Its owner wants an endless loop to be restarted quickly.
+        let mut timeouts = Timeouts::new(traffic.as_ref(), false);
         loop {
             let answer = run_check(&*containers, &probe, liveness).await;
             let answers = match timeouts.judge(&answer, |timeout| long_check(liveness, timeout)).await {
@@ -189,7 +192,11 @@ mod tests {
 
         async fn stop(&self, _: InstanceId, _: u32, _: &StopPolicy) {}
 
-        async fn kill(&self, _: InstanceId, _: u32) {}
+        async fn kill(&self, _: InstanceId, _: u32, _: String) {}
+
+        fn activity(&self, _: InstanceId, _: u32) -> crate::Activity {
+            crate::Activity::default()
+        }
 
         fn last_words(&self, _: InstanceId, _: u32) -> Vec<String> {
             Vec::new()

@@ -258,10 +258,13 @@ impl<C: Containers, G: Gate> Loop<C, G> {
             }
             Effect::Kill { instance, attempt } => {
                 tracing::info!(instance = instance.0, attempt, "killing a container");
-                let (containers, gate) = (self.containers.clone(), self.gate.clone());
+                let containers = self.containers.clone();
+                let gate = self.gate.clone();
+                let track = self.engine.tracks().get(&instance);
+                let reason = track.map(|track| track.observed().message).unwrap_or_default();
                 background::spawn(async move {
                     gate.close(instance, attempt, Duration::ZERO).await;
-                    containers.kill(instance, attempt).await;
+                    containers.kill(instance, attempt, reason).await;
                 });
             }
             Effect::CloseGate { instance, attempt } => {

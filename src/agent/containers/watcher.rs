@@ -50,6 +50,7 @@ impl Host {
             restraint: restraint.clone(),
             container: container.clone(),
             removed,
+            execs: Arc::default(),
             link: Arc::default(),
             listeners: Arc::default(),
             has_answered: Arc::default(),

@@ -98,11 +98,12 @@ impl Host {
     /// Does not wait for the stop, because another writer may be next.
     pub(crate) fn stop_writer(&self, instance: InstanceId, reason: String, grace: Duration) {
         let Some(watched) = self.newest(instance) else { return };
+        watched.execs.explain_end(format!("was stopped ({reason})"));
         watched.restraint.lock().stop_reason = Some(reason);
         background::spawn(async move { watched.stop(None, Some(grace)).await });
     }
 
-    fn newest(&self, instance: InstanceId) -> Option<WatchedContainer> {
+    pub(super) fn newest(&self, instance: InstanceId) -> Option<WatchedContainer> {
         self.get(instance, self.running(instance)?.attempt())
     }
 }

@@ -14,7 +14,7 @@ mod layer;
 mod ledger;
 pub mod reserve;
 pub(crate) mod walk;
-mod writers;
+pub(crate) mod writers;
 
 use crate::containers::Host;
 use floor::{Gauge, Level};

@@ -5,6 +5,7 @@ use super::ledger::Account;
 use crate::containers::Host;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
+use nodectl_runtime::Container;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -24,8 +25,7 @@ impl WriteCounters {
     pub fn update(&mut self, host: &Host, accounts: &[Account], used_bytes: u64) {
         let shared = accounts.iter().filter(|account| account.writers.len() > 1);
         let totals = shared.flat_map(|account| &account.writers).filter_map(|writer| {
-            let pids = host.running(writer.instance.id)?.pids();
-            Some((writer.instance.id, pids.into_iter().filter_map(written_bytes).sum()))
+            Some((writer.instance.id, written_by(&host.running(writer.instance.id)?).disk_bytes))
         });
         self.record(totals.collect(), used_bytes);
     }
@@ -64,10 +64,26 @@ impl WriteCounters {
     }
 }
 
-/// Includes the children that the process has waited for. `None` if it has ended.
-fn written_bytes(pid: i32) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
+/// The kernel's counters of a container's processes, with the children that they have waited for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Written {
+    /// Passed to `write`, for any destination.
+    pub output_bytes: u64,
+    /// Changed on a disk, in whole pages.
+    pub disk_bytes: u64,
+}
+
+pub(crate) fn written_by(container: &Container) -> Written {
+    let mut written = Written::default();
+    // A process may end at any time.
+    for text in
+        container.pids().into_iter().filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/io")).ok())
+    {
+        let counter = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        written.output_bytes += counter("wchar: ").unwrap_or(0);
+        written.disk_bytes += counter("write_bytes: ").unwrap_or(0);
+    }
+    written
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Finds a deadlocked instance that has only the default check. The kernel still accepts its connections.
 //!
 //! The visitors' requests are the probe. Once all of them have been unanswered for the route's timeout, the instance
-//! gets a long check, as in `busy.rs`. Its next attempt must answer once before it can count as hung, so a stalled
-//! database causes no restart loop.
+//! gets a long check, as in `busy.rs`, which `activity.rs` extends while it works. Its next attempt must answer once
+//! before it can count as hung, so a stalled database causes no restart loop.
 
+use crate::activity::{Patience, QUIET_MIN};
 use crate::probe::Probe;
 use crate::{Answer, Containers, Gate, busy, requests};
 use nodectl_model::app::front_page::FrontPage;
@@ -18,8 +19,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// A worker may finish a request long after a short timeout. gunicorn gives its workers as long.
-const LONG_CHECK_MIN: Duration = Duration::from_secs(30);
 /// The time between two restarts on a node, and between those of neighbouring slots on any nodes.
 const RESTART_GAP: Duration = Duration::from_secs(15);
 const SLOT_GROUPS: u32 = 4;
@@ -83,7 +82,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
             timing: Timing {
                 poll_interval: POLL_INTERVAL,
                 request_timeout,
-                long_check: request_timeout.max(LONG_CHECK_MIN) + stagger,
+                long_check: request_timeout.max(QUIET_MIN) + stagger,
                 restart_gap: RESTART_GAP,
             },
         })
@@ -104,7 +103,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
             let request =
                 Box::pin(self.containers.request_page(self.instance, self.attempt, self.address, &self.page));
             let is_hung = async {
-                sleep(self.timing.long_check).await;
+                self.until_idle(began).await;
                 turns.wait(self.timing.restart_gap).await;
                 !self.was_active(silence, began).await
             };
@@ -140,7 +139,25 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
         }
     }
 
-    /// Whether the instance has responded, streamed, read an upload or been paused since `began`.
+    /// Waits for the end of the long check that `began`, and then for as long as the instance has an excuse.
+    async fn until_idle(&self, began: Instant) {
+        let Timing { poll_interval, request_timeout, long_check, .. } = self.timing;
+        let mut patience =
+            Patience::new(request_timeout, began.checked_sub(request_timeout).unwrap_or(began));
+
+        // The instance may log the arrival of the check's own request.
+        sleep(poll_interval).await;
+        patience.excuses(self.containers.activity(self.instance, self.attempt), Instant::now());
+        loop {
+            sleep(poll_interval).await;
+            let activity = self.containers.activity(self.instance, self.attempt);
+            if !patience.excuses(activity, Instant::now()) && began.elapsed() >= long_check {
+                return;
+            }
+        }
+    }
+
+    /// Whether the instance has an `exec` now, or has responded, streamed, read an upload or been paused since `began`.
     async fn was_active(&self, silence: Unanswered, began: Instant) -> bool {
         let period = began.elapsed();
         let is_transferring = |connection: &Incoming| {
@@ -152,6 +169,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
 
         let latest = self.gate.unanswered(self.instance, self.attempt).await;
         latest.is_none_or(|latest| latest.responded_at_us != silence.responded_at_us)
+            || self.containers.activity(self.instance, self.attempt).has_exec
             || self.containers.paused_until(self.instance).is_some_and(|end| end > began.into_std())
             || self.gate.has_streamed(self.instance, self.attempt, period).await
             || self.containers.connections(self.instance, self.attempt).await.iter().any(is_transferring)

@@ -1,6 +1,7 @@
 //! The requests of the default health check.
 
 use super::*;
+use crate::busy::{Timeouts, Traffic, Verdict};
 use crate::front_page::hang::{HangCheck, RestartTurns, Timing};
 use crate::front_page::readiness;
 use crate::probe::Probe;
@@ -13,7 +14,7 @@ use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 use tokio::time::{sleep, timeout};
 
 const MANY_PERIODS: Duration = Duration::from_millis(200);
@@ -26,6 +27,10 @@ struct Server {
     requests: AtomicUsize,
     has_never_answered: bool,
     is_streaming: bool,
+    has_exec: bool,
+    /// The CPU time that it uses between two readings.
+    cpu_step: Duration,
+    readings: AtomicU32,
 }
 
 impl Containers for Server {
@@ -35,7 +40,15 @@ impl Containers for Server {
 
     async fn stop(&self, _: InstanceId, _: u32, _: &StopPolicy) {}
 
-    async fn kill(&self, _: InstanceId, _: u32) {}
+    async fn kill(&self, _: InstanceId, _: u32, _: String) {}
+
+    fn activity(&self, _: InstanceId, _: u32) -> crate::Activity {
+        crate::Activity {
+            has_exec: self.has_exec,
+            cpu: self.cpu_step * self.readings.fetch_add(1, Relaxed),
+            ..Default::default()
+        }
+    }
 
     fn last_words(&self, _: InstanceId, _: u32) -> Vec<String> {
         Vec::new()
@@ -175,8 +188,10 @@ async fn busy_instance_is_not_restarted() {
     let answering = Arc::new(Server { responses: vec![(0, 500)], ..Server::default() });
     let not_http = Arc::new(Server { has_never_answered: true, ..Server::default() });
     let streaming = Arc::new(Server { is_streaming: true, ..Server::default() });
+    let migrating = Arc::new(Server { has_exec: true, ..Server::default() });
+    let computing = Arc::new(Server { cpu_step: Duration::from_secs(1), ..Server::default() });
     let turns = RestartTurns::default();
-    for server in [&answering, &not_http, &streaming] {
+    for server in [&answering, &not_http, &streaming, &migrating, &computing] {
         assert!(timeout(MANY_PERIODS, until_hung(server, &turns, Duration::ZERO)).await.is_err());
     }
     assert!(answering.requests.load(Relaxed) <= 1, "one lost request is checked once");
@@ -204,4 +219,23 @@ fn instance_from_before_the_upgrade_has_no_hang_check() {
     let mut story = Story::serving();
     story.change(|instance| instance.checks_hangs = false);
     assert!(HangCheck::of(&story.assigned.instances[0], &probe(), server.clone(), server).is_none());
+}
+
+#[tokio::test]
+async fn timeouts_of_an_own_check_do_not_count_during_an_exec_or_work() {
+    let computing = || Server { cpu_step: Duration::from_secs(1), ..Server::default() };
+    for (server, heeds_work, expected) in [
+        (Server::default(), true, Verdict::Counts(1)),
+        (computing(), true, Verdict::Undecided),
+        (computing(), false, Verdict::Counts(1)),
+        (Server { has_exec: true, ..Server::default() }, false, Verdict::Undecided),
+    ] {
+        let server = Arc::new(server);
+        let traffic = Traffic::of(&Story::serving().assigned.instances[0], 1, server.clone(), server);
+        let mut timeouts = Timeouts::new(traffic.as_ref(), heeds_work);
+        let timeout = Answer::Timeout("no answer".into());
+
+        timeouts.judge(&timeout, |_| std::future::pending()).await;
+        assert_eq!(timeouts.judge(&timeout, |_| std::future::pending()).await, expected);
+    }
 }

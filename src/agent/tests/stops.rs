@@ -89,7 +89,11 @@ impl Containers for Fake {
         }
     }
 
-    async fn kill(&self, _: InstanceId, _: u32) {}
+    async fn kill(&self, _: InstanceId, _: u32, _: String) {}
+
+    fn activity(&self, _: InstanceId, _: u32) -> crate::Activity {
+        crate::Activity::default()
+    }
 
     fn last_words(&self, _: InstanceId, _: u32) -> Vec<String> {
         Vec::new()
@@ -188,7 +192,7 @@ async fn a_direct_request_excuses_a_timeout_but_another_check_does_not() {
         let fake = Arc::new(Fake { connections, ..Fake::default() });
         let traffic = Traffic::of(&story.assigned.instances[0], 1, Arc::clone(&fake), fake);
         assert_eq!(
-            Timeouts::new(traffic.as_ref()).judge(&timeout, |_| std::future::pending()).await,
+            Timeouts::new(traffic.as_ref(), true).judge(&timeout, |_| std::future::pending()).await,
             expected
         );
     }

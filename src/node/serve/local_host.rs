@@ -407,7 +407,7 @@ impl Host for LocalHost {
     }
 
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
-        let Some(container) = self.containers.running(request.instance) else {
+        let Some(exec) = self.containers.begin_exec(request.instance) else {
             return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
         };
 
@@ -420,13 +420,13 @@ impl Host for LocalHost {
             cwd: some(request.working_dir),
             terminal: request.terminal.then_some(size),
         };
-        let session = container.exec(spec).await.map_err(|error| match error {
+        let session = exec.container().exec(spec).await.map_err(|error| match error {
             nodectl_runtime::Error::Command { exit_status, .. } => {
                 HostError::Command { text: error.to_string(), exit_status }
             }
             other => HostError::Invalid(crate::network::bridge::chain(other)),
         })?;
-        Ok(converse(session))
+        Ok(converse(session, exec, request.terminal))
     }
 
     fn was_told_of_removal(&self, _: NodeId) -> bool {
@@ -543,7 +543,11 @@ fn line(entry: logs::format::Entry) -> LogLine {
 }
 
 /// Spawns a task that relays between the API's channels and the process.
-fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
+fn converse(
+    mut session: nodectl_runtime::ExecSession,
+    exec: containers::Exec,
+    is_terminal: bool,
+) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
     let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
     let (sender, output) = mpsc::channel(16);
@@ -579,6 +583,10 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
         exited.cancel();
         for stream in [out, err].into_iter().flatten() {
             let _ = stream.await;
+        }
+        if let Some(message) = exec.interruption(status).await {
+            let line = if is_terminal { format!("\r\n{message}\r\n") } else { format!("{message}\n") };
+            let _ = sender.send(ExecOutput::Stderr(line.into())).await;
         }
         let _ = sender.send(ExecOutput::Exit(status)).await;
     });

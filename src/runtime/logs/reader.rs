@@ -193,6 +193,12 @@ pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
     last
 }
 
+/// When the container with this `key` last logged a line.
+pub fn last_write(dir: &Path, key: &str) -> Option<SystemTime> {
+    let file = files(dir).into_iter().rev().find(|file| file.key == key)?;
+    dir.join(file.to_string()).metadata().ok()?.modified().ok()
+}
+
 /// Sends the entries that match the query, then each new line, until the receiver is dropped.
 ///
 /// Polls every 100 ms, which is cheap and too short for a user to notice.
