@@ -292,9 +292,6 @@ impl Containers for Host {
         }
 
         self.await_lent_volumes(assignment).await?;
-        if let Some(reason) = self.disk.lock().refusals.get(&assignment.instance.id) {
-            return Err(reason.clone());
-        }
         let (launch, mut mounting) = self.launch(assignment, attempt).await?;
         self.inherit_files(assignment).await.map_err(|error| error.to_string())?;
         let began = std::time::Instant::now();

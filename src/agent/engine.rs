@@ -10,6 +10,7 @@
 //! ```
 
 use super::Adopted;
+use super::disk::Held;
 use super::probe::{Probe, with_defaults};
 use super::step::{Action, step_withholding};
 use super::track::{Seen, State, Track};
@@ -122,6 +123,7 @@ pub struct Engine {
     found: BTreeMap<InstanceId, (u32, IpAddr)>,
     /// Exclusive instances that may start, and when that confirmation was requested.
     confirmed: (BTreeSet<InstanceId>, Duration),
+    held: Held,
 }
 
 impl Engine {
@@ -137,6 +139,7 @@ impl Engine {
             probed: BTreeMap::new(),
             found: BTreeMap::new(),
             confirmed: Default::default(),
+            held: Held::new(),
         }
     }
 
@@ -167,6 +170,11 @@ impl Engine {
         if requested >= self.confirmed.1 {
             self.confirmed = (instances, requested);
         }
+    }
+
+    /// Records the instances that the disk floor keeps from starting.
+    pub(crate) fn hold(&mut self, held: Held) {
+        self.held = held;
     }
 
     /// Adopts the containers found running at startup. Call after the first view.
@@ -218,10 +226,13 @@ impl Engine {
             let id = assignment.instance.id;
             let begun = self.memory.attempts.get(&id).copied().unwrap_or(0);
             let absent = || Track::absent(id, &assignment.instance.observed, now);
-            self.tracks.entry(id).or_insert_with(absent).begin_after(begun);
+            let track = self.tracks.entry(id).or_insert_with(absent);
+            track.begin_after(begun);
+            track.follow_hold(self.held.get(&id).map(String::as_str), now);
         }
 
-        let withheld = self.withheld(may_stop);
+        let mut withheld = self.withheld(may_stop);
+        withheld.extend(self.held.keys());
         let step =
             step_withholding(&self.assigned, &mut self.tracks, &self.confirmed.0, &withheld, may_stop, now);
 
@@ -363,6 +374,7 @@ impl Engine {
         let exited = matches!(seen, Seen::Exited { .. });
         let failed = matches!(&seen, Seen::Probed(answer) if answer.is_failure());
         let due = track.see(seen, process.as_ref(), now);
+        track.follow_hold(self.held.get(&instance).map(String::as_str), now);
 
         if failed
             && !track.ready

@@ -2,6 +2,7 @@
 //! separate tasks and returns as a [`Seen`].
 
 use super::busy::Traffic;
+use super::disk::Held;
 use super::engine::{Effect, Engine, Memory, Moment};
 use super::front_page::hang::{HangCheck, RestartTurns};
 use super::front_page::readiness;
@@ -28,6 +29,8 @@ pub struct Config {
     pub acted_file: PathBuf,
     /// How long in-flight requests may take when an instance stops.
     pub drain: Duration,
+    /// From `disk::keep`.
+    pub held: watch::Receiver<Held>,
 }
 
 /// A handle for observing the running agent.
@@ -70,6 +73,7 @@ struct Loop<C, G> {
     reporter: Reporter,
     probes: HashMap<InstanceId, AbortOnDropHandle<()>>,
     assignments: watch::Receiver<Assignments>,
+    held: watch::Receiver<Held>,
     restart_turns: Arc<RestartTurns>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
     /// Written before `Seen::Stopped` is sent, and reported with it.
@@ -107,6 +111,7 @@ pub fn spawn<C: Containers, G: Gate>(
         reporter: reporter.clone(),
         probes: HashMap::new(),
         assignments: assignments.clone(),
+        held: config.held,
         restart_turns: Arc::default(),
         seen: seen_tx,
         stop_failures: Arc::default(),
@@ -142,6 +147,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         settled: watch::Sender<bool>,
     ) {
         self.engine.assign(assignments.borrow_and_update().clone());
+        self.engine.hold(self.held.borrow_and_update().clone());
         let now = self.now();
         tracing::debug!(count = adopted.len(), "adopting containers");
         self.engine.adopt(adopted, now);
@@ -165,7 +171,12 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                     let asked = self.now().steady.saturating_sub(asked_at.age());
                     self.engine.confirm(instances, asked);
                 }
+                Ok(()) = self.held.changed() => self.engine.hold(self.held.borrow_and_update().clone()),
                 Some(end) = ended.recv() => {
+                    // A hold is published before its container is stopped.
+                    if self.held.has_changed().unwrap_or(false) {
+                        self.engine.hold(self.held.borrow_and_update().clone());
+                    }
                     self.see(end.instance, end.attempt, Seen::Exited { exit: end.exit, log_tail: end.log_tail });
                 }
                 Some((instance, attempt, what)) = seen.recv() => {

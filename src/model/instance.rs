@@ -50,7 +50,8 @@ impl Instance {
     }
     /// Ready, or done with its work: a rollout need not wait for it.
     pub fn is_ready_or_completed(&self) -> bool {
-        self.desired == Desired::Run && (self.observed.ready || self.observed.has_completed())
+        let seen = &self.observed;
+        self.desired == Desired::Run && (seen.ready || seen.has_completed() || seen.is_between_runs())
     }
 }
 
@@ -114,6 +115,14 @@ impl Observed {
     /// Whether it [has exited](Self::has_exited) because its work is done.
     pub fn has_completed(&self) -> bool {
         self.has_exited() && self.failures == 0
+    }
+
+    /// Whether it is a worker that has exited with 0 after some work, and is starting again.
+    pub fn is_between_runs(&self) -> bool {
+        matches!(self.phase, Phase::Backoff | Phase::Preparing | Phase::Starting)
+            && self.last_exit == Some(Exit::Code(0))
+            && self.failures == 0
+            && self.message.is_empty()
     }
 }
 

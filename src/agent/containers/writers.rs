@@ -85,6 +85,11 @@ impl Host {
         self.running(instance).is_some_and(|container| container.is_held())
     }
 
+    /// Whether a container that the floor has stopped has yet to be removed.
+    pub(crate) fn is_writer_stopping(&self, instance: InstanceId) -> bool {
+        self.newest(instance).is_some_and(|watched| watched.restraint.lock().stop_reason.is_some())
+    }
+
     pub(super) fn pause_reason(&self, instance: InstanceId) -> Option<String> {
         self.newest(instance)?.restraint.lock().pause_reason.clone()
     }

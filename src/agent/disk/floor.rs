@@ -1,7 +1,9 @@
-//! Decides whether a disk is below its floor, and which directory has taken the space. See [`Gauge::record`].
+//! Decides whether a disk is below its floor, and which directory's writer must stop. See [`Gauge::record`].
+//!
+//! The floor protects the other apps from a runaway writer. Any other writer may use it, down to a quarter.
 
 use nodectl_runtime::volumes::Usage;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,8 +15,9 @@ const INODES_PERCENT: u64 = 2;
 const INODES_MAX: u64 = 40_000;
 /// Growth counts from the last time that this many floors were free.
 const WATCH_FACTOR: u64 = 3;
-/// A writer that is about to fill the disk is stopped even if others have taken most of it.
-const IMMINENT: Duration = Duration::from_secs(30);
+/// A disk fills fast if its loss in the last `PACE_WINDOW` would take the floor within five minutes.
+const PACE_WINDOW: Duration = Duration::from_secs(10);
+const PACE_WINDOWS_MAX: u64 = 30;
 /// Far from the floor, the sizes that `top` shows follow a changing disk at this interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_BYTES_MIN: u64 = 1_000_000;
@@ -101,9 +104,14 @@ impl Level {
         self.free < self.watched()
     }
 
-    /// Whether a stopped writer may run again. The margin keeps it from stopping at once.
+    /// Whether less than a quarter of the floor is left.
+    pub fn is_almost_full(&self) -> bool {
+        self.free < self.floor / 4
+    }
+
+    /// Whether the alert ends, and a stopped writer may run again. The margin is for the node's own writes.
     pub fn has_recovered(&self) -> bool {
-        self.free >= self.floor.saturating_mul(2)
+        self.free >= self.floor.saturating_add(self.floor / 16)
     }
 
     fn watched(&self) -> u64 {
@@ -132,23 +140,27 @@ pub(super) struct Gauge<P> {
     /// The last sample far above the floor, or the emptiest one since.
     baseline: Option<Sample<P>>,
     last: Option<Sample<P>>,
-    polled_used: u64,
+    /// The used amount at each poll of the last `PACE_WINDOW`, oldest first.
+    polls: VecDeque<(Instant, u64)>,
 }
 
 impl<P> Default for Gauge<P> {
     fn default() -> Self {
-        Self { baseline: None, last: None, polled_used: 0 }
+        Self { baseline: None, last: None, polls: VecDeque::new() }
     }
 }
 
 impl<P: Clone + Ord> Gauge<P> {
-    /// The time in which the fastest writer could not get far below the floor.
-    pub fn poll_interval(&mut self, level: Level) -> Duration {
+    /// Notes a reading. Returns the time in which the fastest writer could not get far below the floor.
+    pub fn poll(&mut self, now: Instant, level: Level) -> Duration {
         if level.floor == 0 {
             return Duration::MAX;
         }
 
-        let before = std::mem::replace(&mut self.polled_used, level.used);
+        let before = self.polls.back().map_or(0, |(_, used)| *used);
+        self.polls.retain(|(at, _)| now.saturating_duration_since(*at) <= PACE_WINDOW);
+        self.polls.push_back((now, level.used));
+
         let is_busy = level.used.saturating_sub(before) > level.floor / 100;
         let headroom =
             Duration::from_millis(level.free.saturating_sub(level.floor) / level.resource.rate_max());
@@ -159,8 +171,10 @@ impl<P: Clone + Ord> Gauge<P> {
     pub fn needs_sample(&self, level: Level) -> bool {
         let Some(Sample { level: last, .. }) = &self.last else { return true };
         let step = (level.free.min(last.free).saturating_sub(level.floor) / 2).max(level.floor / 8).max(1);
+        let has_crossed = |is_past: fn(&Level) -> bool| is_past(&level) && !is_past(last);
         level.used.abs_diff(last.used) >= step
-            || (level.is_below_floor() && !last.is_below_floor() && level.used > last.used)
+            || (level.used > last.used
+                && (has_crossed(Level::is_below_floor) || has_crossed(Level::is_almost_full)))
     }
 
     /// Whether the sizes are due for a refresh, although they cannot matter to the floor. A new view may have other
@@ -176,7 +190,8 @@ impl<P: Clone + Ord> Gauge<P> {
 
     /// Records the size of each directory, and returns the one to stop. `starts_empty` tells whether all of a new
     /// directory is growth; a new volume may have been restored. `period_of` is the time over which a directory
-    /// has changed, if that is longer than the time since the last sample.
+    /// has changed, if that is longer than the time since the last sample. `has_neighbours` tells whether the node
+    /// runs more than one app.
     pub fn record(
         &mut self,
         at: Instant,
@@ -184,6 +199,7 @@ impl<P: Clone + Ord> Gauge<P> {
         amounts: BTreeMap<P, Option<u64>>,
         starts_empty: fn(&P) -> bool,
         period_of: impl Fn(&P) -> Duration,
+        has_neighbours: bool,
     ) -> Option<Writer<P>> {
         let sample = Sample { at, level, amounts };
         for earlier in self.baseline.iter_mut().chain(&mut self.last) {
@@ -195,22 +211,30 @@ impl<P: Clone + Ord> Gauge<P> {
         }
 
         let earlier = self.baseline.as_ref().zip(self.last.as_ref()).filter(|_| level.is_below_floor());
-        let writer = earlier.and_then(|(baseline, last)| find_writer(baseline, last, &sample, period_of));
+        let is_threat = has_neighbours && self.is_filling_fast(level);
+        let writer =
+            earlier.and_then(|(baseline, last)| find_writer(baseline, last, &sample, period_of, is_threat));
         if !level.is_near_floor() || self.baseline.as_ref().is_none_or(|it| level.used < it.level.used) {
             self.baseline = Some(sample.clone());
         }
         self.last = Some(sample);
         writer
     }
+
+    fn is_filling_fast(&self, level: Level) -> bool {
+        self.polls.iter().any(|(_, used)| level.used.saturating_sub(*used) > level.floor / PACE_WINDOWS_MAX)
+    }
 }
 
-/// A writer must be among those that grow fastest now. Apps must also have taken most of the space since the
-/// baseline, or be about to take the rest. Otherwise another program has filled the disk, and nobody is stopped.
+/// A writer must be among those that grow fastest now. If it `is_threat` to other apps, and has taken most of the
+/// space since the baseline, it is stopped at the floor. Otherwise the disk must be almost full, and apps must be
+/// taking the rest: a stop does not help against another program.
 fn find_writer<P: Clone + Ord>(
     baseline: &Sample<P>,
     last: &Sample<P>,
     now: &Sample<P>,
     period_of: impl Fn(&P) -> Duration,
+    is_threat: bool,
 ) -> Option<Writer<P>> {
     let level = now.level;
     let elapsed = now.at.saturating_duration_since(last.at);
@@ -226,12 +250,12 @@ fn find_writer<P: Clone + Ord>(
 
     let seconds_left = elapsed.as_secs_f64() * level.free as f64 / recent.total.max(1) as f64;
     let time_left = Duration::try_from_secs_f64(seconds_left).unwrap_or(Duration::MAX);
-    let is_imminent = time_left < IMMINENT && recent.total >= recent.loss / 2;
+    let takes_the_rest = level.is_almost_full() && recent.total >= recent.loss / 2;
 
     let is_writer = |place: &&P| {
         recent.stands_out(place)
             && overall.of(place) >= level.floor / 4
-            && (is_imminent || (took_most && overall.stands_out(place)))
+            && (takes_the_rest || (is_threat && took_most && overall.stands_out(place)))
     };
     let place = now.amounts.keys().filter(is_writer).max_by_key(|place| overall.of(place))?;
     Some(Writer { place: place.clone(), time_left })
@@ -278,8 +302,12 @@ mod tests {
     /// Seconds, free space, and the size of each directory.
     type Step<'a> = (u64, u64, &'a [(&'static str, u64)]);
 
-    /// The verdict after each step, on a disk of 2,000 with a floor of 100. A dash is none.
     fn verdicts(steps: &[Step<'_>]) -> String {
+        verdicts_with(true, steps)
+    }
+
+    /// The verdict after each step, on a disk of 2,000 with a floor of 100. A dash is none.
+    fn verdicts_with(has_neighbours: bool, steps: &[Step<'_>]) -> String {
         let start = Instant::now();
         let mut gauge = Gauge::default();
         let verdicts = steps.iter().map(|(seconds, free, sizes)| {
@@ -287,8 +315,9 @@ mod tests {
             let amounts = sizes.iter().map(|(place, size)| (*place, Some(*size))).collect();
             let at = start + Duration::from_secs(*seconds);
             let period_of = |place: &&str| Duration::from_secs(if *place == "large" { 9000 } else { 0 });
+            gauge.poll(at, level);
             gauge
-                .record(at, level, amounts, |place| *place == "layer", period_of)
+                .record(at, level, amounts, |place| *place == "layer", period_of, has_neighbours)
                 .map_or("-", |writer| writer.place)
         });
         verdicts.collect::<Vec<_>>().join(" ")
@@ -298,10 +327,46 @@ mod tests {
     fn directory_that_grew_is_blamed_instead_of_the_largest() {
         let steps: [Step<'_>; 3] = [
             (0, 500, &[("db", 1500)]),
-            (9000, 110, &[("db", 1505), ("layer", 385)]),
-            (9900, 95, &[("db", 1506), ("layer", 399)]),
+            (90, 110, &[("db", 1505), ("layer", 385)]),
+            (99, 95, &[("db", 1506), ("layer", 399)]),
         ];
         assert_eq!(verdicts(&steps), "- - layer");
+    }
+
+    #[test]
+    fn fast_writer_is_held_at_the_floor_only_if_it_has_neighbours() {
+        let steps: [Step<'_>; 4] = [
+            (0, 900, &[("db", 0)]),
+            (8, 95, &[("db", 805)]),
+            (9, 30, &[("db", 870)]),
+            (10, 20, &[("db", 880)]),
+        ];
+        assert_eq!(verdicts_with(true, &steps[..2]), "- db");
+        assert_eq!(verdicts_with(false, &steps), "- - - db");
+    }
+
+    #[test]
+    fn slow_writer_may_use_three_quarters_of_the_floor_even_after_a_burst() {
+        let steps: [Step<'_>; 6] = [
+            (0, 900, &[("db", 0)]),
+            (8, 102, &[("db", 798)]),
+            (20, 100, &[("db", 800)]),
+            (29, 99, &[("db", 801)]),
+            (9000, 26, &[("db", 874)]),
+            (9900, 24, &[("db", 876)]),
+        ];
+        assert_eq!(verdicts(&steps), "- - - - - db");
+    }
+
+    #[test]
+    fn neighbour_of_a_hog_may_make_a_large_copy() {
+        let steps: [Step<'_>; 4] = [
+            (0, 500, &[("db", 0), ("hog", 0)]),
+            (5, 95, &[("db", 0), ("hog", 405)]),
+            (8, 60, &[("db", 35), ("hog", 405)]),
+            (9, 20, &[("db", 75), ("hog", 405)]),
+        ];
+        assert_eq!(verdicts(&steps), "- hog - db");
     }
 
     #[test]
@@ -322,9 +387,9 @@ mod tests {
     }
 
     #[test]
-    fn node_that_starts_below_its_floor_stops_only_a_writer_that_is_about_to_fill_it() {
+    fn node_that_starts_below_its_floor_stops_a_writer_only_when_it_is_almost_full() {
         let steps: [Step<'_>; 3] =
-            [(0, 90, &[("db", 1900)]), (60, 78, &[("db", 1912)]), (61, 50, &[("db", 1940)])];
+            [(0, 90, &[("db", 1900)]), (1, 50, &[("db", 1940)]), (2, 20, &[("db", 1970)])];
         assert_eq!(verdicts(&steps), "- - db");
     }
 
@@ -332,8 +397,8 @@ mod tests {
     fn several_writers_are_stopped_in_turn_and_their_neighbour_is_not() {
         let steps: [Step<'_>; 4] = [
             (0, 700, &[("a", 0), ("b", 0), ("db", 0)]),
-            (1000, 90, &[("a", 310), ("b", 290), ("db", 10)]),
-            (2000, 75, &[("a", 310), ("b", 305), ("db", 10)]),
+            (5, 90, &[("a", 310), ("b", 290), ("db", 10)]),
+            (6, 75, &[("a", 310), ("b", 305), ("db", 10)]),
             (9000, 45, &[("a", 310), ("b", 305), ("db", 40)]),
         ];
         assert_eq!(verdicts(&steps), "- a b -");
@@ -351,7 +416,7 @@ mod tests {
         let start = Instant::now();
         let level = |used| Level { resource: Resource::Bytes, free: 1 << 40, used, floor: 100 };
         let mut gauge = Gauge::<&str>::default();
-        gauge.record(start, level(0), BTreeMap::new(), |_| true, |_| Duration::ZERO);
+        gauge.record(start, level(0), BTreeMap::new(), |_| true, |_| Duration::ZERO, true);
 
         for (seconds, used, expected) in [(29, 5_000_000, false), (30, 5_000_000, true), (9000, 4096, false)]
         {

@@ -1,8 +1,9 @@
 //! Stops a writer at the floor, and lets it run again once there is space. Start at [`Holds::stop`].
 
 use super::floor::{Level, Resource};
-use super::layer;
 use super::ledger::{Account, Place, Sizes};
+use super::repeats::Repeats;
+use super::{Held, layer};
 use crate::containers::Host;
 use nodectl_base::clock;
 use nodectl_model::app::copies::program;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// In the data directory: the instances that stay stopped or paused, so that a restart of the node does not free them.
 const FILE_NAME: &str = "disk-holds.json";
@@ -40,12 +42,11 @@ pub(super) struct Cause<'a> {
 /// The volume that is furthest above its `size`, if the disk would not be almost full without the excess. This needs
 /// no history, so it also finds a volume that grew in one step.
 pub(super) fn largest_excess<'a>(accounts: &'a [Account], sizes: &Sizes, level: Level) -> Option<Cause<'a>> {
-    let almost_full_bytes = level.floor / 4;
     let excesses = accounts.iter().filter_map(|account| Some((account, account.excess_bytes(sizes)?)));
     let (account, excess_bytes) = excesses.max_by_key(|(_, excess_bytes)| *excess_bytes)?;
 
     let cause = Cause { account, level, excess_bytes: Some(excess_bytes), time_left: Duration::ZERO };
-    (level.free < almost_full_bytes && excess_bytes >= almost_full_bytes).then_some(cause)
+    (level.is_almost_full() && excess_bytes >= level.floor / 4).then_some(cause)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,11 +66,17 @@ pub(super) struct Holds {
     host: Host,
     /// Each with the text for operators.
     held: BTreeMap<InstanceId, (Measure, String)>,
+    repeats: Repeats,
+    /// A disk has gone below its floor, and has not recovered since.
+    is_short: bool,
+    /// For the agent.
+    withheld: watch::Sender<Held>,
 }
 
 impl Holds {
-    pub fn load(host: Host) -> Self {
-        let mut holds = Self { host, held: BTreeMap::new() };
+    pub fn load(host: Host, withheld: watch::Sender<Held>) -> Self {
+        let mut holds =
+            Self { host, held: BTreeMap::new(), repeats: Repeats::default(), is_short: false, withheld };
         // Without the file, a writer starts and is stopped again.
         let stored = fs::read(holds.path()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let stored: BTreeMap<u64, StoredHold> = stored.unwrap_or_default();
@@ -136,6 +143,7 @@ impl Holds {
         let text = format!("{} {reason}", instance.qualified_name());
         tracing::error!("the disk is at its floor: {text}");
         self.held.insert(instance.id, (measure, text));
+        self.repeats.note(instance.id, Instant::now());
         self.publish();
         self.save();
 
@@ -148,20 +156,25 @@ impl Holds {
         self.host.stop_writer(instance.id, format!("it {problem}"), grace);
     }
 
-    /// Releases the instances that are gone, and all of them if the disks have space.
-    pub fn review(&mut self, view: &Assignments, has_space: bool) {
+    /// Releases the instances that are gone, and all of them if every disk has space.
+    pub fn review(&mut self, view: &Assignments, levels: &[Level]) {
+        let has_space = levels.iter().all(Level::has_recovered);
+        self.is_short = levels.iter().any(Level::is_below_floor) || (self.is_short && !has_space);
+
         let count = self.held.len();
         self.held.retain(|id, (measure, _)| {
             let mut instances = view.instances.iter().map(|assignment| &assignment.instance);
             let is_wanted = instances.any(|instance| instance.id == *id && instance.desired == Desired::Run);
+            let may_resume = has_space && self.repeats.may_resume(*id, Instant::now());
             let is_held = is_wanted
                 && match measure {
                     Measure::Replaced(at) => at.elapsed() < REPORTED_FOR,
-                    Measure::Stopped => !has_space,
-                    Measure::Paused => !has_space && self.host.is_writer_paused(*id),
+                    // The agent must still know of the hold when the container ends.
+                    Measure::Stopped => !may_resume || self.host.is_writer_stopping(*id),
+                    Measure::Paused => !may_resume && self.host.is_writer_paused(*id),
                 };
             if !is_held {
-                if *measure == Measure::Paused && is_wanted && has_space {
+                if *measure == Measure::Paused && is_wanted && may_resume {
                     self.host.mark_layer_as_paused(*id, false);
                 }
                 tracing::info!(instance = id.0, "the disk floor no longer holds an instance back");
@@ -170,34 +183,28 @@ impl Holds {
             is_held
         });
 
+        self.publish();
         if self.held.len() != count {
-            self.publish();
             self.save();
         }
     }
 
     fn publish(&self) {
-        let mut texts = self.held.values().map(|(_, text)| text);
-        let finding = texts.next().map(|first| {
-            let mut text = first.replace(char::is_control, " ");
-            while text.len() > TEXT_BYTES_MAX {
-                text.pop();
+        let cause = describe_writers(self.held.values().map(|(_, text)| text));
+        let is_alarming = self.is_short || cause.is_some();
+        self.host.disk().lock().finding =
+            is_alarming.then(|| format!("has reached the floor of its disk{}", cause.unwrap_or_default()));
+
+        let is_withheld = |id: InstanceId, measure: Measure| match measure {
+            Measure::Replaced(_) => {
+                !self.repeats.may_resume(id, Instant::now()) || self.host.is_writer_stopping(id)
             }
-            let others = match texts.len() {
-                0 => String::new(),
-                count => format!("; {count} more did the same"),
-            };
-            format!("has reached the floor of its disk{WRITERS}{text}{others}")
-        });
-
-        let mut status = self.host.disk().lock();
-        status.finding = finding;
-        status.refusals = self.stopped().map(|(id, text)| (id, text.clone())).collect();
-    }
-
-    fn stopped(&self) -> impl Iterator<Item = (InstanceId, &String)> {
-        let stopped = self.held.iter().filter(|(_, (measure, _))| *measure == Measure::Stopped);
-        stopped.map(|(id, (_, text))| (*id, text))
+            Measure::Stopped => true,
+            Measure::Paused => false,
+        };
+        let withheld = self.held.iter().filter(|(id, (measure, _))| is_withheld(**id, *measure));
+        let withheld: Held = withheld.map(|(id, (_, text))| (*id, advice_in(text).to_owned())).collect();
+        self.withheld.send_if_modified(|known| std::mem::replace(known, withheld.clone()) != withheld);
     }
 
     fn save(&self) {
@@ -216,6 +223,24 @@ impl Holds {
     fn path(&self) -> PathBuf {
         self.host.volumes().data_dir().join(FILE_NAME)
     }
+}
+
+/// The end of the finding; `None` if no instance is held.
+fn describe_writers<'a>(mut texts: impl ExactSizeIterator<Item = &'a String>) -> Option<String> {
+    let mut text = texts.next()?.replace(char::is_control, " ");
+    while text.len() > TEXT_BYTES_MAX {
+        text.pop();
+    }
+    let others = match texts.len() {
+        0 => String::new(),
+        count => format!("; {count} more did the same"),
+    };
+    Some(format!("{WRITERS}{text}{others}"))
+}
+
+/// The part of a hold's text that follows the problem, which the instance's last exit states.
+fn advice_in(text: &str) -> &str {
+    text.split_once("; ").map_or(text, |(_, advice)| advice)
 }
 
 /// Follows the name of the instance.
@@ -244,11 +269,11 @@ fn advice(measure: Measure, place: &Place, instance: &Instance) -> String {
     let app = &instance.app;
     let stop = format!("`{nodectl} app stop {app}`");
     let remedy = match place {
-        Place::Layer(..) => format!("run `{nodectl} restart {app}`"),
+        Place::Layer(..) => format!("free some space, or run `{nodectl} restart {app}`"),
         Place::Volume(_) => {
             let flags = instance_flags(instance.process.as_str(), instance.slot);
             format!(
-                "run {stop}, delete files with `{nodectl} run -a {app}{flags} --volumes -- sh`, and run \
+                "free some space, or run {stop}, delete files with `{nodectl} run -a {app}{flags} --volumes -- sh`, and run \
                  `{nodectl} app start {app}`"
             )
         }
@@ -260,7 +285,7 @@ fn advice(measure: Measure, place: &Place, instance: &Instance) -> String {
         }
         Measure::Stopped => format!("it stays stopped until there is space; {remedy}"),
         Measure::Paused => format!(
-            "it is paused until there is space, because its container may hold data; free some space, or {remedy}: \
+            "it is paused until there is space, because its container may hold data; {remedy}: \
              that deletes the container's logs and temporary files, and keeps the rest in the trash as {app}/{}.{}",
             trash_name(&instance.process),
             instance.slot

@@ -12,6 +12,7 @@ mod floor;
 mod holds;
 mod layer;
 mod ledger;
+mod repeats;
 pub mod reserve;
 pub(crate) mod walk;
 pub(crate) mod writers;
@@ -22,9 +23,10 @@ use holds::Holds;
 use ledger::{Ledger, Place};
 use nodectl_base::clock;
 use nodectl_model::ids::{InstanceId, ViewVersion};
+use nodectl_model::instance::Desired;
 use nodectl_model::project::Assignments;
 use nodectl_runtime::volumes::Usage;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -48,9 +50,10 @@ pub struct Status {
     pub finding: Option<String>,
     /// The space that sized volumes may reserve; `None` until it is measured.
     pub capacity_bytes: Option<u64>,
-    /// The instances that must not start, with the reason.
-    pub(crate) refusals: BTreeMap<InstanceId, String>,
 }
+
+/// The instances that must not start, each with the message for its users.
+pub type Held = BTreeMap<InstanceId, String>;
 
 #[derive(Default)]
 pub(crate) struct SharedStatus(Mutex<Status>);
@@ -62,13 +65,14 @@ impl SharedStatus {
 }
 
 /// Guards the disks of the data directory and of the volumes. The instances that an earlier node process stopped
-/// are refused from this call on.
+/// are in `held` from this call on.
 pub fn keep(
     host: Host,
     floor: Floor,
     views: watch::Receiver<Assignments>,
+    held: watch::Sender<Held>,
 ) -> impl Future<Output = ()> + Send {
-    let holds = Holds::load(host.clone());
+    let holds = Holds::load(host.clone(), held);
     let guard = Guard { host: host.clone(), floor, views: views.clone(), holds, disks: BTreeMap::new() };
     async move {
         tokio::join!(guard.run(), capacity::keep(host, views));
@@ -114,10 +118,9 @@ impl Guard {
             }
 
             // Read again: a fast writer may have been stopped since the readings above.
-            let has_recovered =
-                |root: &PathBuf| self.floor.levels(root).is_ok_and(|it| it.iter().all(Level::has_recovered));
-            let has_space = roots.values().all(has_recovered);
-            self.holds.review(&self.views.borrow(), has_space);
+            let levels: Vec<Level> =
+                roots.values().filter_map(|root| self.floor.levels(root).ok()).flatten().collect();
+            self.holds.review(&self.views.borrow(), &levels);
             clock::tick(interval).await;
         }
     }
@@ -137,7 +140,7 @@ impl Guard {
         let has_new_view = view != disk.measured_view;
         let mut has_changed = false;
         for (gauge, level) in disk.gauges.iter_mut().zip(levels) {
-            interval = interval.min(gauge.poll_interval(level));
+            interval = interval.min(gauge.poll(Instant::now(), level));
             has_changed |=
                 gauge.needs_sample(level) || gauge.is_outdated(Instant::now(), level, has_new_view);
         }
@@ -161,13 +164,20 @@ impl Guard {
         let [bytes, _] = levels;
         disk.counters.update(&self.host, &accounts, bytes.used);
 
+        let has_neighbours = has_several_apps(&self.views.borrow());
         let mut verdict = None;
         for (gauge, level) in disk.gauges.iter_mut().zip(levels) {
             let amounts =
                 sizes.iter().map(|(place, usage)| (place.clone(), usage.map(|it| level.resource.of(it))));
-            let writer = gauge.record(Instant::now(), level, amounts.collect(), Place::is_layer, |place| {
-                disk.ledger.period(place)
-            });
+            let period_of = |place: &Place| disk.ledger.period(place);
+            let writer = gauge.record(
+                Instant::now(),
+                level,
+                amounts.collect(),
+                Place::is_layer,
+                period_of,
+                has_neighbours,
+            );
             verdict = verdict.or(writer.map(|writer| (writer, level)));
         }
 
@@ -183,7 +193,14 @@ impl Guard {
         if let Some(cause) = writer.or_else(|| holds::largest_excess(&accounts, &sizes, bytes))
             && let Some(assignment) = disk.counters.main_writer(cause.account, cause.level.resource)
         {
-            let is_short = || self.floor.levels(root).is_ok_and(|now| now.iter().any(Level::is_below_floor));
+            // Deleting images must gain a little time, and not just restore the level of a moment ago.
+            let limit = if cause.level.is_almost_full() { cause.level.floor / 2 } else { cause.level.floor };
+            let resource = cause.level.resource;
+            let is_short = || {
+                self.floor
+                    .levels(root)
+                    .is_ok_and(|now| now.iter().any(|it| it.resource == resource && it.free < limit))
+            };
             self.holds.stop(assignment, cause, is_short).await;
         }
 
@@ -191,6 +208,12 @@ impl Guard {
         self.host.disk().lock().charges = ledger::charges(&accounts, ledgers);
         interval
     }
+}
+
+/// Idle apps and managed databases count too: each needs space at some time.
+fn has_several_apps(view: &Assignments) -> bool {
+    let wanted = view.instances.iter().map(|it| &it.instance).filter(|it| it.desired == Desired::Run);
+    wanted.map(|instance| &instance.app).collect::<BTreeSet<_>>().len() > 1
 }
 
 /// Whether the file system of `path` has fewer free inodes than its default floor, and than half of `before`.

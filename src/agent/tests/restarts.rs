@@ -192,3 +192,25 @@ fn lease_permits_a_start_for_only_a_few_seconds() {
     engine.confirm([ID].into(), Duration::from_secs(108));
     assert!(starts(&engine.step(at(109)).0));
 }
+
+#[test]
+fn held_instance_is_no_failure_and_starts_as_soon_as_it_is_released() {
+    let story = Story::serving();
+    let at =
+        |s| Moment { wall: story.now.saturating_add(Duration::from_secs(s)), steady: Duration::from_secs(s) };
+    let starts = |effects: Vec<Effect>| effects.iter().any(|effect| matches!(effect, Effect::Start { .. }));
+    let mut engine = engine(ViewVersion::default());
+    engine.assign(story.assigned.clone());
+    engine.step(at(0));
+    engine.see(ID, 1, Seen::Started { address: address() }, at(0));
+
+    engine.hold([(ID, "until there is space".to_owned())].into());
+    let exit = Seen::Exited { exit: Exit::Unhealthy("it was filling the disk".into()), log_tail: Vec::new() };
+    let effects = engine.see(ID, 1, exit, at(1));
+    let Effect::Report { observed, .. } = &effects[0] else { panic!("{effects:?}") };
+    assert_eq!((observed.failures, observed.retry_at, &*observed.message), (0, None, "until there is space"));
+    assert!(!starts(engine.step(at(600)).0));
+
+    engine.hold([].into());
+    assert!(starts(engine.step(at(600)).0));
+}

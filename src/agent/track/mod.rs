@@ -1,26 +1,19 @@
 //! The agent's per-instance state and its transitions. Pure.
 
+mod exits;
 mod probes;
+
+pub use exits::backoff;
 
 use super::Answer;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Check, ProcessSpec};
-use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::{Exit, NOT_RESTARTED, Observed, Phase};
 use nodectl_model::time::Timestamp;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Being ready for this long resets the failure count: a recurring crash would have recurred by then.
-const HEALTHY_WHILE: Duration = Duration::from_secs(30);
-/// An attempt that was ready for this long has booted, so its crash is probably due to a request. Waiting longer
-/// would not cure that, and would fail all other requests.
-const BOOTED_AFTER: Duration = Duration::from_secs(2);
-/// Such crashes count up to here: enough to revert a release and raise an alert, and too few for the proxy to give up
-/// on the instance.
-const CRASHES_AFTER_BOOT_MAX: u32 = 3;
-const RESTART: Backoff = Backoff::from_secs(1, 300);
 /// Minimum time before one health check message replaces another.
 const SAID_FOR: Duration = Duration::from_secs(5);
 
@@ -127,6 +120,8 @@ pub struct Track {
     /// Its node interrupted it. What it needs may still be starting too, so it is restarted after any failure
     /// until it has been healthy.
     is_resuming: bool,
+    /// It is idle until its disk has space.
+    is_held: bool,
 }
 
 impl Track {
@@ -170,6 +165,7 @@ impl Track {
             heard_attempt: observed.attempt,
             has_exited: observed.has_exited(),
             is_resuming: was_up,
+            is_held: false,
         }
     }
 
@@ -446,61 +442,6 @@ impl Track {
         self.kill_reason = Some(reason);
     }
 
-    /// Handles an attempt's exit or failed start.
-    fn end(&mut self, exit: Exit, log_tail: Vec<String>, process: Option<&ProcessSpec>, now: Timestamp) {
-        if matches!(self.state, State::Stopping | State::Gone) {
-            // `Seen::Stopped` ends it. The two arrive on different channels, in either order.
-            self.last_exit = Some(exit);
-            return;
-        }
-
-        let ready_for = self.ready_since.map(|since| now.since(since)).unwrap_or_default();
-        let healthy = ready_for >= HEALTHY_WHILE;
-        // A limit on restarts needs the full count.
-        let always_serves =
-            process.is_some_and(|it| it.port.is_some() && it.container.restart.retries().is_none());
-        let has_booted = always_serves && ready_for >= BOOTED_AFTER && !matches!(exit, Exit::Unhealthy(_));
-        self.failures_since_boot =
-            if healthy || has_booted { 1 } else { self.failures_since_boot.saturating_add(1) };
-        let failures_max = self.failures_since_boot.max(CRASHES_AFTER_BOOT_MAX);
-        self.failures = if healthy { 1 } else { self.failures.saturating_add(1).min(failures_max) };
-
-        self.is_resuming = (self.is_resuming && !healthy) || exit == Exit::ShimLost;
-        self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures_since_boot)) };
-
-        if let Some(process) = process.filter(|process| !self.is_restarted(process, &exit)) {
-            // A process with a port is meant to serve, so its exit is never a success.
-            if exit == Exit::Code(0) && process.port.is_none() {
-                self.failures = 0;
-            }
-            if process.once {
-                self.state = State::Gone;
-            } else {
-                self.has_exited = true;
-            }
-        }
-
-        self.ready = false;
-        self.ready_since = None;
-        self.address = None;
-        self.started_at = None;
-        self.message = if self.has_exited { NOT_RESTARTED.into() } else { String::new() };
-        self.last_exit = Some(exit);
-        self.log_tail = log_tail;
-    }
-
-    /// Applies the restart policy to an exit that `failures` already counts.
-    fn is_restarted(&self, process: &ProcessSpec, exit: &Exit) -> bool {
-        let Some(retries) = process.container.restart.retries() else { return !process.once };
-        match exit {
-            Exit::Code(0) => false,
-            _ if process.once => self.failures <= retries,
-            // The policy is for the process's own exits, not for those that the node causes.
-            Exit::StartFailed(_) | Exit::ShimLost | Exit::Unhealthy(_) => true,
-            _ => self.failures <= retries || self.is_resuming,
-        }
-    }
-
     /// Stores the last log lines of an unready attempt, which often show the cause. Returns `true` if a
     /// report is due.
     pub fn hear(&mut self, log_tail: Vec<String>) -> bool {
@@ -532,7 +473,9 @@ impl Track {
         };
 
         let retry_at = match self.state {
-            State::Idle { not_before } if !self.is_new() && !self.has_exited => Some(not_before),
+            State::Idle { not_before } if !self.is_new() && !self.has_exited && !self.is_held => {
+                Some(not_before)
+            }
             _ => None,
         };
         Observed {
@@ -552,34 +495,9 @@ impl Track {
     }
 }
 
-/// How long to wait after the `failures`-th failure in a row.
-pub fn backoff(failures: u32) -> Duration {
-    RESTART.delay(failures.saturating_sub(1))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn restart_delay_grows_only_while_the_app_fails_to_boot() {
-        let process = ProcessSpec { port: Some(8080), ..ProcessSpec::default() };
-        let mut now = Timestamp::default();
-        let mut track = Track::absent(InstanceId(1), &Observed::default(), now);
-        let mut crash_after = |seconds| {
-            track.begin_attempt();
-            track.see(Seen::Started { address: None }, Some(&process), now);
-            track.see(Seen::Probed(Answer::Well), Some(&process), now);
-            now = now.saturating_add(Duration::from_secs(seconds));
-            track.see(Seen::Exited { exit: Exit::Code(1), log_tail: Vec::new() }, Some(&process), now);
-            let observed = track.observed();
-            (observed.retry_at.unwrap().since(now).as_secs(), observed.failures)
-        };
-
-        assert_eq!([19; 5].map(&mut crash_after), [(1, 1), (1, 2), (1, 3), (1, 3), (1, 3)]);
-        assert_eq!([0; 4].map(&mut crash_after), [(2, 3), (4, 3), (8, 4), (16, 5)]);
-        assert_eq!([19, 30].map(&mut crash_after), [(1, 3), (1, 1)]);
-    }
 
     #[test]
     fn an_exit_that_arrives_after_the_stop_keeps_the_failure_of_pre_stop() {

@@ -229,7 +229,9 @@ impl Kind {
             Kind::DiskFull => {
                 "delete files on that machine (see `nodectl node show`), or enlarge the disk; its instances are not replaced until then"
             }
-            Kind::DiskFloor => "make the app write less, or enlarge the disk",
+            Kind::DiskFloor => {
+                "free some space (see `nodectl node show`), make the app write less, or enlarge the disk"
+            }
             Kind::ServerBehind => {
                 "free space on its disk (see `nodectl node show`); if it has enough, its log names the cause"
             }

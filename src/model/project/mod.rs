@@ -401,8 +401,9 @@ fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName, shares: &
             }
             _ if instance.desired == Desired::Run => {
                 let seen = &instance.observed;
-                let is_stuck =
-                    seen.phase == Phase::Running || seen.has_exited() || seen.failures >= STUCK_AFTER;
+                let has_no_restart =
+                    seen.phase == Phase::Backoff && seen.retry_at.is_none() && !seen.message.is_empty();
+                let is_stuck = seen.phase == Phase::Running || has_no_restart || seen.failures >= STUCK_AFTER;
                 standing.is_stuck |= is_stuck;
                 standing.service.expected |= !is_stuck;
             }

@@ -98,7 +98,8 @@ impl Instances {
         });
         let floor =
             context.cluster.as_ref().map(|cluster| cluster.settings().disk_floor()).unwrap_or_default();
-        let disk = nodectl_agent::disk::keep(containers.clone(), floor, assignments.clone());
+        let (hold, held) = tokio::sync::watch::channel(nodectl_agent::disk::Held::new());
+        let disk = nodectl_agent::disk::keep(containers.clone(), floor, assignments.clone(), hold);
         tasks.spawn_until_shutdown("disk floor", Policy::Essential, async move {
             disk.await;
             Ok(())
@@ -113,7 +114,7 @@ impl Instances {
         leases::spawn(tasks, lessor, containers.clone(), leases.clone(), assignments.clone());
 
         let (agent, work) = nodectl_agent::spawn(
-            nodectl_agent::Config { acted_file, drain: DRAIN },
+            nodectl_agent::Config { acted_file, drain: DRAIN, held },
             Arc::new(containers),
             Arc::new(ProxyGate::new(context)),
             Reports { state_source: source.clone(), node, name: context.name.clone() },

@@ -154,8 +154,12 @@ impl Standing {
         if self.message == nodectl_model::instance::NOT_RESTARTED {
             return write!(f, "{exit} and is {}", self.message);
         }
-        write!(f, "{exit} ({} failed in a row)", self.failures)?;
+        f.write_str(&exit)?;
+        if self.failures > 0 {
+            write!(f, " ({} failed in a row)", self.failures)?;
+        }
         match self.retry_in {
+            None if !self.message.is_empty() => write!(f, "; {}", self.message),
             Some(wait) if wait > Duration::ZERO => write!(f, " and restarts in {}", Span(wait)),
             _ => f.write_str(" and is restarting"),
         }

@@ -224,11 +224,11 @@ fn nodes_of_0_7_start_with_their_kept_layer_disk_hold_and_secret_variable() {
         assert!(environment.contains("API_TOKEN=fixture-token\0"), "{environment}");
         assert_layer_is_exported(&server, directory.path());
 
-        wait_for("another refused start of the hoarder", SOON, || {
+        wait_for("the hold of the hoarder", SOON, || {
             let instance = hoarder(&server);
-            let is_held = instance["attempt"].as_u64() > recorded_attempt
+            let is_held = instance["attempt"].as_u64() == recorded_attempt
                 && instance["phase"] == "backoff"
-                && instance["last_exit"].to_string().contains("it stays stopped until there is space");
+                && instance["message"].to_string().contains("it stays stopped until there is space");
             is_held.then_some(()).ok_or_else(|| instance.to_string())
         });
 

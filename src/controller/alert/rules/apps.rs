@@ -73,7 +73,8 @@ impl AppRules<'_> {
     fn too_few_replicas(&self, process: &ProcessName) -> Option<Observation> {
         let state = self.inputs.state;
         let instances = || self.instances.iter().copied().filter(|instance| instance.process == *process);
-        let completed = instances().filter(|instance| instance.observed.has_completed()).count();
+        let is_done = |it: &&Instance| it.observed.has_completed() || it.observed.is_between_runs();
+        let completed = instances().filter(is_done).count();
         let wanted = self.required(process)?.saturating_sub(completed as u32);
         let ready = instances().filter(|instance| state.serves(instance)).count();
         if ready >= wanted as usize {

@@ -240,8 +240,9 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
         return None;
     }
 
-    // A successful exit: only one-off processes stay in this state.
-    if seen.has_completed() || (seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0))) {
+    // A successful exit: of a one-off process, or of a worker between two runs.
+    let has_succeeded = seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0));
+    if seen.has_completed() || seen.is_between_runs() || has_succeeded {
         return None;
     }
 
