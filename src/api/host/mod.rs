@@ -112,6 +112,13 @@ pub trait Host: Send + Sync + 'static {
     /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
     async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError>;
 
+    /// Volumes that are in use on `node`, as of one moment: a section with a tar archive for each.
+    async fn export_live_volumes(
+        &self,
+        node: NodeId,
+        request: nodectl_proto::v1::LiveVolumesRequest,
+    ) -> Result<Chunks, HostError>;
+
     /// Stores `tar` durably on the volume's node; it takes effect when the record is committed.
     async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError>;
 

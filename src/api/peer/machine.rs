@@ -39,6 +39,7 @@ impl v1::machine_server::Machine for Machine {
     type LogStream = Reply<v1::LogPiece>;
     type ExecStream = Reply<v1::ExecOutput>;
     type ExportVolumeStream = Reply<v1::ArchiveChunk>;
+    type ExportLiveVolumesStream = Reply<v1::ArchiveChunk>;
     type RunTaskStream = Reply<v1::TaskEvent>;
     type TaskLogStream = Reply<v1::TaskEvent>;
 
@@ -70,6 +71,16 @@ impl v1::machine_server::Machine for Machine {
         let volume = VolumeRecord::try_from(request.into_inner())
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         Ok(Response::new(to_reply(self.host.export_volume(&volume).await.map_err(Fault::from)?)))
+    }
+
+    async fn export_live_volumes(
+        &self,
+        request: Request<v1::LiveVolumesRequest>,
+    ) -> Result<Response<Self::ExportLiveVolumesStream>, Status> {
+        let request = request.into_inner();
+        let first = VolumeRecord::try_from(request.volumes.first().cloned().unwrap_or_default());
+        let node = first.map_err(|error| Fault::Invalid(error.to_string()))?.node;
+        Ok(Response::new(to_reply(self.host.export_live_volumes(node, request).await.map_err(Fault::from)?)))
     }
 
     async fn stage_volume(
@@ -376,6 +387,12 @@ impl Remote {
     pub async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
         let mut client = self.client.clone();
         let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
+        Ok(to_chunks(chunks, |chunk| chunk.data))
+    }
+
+    pub async fn export_live_volumes(&self, request: v1::LiveVolumesRequest) -> Result<Chunks, HostError> {
+        let mut client = self.client.clone();
+        let chunks = self.within(client.export_live_volumes(request)).await?;
         Ok(to_chunks(chunks, |chunk| chunk.data))
     }
 

@@ -283,6 +283,14 @@ impl Host for TestHost {
         Secured::default()
     }
 
+    async fn export_live_volumes(
+        &self,
+        _: nodectl_model::ids::NodeId,
+        _: nodectl_proto::v1::LiveVolumesRequest,
+    ) -> Result<Chunks, HostError> {
+        Err(HostError::Unable("this host cannot export volumes".into()))
+    }
+
     async fn export_volume(&self, _: &VolumeRecord) -> Result<Chunks, HostError> {
         Err(HostError::Unable("this host cannot export volumes".into()))
     }

@@ -8,6 +8,7 @@
 
 mod online;
 mod staging;
+pub(crate) mod stream;
 
 use crate::archive::{self, Content, Item};
 use crate::check::TreeChecker;
@@ -112,14 +113,16 @@ pub fn back_up(
     let are_running = writers.are_running();
     let mut is_unchanged = true;
     for volume in &volumes {
-        is_unchanged =
-            is_unchanged && (volume.stamps_mapped_writes || !are_running) && volume.is_unchanged()?;
+        is_unchanged = is_unchanged
+            && (volume.stamps_mapped_writes || !are_running)
+            && volume.draft.matches(&volume.root)?;
     }
 
     if is_unchanged {
         moment.consistency = if are_running { Consistency::Idle } else { Consistency::Stopped };
     } else {
-        match stage(&volumes, options, writers, &mut moment) {
+        let trees: Vec<Tree<'_>> = volumes.iter().map(Volume::tree).collect();
+        match stage(&trees, options, writers, &mut moment) {
             Ok(stagings) => volumes
                 .iter_mut()
                 .zip(stagings)
@@ -193,7 +196,7 @@ impl Obstacle {
 
 /// Lists the volumes and copies their changing files while no writer runs.
 fn stage(
-    volumes: &[Volume<'_>],
+    volumes: &[Tree<'_>],
     options: &Options,
     writers: &mut dyn Writers,
     moment: &mut Moment,
@@ -232,7 +235,7 @@ fn stage(
 }
 
 fn run_last_round(
-    volumes: &[Volume<'_>],
+    volumes: &[Tree<'_>],
     stagings: &mut [Staging],
     options: &Options,
     writers: &mut dyn Writers,
@@ -266,11 +269,18 @@ fn run_last_round(
     Ok(())
 }
 
-fn run_round(volumes: &[Volume<'_>], stagings: &mut [Staging], round: Round<'_>) -> Result<(), Obstacle> {
+fn run_round(volumes: &[Tree<'_>], stagings: &mut [Staging], round: Round<'_>) -> Result<(), Obstacle> {
     volumes
         .iter()
         .zip(stagings)
-        .try_for_each(|(volume, staging)| staging.run(&volume.root, &volume.draft, round))
+        .try_for_each(|(volume, staging)| staging.run(volume.root, volume.draft, round))
+}
+
+/// A volume to stage. The files in its draft need no copy.
+struct Tree<'a> {
+    root: &'a Arc<File>,
+    draft: &'a Draft,
+    stamps_mapped_writes: bool,
 }
 
 /// The files that the first upload found.
@@ -304,6 +314,19 @@ impl Draft {
         }
         Ok(Some(Item { entry, content: file.map_or(Content::None, Content::Settled) }))
     }
+
+    /// Whether every entry is as the draft has it. If so, all were like that between the two listings.
+    fn matches(&self, root: &Arc<File>) -> Result<bool> {
+        if self.has_unsettled {
+            return Ok(false);
+        }
+
+        let mut digest = blake3::Hasher::new();
+        for found in walk(root) {
+            digest.update(&fingerprint(&found?.entry));
+        }
+        Ok(digest.finalize() == self.digest.finalize())
+    }
 }
 
 struct Volume<'a> {
@@ -334,17 +357,8 @@ impl<'a> Volume<'a> {
         Ok(Self { source, root, stamps_mapped_writes, session, store_damage, draft, snapshot })
     }
 
-    /// Whether every entry is as the draft has it. If so, all were like that between the two listings.
-    fn is_unchanged(&self) -> Result<bool> {
-        if self.draft.has_unsettled {
-            return Ok(false);
-        }
-
-        let mut digest = blake3::Hasher::new();
-        for found in walk(&self.root) {
-            digest.update(&fingerprint(&found?.entry));
-        }
-        Ok(digest.finalize() == self.draft.digest.finalize())
+    fn tree(&self) -> Tree<'_> {
+        Tree { root: &self.root, draft: &self.draft, stamps_mapped_writes: self.stamps_mapped_writes }
     }
 
     fn upload_staged(&mut self, mut staging: Staging) -> Result<()> {

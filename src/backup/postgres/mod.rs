@@ -15,6 +15,7 @@ mod fork;
 mod history;
 mod records;
 mod recover;
+mod stream;
 mod windows;
 
 pub use chunks::{Progress, Upload};

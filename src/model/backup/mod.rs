@@ -121,7 +121,7 @@ impl ClusterState {
     }
 
     /// A shared volume has the settings of the first app that gives it any, starting with its owner.
-    fn backup_spec(&self, key: &VolumeKey) -> Option<BackupSpec> {
+    pub fn backup_spec(&self, key: &VolumeKey) -> Option<BackupSpec> {
         if let Some(process) = self.only_writer(key) {
             return process.backups.get(&key.name).cloned();
         }

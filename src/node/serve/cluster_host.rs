@@ -214,6 +214,17 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn export_live_volumes(
+        &self,
+        node: NodeId,
+        request: nodectl_proto::v1::LiveVolumesRequest,
+    ) -> Result<Chunks, HostError> {
+        match node == self.node {
+            true => self.here.export_live_volumes(node, request).await,
+            false => self.remote(node).export_live_volumes(request).await,
+        }
+    }
+
     async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
         match volume.node == self.node {
             true => self.here.export_volume(volume).await,

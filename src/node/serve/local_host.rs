@@ -307,6 +307,14 @@ impl Host for LocalHost {
         Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)))
     }
 
+    async fn export_live_volumes(
+        &self,
+        _node: NodeId,
+        request: nodectl_proto::v1::LiveVolumesRequest,
+    ) -> Result<Chunks, HostError> {
+        crate::storage::jobs::export_live_volumes(&self.containers, request)
+    }
+
     async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
         crate::storage::transfer::export_volume(self.containers.volumes(), volume)
     }

@@ -1,12 +1,13 @@
 //! Copies volumes and images out of and into this node's data directory, for `nodectl volume` and for backups
 //! that include them.
 
+use crate::setup::restore::start_on_base_backup;
 use anyhow::Context;
 use nodectl_api::HostError;
 use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_model::ClusterState;
 use nodectl_model::app::layer_files::is_trash_name;
-use nodectl_model::app::volume::{VolumeRecord, missing_message};
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord, missing_message};
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::backup::{archive, sections};
@@ -149,15 +150,18 @@ pub(crate) fn restore_sections(
             continue;
         }
 
-        let record = state
-            .volumes
-            .values()
-            .find(|record| sections::volume_name(record.key.app.tenant.as_str(), &record.key) == name);
-        let record = record.with_context(|| format!("the backup has the unknown section {name:?}"))?;
+        let find = |section_of: fn(&str, VolumeKey) -> String| {
+            let mut records = state.volumes.values();
+            records.find(|it| section_of(it.key.app.tenant.as_str(), it.key.clone()) == name).cloned()
+        };
+        let restored = match (find(sections::volume_name), find(sections::base_backup_name)) {
+            (Some(record), _) => VolumeRecord { node, ..VolumeRecord::clone(&record) },
+            (None, Some(primary)) => start_on_base_backup(state, &primary, node)?,
+            (None, None) => anyhow::bail!("the backup has the unknown section {name:?}"),
+        };
         volumes
-            .stage(record, |dir| nodectl_images::tree::unpack(&mut from, dir))
-            .with_context(|| format!("could not unpack volume {}", record.key))?;
-        let restored = VolumeRecord { node, ..VolumeRecord::clone(record) };
+            .stage(&restored, |dir| nodectl_images::tree::unpack(&mut from, dir))
+            .with_context(|| format!("could not unpack volume {}", restored.key))?;
         state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
     state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;

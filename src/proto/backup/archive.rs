@@ -49,6 +49,18 @@ pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<SystemTime> {
     Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(changed_nanos.try_into().unwrap_or(u64::MAX)))
 }
 
+/// Writes the entries that `read` visits, each with the content of a regular file. The archive gets its end only if
+/// `read` succeeds.
+pub fn pack_entries(
+    out: &mut dyn Write,
+    read: impl FnOnce(&mut dyn FnMut(&Entry, Option<&File>) -> io::Result<()>) -> io::Result<()>,
+) -> io::Result<()> {
+    let tar = ManuallyDrop::new(tar::Builder::new(out));
+    let mut packer = Packer { tar, linked: BTreeMap::new() };
+    read(&mut |entry, file| packer.append(entry, file))?;
+    packer.tar.finish()
+}
+
 struct Packer<W: Write> {
     tar: ManuallyDrop<tar::Builder<W>>,
     /// The first path of each device and inode that has several.

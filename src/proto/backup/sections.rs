@@ -3,7 +3,8 @@
 //! ```text
 //! section = frame(name) · frame(data)… · frame()        frame = 32-bit big-endian length · bytes
 //! ```
-//! The state comes first, then `sha256:…` for each image blob and `volume:…` for each volume.
+//! The state comes first, then `sha256:…` for each image blob, `volume:…` for each volume, and `postgres:…` for the
+//! base backup of each running Postgres database.
 
 use std::io::{self, Read, Write};
 
@@ -13,6 +14,11 @@ const FRAME_BYTES: usize = 64 << 10;
 /// The section name of the volume `APP/NAME.SLOT`.
 pub fn volume_name(tenant: &str, volume: impl std::fmt::Display) -> String {
     format!("volume:{tenant}:{volume}")
+}
+
+/// The section name of a base backup, which was read from that volume.
+pub fn base_backup_name(tenant: &str, volume: impl std::fmt::Display) -> String {
+    format!("postgres:{tenant}:{volume}")
 }
 
 pub fn write(

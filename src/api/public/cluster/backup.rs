@@ -1,14 +1,12 @@
 //! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
-use crate::public::workloads::storage::copy_warnings::{self, qualified};
-use crate::public::workloads::storage::volume_data::check_readable;
+use super::backup_volumes;
 use crate::stream::Reply as Pieces;
-use crate::{Api, Fault, HostError, View};
+use crate::{Api, Fault, View};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nodectl_controller::keys::to_wire;
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::command::Action;
 use nodectl_model::time::Timestamp;
 use nodectl_pki::ServerKeys;
@@ -67,14 +65,15 @@ impl Api {
         })?;
 
         let (node, at) = (self.own_name(&view.state), self.store.now());
-        if request.with_volumes {
-            reachable_volumes(&view.state).try_for_each(|record| check_readable(&view.state, record))?;
+        let with_images = !request.without_images;
+        let with_volumes = !request.without_volumes;
+        if with_volumes && !request.skip_missing {
+            backup_volumes::check_reachable(&view.state)?;
         }
 
         let api = self.clone();
         let (report_sender, report) = tokio::sync::oneshot::channel();
         let pieces = pipe::produce(move |out| {
-            let v1::BackupRequest { with_images, with_volumes } = request;
             if !with_images && !with_volumes {
                 return write_backup(out, &view, &keys, to, &node, at).map(drop);
             }
@@ -83,7 +82,7 @@ impl Api {
             let body = |body: &mut dyn Write| {
                 sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
                 if with_volumes {
-                    let _ = report_sender.send(api.write_volumes(body, &view.state)?);
+                    let _ = report_sender.send(api.write_volumes(body, &view.state, request.skip_missing)?);
                 }
                 if with_images {
                     api.write_images(body, &view.state)?;
@@ -104,66 +103,6 @@ impl Api {
         Ok(pieces.map_ok(|data| v1::BackupPiece { data, report: None }).chain(last).boxed())
     }
 
-    /// Writes every volume that has data on a node of the cluster, and reports on all. Blocks the calling
-    /// thread.
-    fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<v1::BackupReport> {
-        let mut report = v1::BackupReport::default();
-        for record in state.volumes.values() {
-            let name = qualified(&record.key);
-            let reason = match state.nodes.get(&record.node) {
-                None => "its node left the cluster; see `nodectl help volume adopt`".to_owned(),
-                Some(node) => match self.write_volume(body, record, &mut report) {
-                    Ok(true) => continue,
-                    Ok(false) => {
-                        format!("its data is missing from the disk of {}, or it was never mounted", node.name)
-                    }
-                    Err(error) => return Err(io::Error::other(format!("volume {name}: {error}"))),
-                },
-            };
-            report.warnings.push(format!("the backup lacks volume {name}: {reason}"));
-            report.missing.push(name);
-        }
-
-        for (app, path) in copy_warnings::host_paths(state) {
-            report
-                .warnings
-                .push(format!("the backup lacks the host path {path} of app {app}: back it up separately"));
-            report.missing.push(format!("{app}:{path}"));
-        }
-        Ok(report)
-    }
-
-    /// Writes a volume and adds it to the report. Returns `false` if its node has no data for it.
-    fn write_volume(
-        &self,
-        body: &mut dyn Write,
-        record: &VolumeRecord,
-        report: &mut v1::BackupReport,
-    ) -> io::Result<bool> {
-        let (runtime, key) = (tokio::runtime::Handle::current(), &record.key);
-        runtime.block_on(self.wait_for_stop(record));
-        let before = self.store.view().state;
-
-        let size_bytes = match runtime.block_on(self.host.export_volume(record)) {
-            Ok(tar) => Some(write_section(body, &sections::volume_name(key.app.tenant.as_str(), key), tar)?),
-            Err(HostError::NotFound(_)) => None,
-            Err(error) => return Err(io::Error::other(error.to_string())),
-        };
-
-        // Its node may have deleted the files while they were being read.
-        let after = self.store.view().state;
-        if after.volumes.get(key).is_none_or(|now| **now != *record) {
-            return Err(io::Error::other("it was moved or removed meanwhile: try again"));
-        }
-        let Some(size_bytes) = size_bytes else { return Ok(false) };
-
-        let live = copy_warnings::live_copy(&before, &after, record);
-        let is_consistent = live.is_none();
-        report.volumes.push(v1::backup_report::Volume { name: qualified(key), size_bytes, is_consistent });
-        report.warnings.extend(live.into_iter().chain(copy_warnings::old_node(&before, record.node, key)));
-        Ok(true)
-    }
-
     /// Writes the named images and those of stacks, current releases and running instances. Blocks the
     /// calling thread.
     fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
@@ -181,11 +120,14 @@ impl Api {
         let mut written = BTreeSet::new();
         for (image, name) in images {
             let blobs = tokio::runtime::Handle::current().block_on(self.host.image_blobs(image));
-            for (digest, content) in
-                blobs.map_err(|error| io::Error::other(format!("image {name}: {error}")))?
-            {
+            for (digest, content) in blobs.map_err(|error| {
+                io::Error::other(format!("image {name}: {error}; --with-images=false leaves out all images"))
+            })? {
                 if written.insert(digest.clone()) {
-                    write_section(body, digest.as_str(), content)?;
+                    let mut content = pipe::Reader::new(content);
+                    sections::write(body, digest.as_str(), |section| {
+                        io::copy(&mut content, section).map(drop)
+                    })?;
                 }
             }
         }
@@ -206,21 +148,6 @@ impl Api {
         self.store.propose(&self.by(), Action::SetRecoveryKey { key }).await?;
         Ok(v1::SetRecoveryKeyReply { replaced: before.is_some_and(|before| before != key) })
     }
-}
-
-/// All volumes except stranded ones, whose node has left the cluster.
-fn reachable_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
-    state.volumes.values().map(|record| &**record).filter(|record| state.nodes.contains_key(&record.node))
-}
-
-/// Returns the size of the content in bytes.
-fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io::Result<u64> {
-    let mut size_bytes = 0;
-    sections::write(body, name, |section| {
-        size_bytes = io::copy(&mut pipe::Reader::new(content), section)?;
-        Ok(())
-    })?;
-    Ok(size_bytes)
 }
 
 fn alone() -> Fault {

@@ -1,6 +1,7 @@
 //! Nodes, membership, status and backups.
 
 pub mod backup;
+mod backup_volumes;
 pub(crate) mod conditions;
 pub(crate) mod database_losses;
 mod disks;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeDataVerb {
-    /// Write a volume's files to a tar archive; stop the app first for a consistent copy
+    /// Write a volume's files to a tar archive, as of one moment
     #[command(
         after_help = "Examples:\n  nodectl volume export db/data.1 data.tar\n  nodectl volume export db/data.1 - | gzip > data.tar.gz"
     )]

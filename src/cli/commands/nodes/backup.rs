@@ -6,7 +6,7 @@ use crate::output::partial_file::PartialFile;
 use crate::output::{Out, OutputArguments, print_warnings, units};
 use crate::views;
 use anyhow::Context;
-use clap::{Args, ValueHint};
+use clap::{ArgAction, Args, ValueHint};
 use nodectl_proto::backup::{RecoveryKey, Sealed};
 use nodectl_proto::v1;
 use std::io::{self, Seek, Write};
@@ -21,11 +21,16 @@ pub struct BackupArguments {
     #[arg(long)]
     pub force: bool,
     /// Include named images and those of current releases
-    #[arg(long, conflicts_with = "new_key")]
+    #[arg(long, conflicts_with = "new_key", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1,
+        require_equals = true, default_value_t = true, default_missing_value = "true")]
     pub with_images: bool,
-    /// Include the files of all volumes; stop an app first for a consistent copy of its data
-    #[arg(long, conflicts_with = "new_key")]
+    /// Include the data of all volumes and databases
+    #[arg(long, conflicts_with = "new_key", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1,
+        require_equals = true, default_value_t = true, default_missing_value = "true")]
     pub with_volumes: bool,
+    /// Leave out the volumes whose data is lost or on a node that is down, instead of failing
+    #[arg(long, conflicts_with = "new_key")]
+    pub skip_missing: bool,
     /// Generate and print a new recovery key for future backups, without taking a backup
     #[arg(long, conflicts_with_all = ["file", "force"])]
     pub new_key: bool,
@@ -47,7 +52,13 @@ pub struct RecoverArguments {
 
 pub async fn run(args: BackupArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let contents = v1::BackupRequest { with_images: args.with_images, with_volumes: args.with_volumes };
+    let contents = v1::BackupRequest {
+        with_images: args.with_images,
+        with_volumes: args.with_volumes,
+        without_images: !args.with_images,
+        without_volumes: !args.with_volumes,
+        skip_missing: args.skip_missing,
+    };
     match args.file {
         None => new_key(&out, client).await,
         Some(file) => backup(&out, &file, args.force, contents, client).await,
@@ -135,6 +146,13 @@ async fn receive(
     }
 
     to.flush().with_context(|| context.to_owned())?;
+
+    // A server of version 0.7 only reports this.
+    if let Some(torn) = report.iter().flat_map(|report| &report.volumes).find(|it| !it.is_consistent) {
+        let message =
+            format!("volume {} was in use, and this cluster cannot copy it as of one moment", torn.name);
+        return Err(Failure::new(message).hint("stop its app first, or add --with-volumes=false").into());
+    }
     Ok(report)
 }
 
@@ -174,8 +192,7 @@ fn print_summary(
 
     let report = report.unwrap_or_default();
     for volume in &report.volumes {
-        let remark = if volume.is_consistent { "" } else { ", copied while in use" };
-        out.line(format!("  {}: {}{remark}", volume.name, units::bytes(volume.size_bytes)))?;
+        out.line(format!("  {}: {}", volume.name, units::bytes(volume.size_bytes)))?;
     }
     for name in &report.missing {
         out.line(format!("  {name}: not included"))?;

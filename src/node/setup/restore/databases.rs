@@ -5,16 +5,19 @@
 //! The leader adds the others later.
 
 use super::source::{Source, note_newer};
+use anyhow::Context;
 use nodectl_controller::archive::catalogue::{self, Choice, Survey, Uploaded};
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::program;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::Provenance;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Command};
 use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::origin::{self, Point, Purpose};
 use nodectl_model::database::{Database, Engine, Origin};
+use nodectl_model::ids::NodeId;
 use nodectl_proto::v1::StoredSnapshot;
 use std::sync::Arc;
 
@@ -77,19 +80,51 @@ pub(super) fn restore(
             }
         };
 
-        if database.wanted_members() > 1 {
-            let change = SettingChange::json(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
-            let record = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
-            state.apply(state.index + 1, &record).0.into_result()?;
-            warnings.push(format!(
-                "database {} has one member, and so no failover, until the cluster has {} nodes again",
-                key.qualified(),
-                database.members
-            ));
-        }
+        warnings.extend(plan_regrowth(state, &database)?);
         await_data(state, &database, from);
     }
     Ok(warnings)
+}
+
+/// Starts a database anew on the base backup of its `primary`, from a backup file. Returns the volume for that.
+pub(crate) fn start_on_base_backup(
+    state: &mut ClusterState,
+    primary: &VolumeRecord,
+    node: NodeId,
+) -> anyhow::Result<VolumeRecord> {
+    let key = &primary.key.app;
+    let database = state.postgres(key).cloned().with_context(|| format!("{key} is no Postgres database"))?;
+    if let Some(warning) = plan_regrowth(state, &database)? {
+        eprintln!("warning: {warning}");
+    }
+
+    let point = Point::Fork { id: database.id.clone() };
+    let own = origin::Source::new(key.app.clone(), point, database.major, Purpose::Kept);
+    let from = database.source().cloned().unwrap_or(own);
+    await_data(state, &database, from.clone());
+    if let Some(waiting) = state.databases.get_mut(key) {
+        Arc::make_mut(waiting).origin = Origin::Copy(origin::Source { is_filled: true, ..from });
+    }
+    if let Some(app) = state.apps.get_mut(key) {
+        Arc::make_mut(app).scale.insert(database.engine.process(), 1);
+    }
+    Ok(database.first_volume(node, primary.created_at))
+}
+
+/// Has the leader add the other members later. Returns a warning if there are any.
+fn plan_regrowth(state: &mut ClusterState, database: &Database) -> anyhow::Result<Option<String>> {
+    if database.wanted_members() <= 1 {
+        return Ok(None);
+    }
+
+    let change = SettingChange::json(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
+    let record = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
+    state.apply(state.index + 1, &record).0.into_result()?;
+    Ok(Some(format!(
+        "database {} has one member, and so no failover, until the cluster has {} nodes again",
+        database.key.qualified(),
+        database.members
+    )))
 }
 
 /// The state and the newest archive may be from different sides of an upgrade or a restore that kept the name.

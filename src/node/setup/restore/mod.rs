@@ -14,6 +14,8 @@ pub(super) mod identity;
 mod source;
 mod volumes;
 
+pub(crate) use databases::start_on_base_backup;
+
 use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, fresh_dir, keyring_dir, settings};
 use super::settings::Settings;

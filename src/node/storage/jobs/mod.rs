@@ -10,10 +10,12 @@
 mod child;
 mod database;
 mod dump;
+mod export;
 mod process;
 mod progress;
 
 pub use child::{VERB, main};
+pub(crate) use export::export_live_volumes;
 
 use super::transfer::locate_volume;
 use nodectl_agent::containers::Host;
@@ -169,9 +171,8 @@ async fn back_up(
     // Without one, such as on a full disk, a volume that does not change can still be backed up.
     let scratch = host.volumes().create_scratch().ok();
     let scratch_path = scratch.as_ref().map(|scratch| scratch.path().to_owned());
-    // Above the threshold of disk pressure, at which the node empties its trash.
     let space = scratch_path.as_deref().and_then(|path| DiskSpace::of(path).ok());
-    let reserve_bytes = space.map_or(0, |space| space.low_bytes / 4 * 5);
+    let reserve_bytes = reserve_for_copies(space);
 
     let work = async {
         let mut files = Files { scratch: scratch_path.clone(), reserve_bytes, ..Files::default() };
@@ -204,6 +205,11 @@ async fn back_up(
     let outcome: Outcome = work.await;
     let _ = tokio::task::spawn_blocking(move || drop(scratch)).await;
     outcome
+}
+
+/// The free bytes that copies of changing files leave: more than the threshold of disk pressure.
+fn reserve_for_copies(space: Option<DiskSpace>) -> u64 {
+    space.map_or(0, |space| space.low_bytes / 4 * 5)
 }
 
 /// Stages the snapshot, as an import does, and continues an earlier attempt at it.

@@ -1,6 +1,6 @@
 //! The calls and warnings for volumes.
 
-pub(crate) mod copy_warnings;
+pub(crate) mod export;
 pub(super) mod file_conflicts;
 mod layer_advice;
 pub(crate) mod layer_files;

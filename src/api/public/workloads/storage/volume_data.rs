@@ -1,8 +1,8 @@
 //! Export, import and move of volumes. New content is staged on its node first and then committed
 //! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
 
+use super::layer_files;
 use super::volumes::{VolumeSelector, find};
-use super::{copy_warnings, layer_files};
 use crate::public::cluster::nodes;
 use crate::public::workloads::target;
 use crate::stream::Reply;
@@ -54,25 +54,17 @@ impl v1::volume_data_server::VolumeData for Api {
         self.wait_for_stop(&record).await;
 
         let before = self.store.view().state;
-        let tar = to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?);
+        let tar = self.export_one(&before, &record).await.map_err(Fault::from)?;
+        let name = record.key.clone();
+        let tar = tar
+            .map_ok(|data| v1::ArchiveChunk { data, warnings: Vec::new() })
+            .map_err(move |error| Status::failed_precondition(format!("could not export {name}: {error}")));
         let api = self.clone();
-        // Its node may have deleted the files while they were being read.
         let verdict = async move {
-            match api.view(false).await {
-                Ok(view) if view.state.volumes.get(&record.key).is_some_and(|now| **now == record) => {
-                    let live = copy_warnings::live_copy(&before, &view.state, &record);
-                    let old = copy_warnings::old_node(&before, record.node, &record.key);
-                    Ok(v1::ArchiveChunk {
-                        warnings: live.into_iter().chain(old).collect(),
-                        ..Default::default()
-                    })
-                }
-                Ok(_) => Err(Status::aborted(format!(
-                    "volume {} was moved, replaced or removed during the export, so the archive may be incomplete",
-                    record.key
-                ))),
-                Err(fault) => Err(Status::from(fault)),
-            }
+            api.check_export(&before, &record)
+                .await
+                .map(|()| v1::ArchiveChunk::default())
+                .map_err(Status::from)
         };
 
         Ok(Response::new(tar.chain(futures_util::stream::once(verdict)).boxed()))
@@ -120,8 +112,7 @@ impl v1::volume_data_server::VolumeData for Api {
         let mut notes = nodectl_operations::volume_move::warnings(&state, &record, node);
         let undo = self.store.view().state.undo_command(&record.key);
         notes.extend(undo.map(|command| format!("to undo: {command}")));
-        let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &record.key));
-        Ok(Response::new(v1::VolumeLocation { notes, warnings, ..location(&record, node) }))
+        Ok(Response::new(v1::VolumeLocation { notes, ..location(&record, node) }))
     }
 
     async fn r#move(
