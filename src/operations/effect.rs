@@ -146,6 +146,10 @@ pub enum Sql {
     CopyRoleSettings {
         to: Arc<Database>,
     },
+    /// Those of the apps' database, which an import does not copy.
+    CopyAppSettings {
+        to: Arc<Database>,
+    },
     CreateTemporaryRole,
     /// `Text`: the time of the change, by the clock of Postgres.
     SetNewPassword,

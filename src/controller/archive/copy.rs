@@ -142,6 +142,10 @@ impl Archiver {
         let primary = state.primary_volume(original).ok_or_else(absent)?;
         let volume = database.first_volume(primary.node, self.store.now());
 
+        let keeps_users = state.operation_on_app(&database.key).is_some_and(|operation| {
+            operation.plan.database_replacements().iter().any(|plan| plan.target_id == database.id)
+        });
+
         let node = state.nodes.get(&primary.node).ok_or_else(absent)?;
         if let Some(reason) = obstacle(state, &volume.key, node) {
             let unable = |cause: String| {
@@ -163,12 +167,14 @@ impl Archiver {
                 at_us: u64::MAX,
                 disables_subscriptions: true,
                 refuses_hole: true,
+                keeps_users,
                 ..Default::default()
             };
             return self.stage_restore(state, database, &access, &uploaded.path, job).await;
         }
 
-        let operation = operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob {}));
+        let operation =
+            operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob { keeps_users }));
         let reply = self
             .run_on(volume.node, v1::BackupJob { operation: Some(operation), ..Default::default() })
             .await?;

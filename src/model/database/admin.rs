@@ -26,6 +26,15 @@ pub const OTHER_SETTINGS: &str = "SELECT format('INSERT INTO pg_db_role_setting 
     FROM pg_db_role_setting LEFT JOIN pg_database AS d ON d.oid = setdatabase LEFT JOIN pg_roles AS r ON r.oid = setrole \
     WHERE datname IN ('postgres', 'template1') OR (setdatabase, setrole) = (0, 0);";
 
+/// Gives statements that replace the settings of the apps' database, also those of roles in it.
+pub const APP_SETTINGS: &str = "SELECT $$DELETE FROM pg_db_role_setting USING pg_database AS d \
+    WHERE d.oid = setdatabase AND datname = 'app';$$; \
+    SELECT format('INSERT INTO pg_db_role_setting SELECT oid, \
+    coalesce((SELECT oid FROM pg_roles WHERE rolname = %L), 0), %L FROM pg_database WHERE datname = %L;', \
+    rolname, setconfig, datname) \
+    FROM pg_db_role_setting JOIN pg_database AS d ON d.oid = setdatabase LEFT JOIN pg_roles AS r ON r.oid = setrole \
+    WHERE datname = 'app';";
+
 /// One line for each table. Those of extensions are left out, since their content depends on the version.
 pub const COUNT_ROWS: &str = "SELECT format('SELECT %L || count(*) FROM ONLY %s', oid::regclass || ': ', oid::regclass) \
     FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't' \
@@ -48,10 +57,14 @@ pub struct LogicalDatabase {
 }
 
 impl LogicalDatabase {
+    /// Whether a server with the `existing` databases has its own version of this one.
+    pub fn is_replaced_in(&self, existing: &[LogicalDatabase]) -> bool {
+        !self.is_built_in() && existing.iter().any(|it| it.name == self.name)
+    }
+
     /// The statements that make way for its copy in a server that has the `existing` databases.
     pub fn drop_from(&self, existing: &[LogicalDatabase]) -> Option<String> {
-        let is_in_the_way = !self.is_built_in() && existing.iter().any(|it| it.name == self.name);
-        is_in_the_way
+        self.is_replaced_in(existing)
             .then(|| format!("ALTER DATABASE {0} IS_TEMPLATE false; DROP DATABASE {0};", self.identifier))
     }
 

@@ -230,6 +230,7 @@ impl DatabaseReplacement {
                 Step::CreateDatabase | Step::CopySettings | Step::StartDatabase | Step::StartPrevious => {
                     !is_source
                 }
+                Step::RestoreData if self.import.is_some() => is_source,
                 Step::MoveAttachments | Step::RollOutApps => is_source,
                 _ => true,
             },

@@ -27,8 +27,8 @@ mod volume_swap;
 pub use data_rollback::DataRollback;
 pub use holds::Actor;
 pub use plan::{
-    CopyProgress, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave, NodeRestart, Plan,
-    ProjectData,
+    CopyProgress, DatabaseImport, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave,
+    NodeRestart, Plan, ProjectData,
 };
 pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;

@@ -26,7 +26,7 @@ pub enum Plan {
     DataRollback(Box<DataRollback>),
 }
 
-/// An upgrade or a restore: `target` is created with the new data, and takes the place of `source`.
+/// An upgrade, a restore or an import: `target` is created with the new data, and takes the place of `source`.
 ///
 /// The ids keep the steps away from another database that has taken one of the names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,8 +47,19 @@ pub struct DatabaseReplacement {
     pub keeps_name: bool,
     #[serde(default)]
     pub was_stopped: bool,
-    /// `None` for an upgrade.
+    /// `None` for an upgrade or an import.
     pub restore: Option<Box<DatabaseRestore>>,
+    /// Since level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<DatabaseImport>,
+}
+
+/// The progress of the dump that a client loads into the target.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseImport {
+    /// The last time that the client was known to be there; `None` until the target takes the dump.
+    pub seen_at_ms: Option<u64>,
+    pub is_loaded: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +91,7 @@ impl DatabaseReplacement {
             keeps_name: false,
             was_stopped: false,
             restore: None,
+            import: None,
         }
     }
 }
@@ -195,6 +207,7 @@ impl Plan {
     pub fn kind(&self) -> &'static str {
         match self {
             Plan::DatabaseReplacement(plan) if plan.restore.is_some() => "database-restore",
+            Plan::DatabaseReplacement(plan) if plan.import.is_some() => "database-import",
             Plan::DatabaseReplacement(_) => "database-upgrade",
             Plan::DatabasePassword(_) => "database-password",
             Plan::ProjectData(plan) if plan.is_restore => "project-restore",
@@ -234,6 +247,7 @@ impl Plan {
                     && old.keeps_name == new.keeps_name
                     && old.image == new.image
                     && old.restore == new.restore
+                    && old.import.or(new.import).is_none()
             }
             (Plan::DatabasePassword(old), Plan::DatabasePassword(new)) => {
                 old.database_id == new.database_id && old.revokes_first == new.revokes_first

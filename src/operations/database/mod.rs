@@ -1,5 +1,6 @@
 //! The operations on databases, and the effects that they share.
 
+mod import;
 pub mod password;
 pub mod relocation;
 pub mod replacement;

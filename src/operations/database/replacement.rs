@@ -7,7 +7,7 @@
 //! ends with the steps of `swap` instead of moving the apps.
 
 use super::roll_out::Urgency;
-use super::{await_ready, database_of, open, primary_of, restore, roll_out, swap};
+use super::{await_ready, database_of, import, open, primary_of, restore, roll_out, swap};
 use crate::attempt::{Attempt, Progress, unknown_step, waiting};
 use crate::effect::{DatabaseEffect, NewDatabase, Sql};
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
@@ -46,6 +46,9 @@ pub(crate) const STEPS: &[Declaration] = &[
 pub(crate) fn steps(plan: &DatabaseReplacement) -> Vec<Step> {
     use Step::*;
     let mut steps = match &plan.restore {
+        None if plan.import.is_some() => {
+            vec![CreateDatabase, CopySettings, RestoreData, CloseDatabase, CopyData]
+        }
         None => vec![CreateDatabase, CopySettings, CloseDatabase, CopyData],
         Some(restore) if restore.closes_first => vec![CloseDatabase, RestoreData],
         Some(_) => vec![RestoreData],
@@ -61,6 +64,7 @@ pub(crate) fn steps(plan: &DatabaseReplacement) -> Vec<Step> {
 pub(crate) fn next(attempt: &mut Attempt, plan: DatabaseReplacement, step: Step) -> Result<Progress, Error> {
     match step {
         Step::CreateDatabase => create(attempt, &plan),
+        Step::CopySettings if plan.import.is_some() => import::prepare(attempt, plan),
         Step::CopySettings => copy_settings(attempt, plan),
         Step::CloseDatabase => close(attempt, plan),
         Step::CopyData => copy(attempt, plan),
@@ -76,6 +80,7 @@ pub(crate) fn next(attempt: &mut Attempt, plan: DatabaseReplacement, step: Step)
                 plan.attachments.keys().map(|app| attempt.operation.app_key(app)).collect();
             roll_out::next(attempt, &apps, Urgency::OldUrlIsDead)
         }
+        Step::RestoreData if plan.import.is_some() => import::await_dump(attempt, plan),
         Step::RestoreData => restore::restore_data(attempt, &plan),
         Step::StopDatabases => swap::stop(attempt, &plan),
         Step::SwapData => swap::swap(attempt, &plan),
@@ -113,11 +118,11 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
         key: attempt.operation.app_key(&plan.target),
         engine: source.engine,
         members: Some(source.wanted_members()),
-        image: Some(plan.image.clone()),
+        image: plan.import.is_none().then(|| plan.image.clone()),
         memory_bytes: size.map(|size| size.memory_bytes),
         cpu_milli: size.map(|size| size.cpu_milli),
         origin: Origin::Empty,
-        like: None,
+        like: release.filter(|_| plan.import.is_some()).cloned(),
     };
     let create = DatabaseEffect::CreateReplacement {
         new: Box::new(new),
@@ -129,7 +134,7 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
     waiting("")
 }
 
-fn copy_settings(attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progress, Error> {
+pub(super) fn copy_settings(attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progress, Error> {
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     let target = database_of(attempt, &plan.target, &plan.target_id)?;
     let parameters = |database: &Database| {
@@ -194,7 +199,7 @@ fn copy(attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progress
 
         plan.copy = CopyProgress::Started;
         attempt.save_plan(Plan::DatabaseReplacement(plan.clone()))?;
-        copy_server(attempt, &source, &target, &plan.databases).map_err(Error::permanent)?;
+        copy_server(attempt, &source, &target, &plan).map_err(Error::permanent)?;
         plan.copy = CopyProgress::Verified;
         attempt.save_plan(Plan::DatabaseReplacement(plan.clone()))?;
     }
@@ -210,12 +215,15 @@ fn copy_server(
     attempt: &mut Attempt,
     old: &Arc<Database>,
     new: &Arc<Database>,
-    databases: &[LogicalDatabase],
+    plan: &DatabaseReplacement,
 ) -> Result<(), Error> {
+    let databases = &plan.databases;
     attempt.execute(old, Sql::CopyRoles { to: new.clone() })?;
 
     let existing: Vec<LogicalDatabase> = attempt.select(new, Sql::ListDatabases)?;
-    for database in databases {
+    let is_imported =
+        |database: &LogicalDatabase| plan.import.is_some() && database.is_replaced_in(&existing);
+    for database in databases.iter().filter(|database| !is_imported(database)) {
         attempt.announce(format!("copying database {}", database.name))?;
         let copy =
             Sql::CopyDatabase { to: new.clone(), database: database.clone(), existing: existing.clone() };
@@ -234,7 +242,7 @@ fn copy_server(
             .operation
             .note(format!("warning: these subscriptions are disabled in the copy: {subscriptions}"));
     }
-    attempt.execute(new, Sql::Open(databases.to_vec()))
+    attempt.execute(new, Sql::Open(databases.clone()))
 }
 
 /// Lists the attachments, and checks that they can move while the upgrade can still be undone.

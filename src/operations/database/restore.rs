@@ -12,6 +12,7 @@ use nodectl_model::command::Action;
 use nodectl_model::database::admin::LogicalDatabase;
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::members::REGROWTH_PREFIX;
+use nodectl_model::database::origin::Point;
 use nodectl_model::database::{Database, Origin};
 use nodectl_model::operation::DatabaseReplacement;
 use std::sync::Arc;
@@ -138,6 +139,13 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
 
     let release = attempt.state.app(&source.key).and_then(|app| attempt.state.base_release(app)).cloned();
     let size = release.as_ref().and_then(|release| Size::of(&release.spec));
+    let like = match restore.backup.point {
+        Point::Fork { .. } => {
+            let original = attempt.state.app(&attempt.operation.app_key(&restore.backup.database));
+            original.and_then(|app| attempt.state.base_release(app)).cloned()
+        }
+        Point::Archive { .. } => release.filter(|_| restore.is_of_current_data),
+    };
     let new = NewDatabase {
         key: attempt.operation.app_key(&plan.target),
         engine: source.engine,
@@ -146,7 +154,7 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
         memory_bytes: restore.memory_bytes.or(size.map(|size| size.memory_bytes)),
         cpu_milli: restore.cpu_milli.or(size.map(|size| size.cpu_milli)),
         origin: Origin::Copy(restore.backup.clone()),
-        like: release.filter(|_| restore.is_of_current_data),
+        like,
     };
     let create = DatabaseEffect::CreateReplacement {
         new: Box::new(new),

@@ -33,6 +33,14 @@ impl v1::database_admin_server::DatabaseAdmin for Api {
         Box::pin(self.start_database_restore(request.into_inner())).await.map(Response::new)
     }
 
+    async fn start_import(&self, request: Request<v1::StartDatabaseImportRequest>) -> Reply<v1::Operation> {
+        Ok(Response::new(self.start_database_import(request.into_inner()).await?))
+    }
+
+    async fn finish_import(&self, request: Request<v1::OperationRequest>) -> Reply<v1::Operation> {
+        Ok(Response::new(self.finish_database_import(request.into_inner()).await?))
+    }
+
     async fn change_password(
         &self,
         request: Request<v1::ChangeDatabasePasswordRequest>,

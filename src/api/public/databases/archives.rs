@@ -409,7 +409,7 @@ fn copy_names(request: &v1::CopyDatabaseRequest) -> Result<(AppKey, AppKey), Fau
     Ok((original, new))
 }
 
-fn new_fork(
+pub(crate) fn new_fork(
     state: &ClusterState,
     original: &Database,
     key: AppKey,
@@ -492,7 +492,7 @@ pub(super) fn new_restore(
     })
 }
 
-fn with_choices(new: NewDatabase, request: &v1::CopyDatabaseRequest) -> NewDatabase {
+pub(crate) fn with_choices(new: NewDatabase, request: &v1::CopyDatabaseRequest) -> NewDatabase {
     NewDatabase {
         members: request.members.or(new.members),
         image: Some(request.image.clone()).filter(|image| !image.is_empty()).or(new.image),

@@ -2,7 +2,7 @@
 //! turn each request into one command.
 
 mod admin;
-mod archives;
+pub(crate) mod archives;
 mod attach;
 mod configure;
 mod create;

@@ -126,6 +126,11 @@ async fn run_sql(
             session = Session::on_primary(api, state, &to)?;
             (MAINTENANCE, settings)
         }
+        Sql::CopyAppSettings { to } => {
+            let settings = session.script(MAINTENANCE, admin::APP_SETTINGS).await?;
+            session = Session::on_primary(api, state, &to)?;
+            (MAINTENANCE, settings)
+        }
         Sql::CopyDatabase { to, database, existing } => {
             copy_database(&session, &Session::on_primary(api, state, &to)?, &database, &existing).await?;
             return Ok(Reply::Done);

@@ -1,12 +1,14 @@
 //! Starts the restore of a database under its own name. `operations::database::restore` has its steps.
 
+use crate::public::databases::archives::{new_fork, with_choices};
 use crate::public::databases::{database_name, find};
 use crate::{Api, Fault, auth, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
-use nodectl_model::database::Origin;
-use nodectl_model::database::origin::Point;
+use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::database::origin::{Point, Purpose};
+use nodectl_model::database::{Database, Origin};
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Aspect, DatabaseReplacement, DatabaseRestore, Plan};
 use nodectl_operations::database::swap;
@@ -21,7 +23,9 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let original = AppKey { tenant: tenant.clone(), app: database_name(&request.name)? };
         auth::check_app(&original)?;
-        if request.at_us.is_none() && request.source.is_empty() {
+        let may_fork =
+            request.replaces_new && fork_source(&self.store.view().state, &original, &request).is_some();
+        if request.at_us.is_none() && request.source.is_empty() && !may_fork {
             self.await_first_backup(&original).await;
         }
 
@@ -32,14 +36,22 @@ impl Api {
         }
         holds::check(&state, &database.key, Aspect::Database).map_err(Fault::from)?;
         swap::check(&state, database).map_err(Fault::from)?;
-        if original != database.key {
+        let forked = fork_source(&state, &original, &request).filter(|_| original != database.key);
+        if original != database.key && forked.is_none() {
             check_backups_are_own(&state, &original, &request)?;
         }
 
         let requested = if request.replaces_new { "" } else { request.new_name.as_str() };
         let previous = swap::previous_name(&state, &database.key, requested).map_err(Fault::from)?;
         let target = AppKey { tenant: tenant.clone(), app: previous.clone() };
-        let (new, reply) = self.plan_restore(&state, &original, target, &request).await?;
+        let (new, reply) = match forked {
+            Some(running) => {
+                let fork = new_fork(&state, running, target, Purpose::Kept)?;
+                let reply = v1::CopyDatabaseReply { as_of_ms: self.store.now().unix_ms, notes: Vec::new() };
+                (with_choices(fork, &request), reply)
+            }
+            None => self.plan_restore(&state, &original, target, &request).await?,
+        };
         let Origin::Copy(backup) = new.origin else {
             return Err(Fault::Internal("the restore has no source".into()).into());
         };
@@ -76,6 +88,18 @@ fn replaced_name(request: &v1::CopyDatabaseRequest) -> &str {
     if request.replaces_new { &request.new_name } else { &request.name }
 }
 
+/// The running database to copy instead, if its latest data is wanted. The undo of a restore or an import
+/// then works without backups.
+fn fork_source<'a>(
+    state: &'a ClusterState,
+    key: &AppKey,
+    request: &v1::CopyDatabaseRequest,
+) -> Option<&'a Database> {
+    let database = state.postgres(key).filter(|database| state.primary_volume(database).is_some())?;
+    let wants_latest = request.at_us.is_none() && request.source.is_empty();
+    (wants_latest && state.feature_level >= LEVEL_8).then_some(&**database)
+}
+
 /// Refuses the latest backups of a name whose present data has none, since those are of an earlier database.
 fn check_backups_are_own(
     state: &ClusterState,
@@ -100,5 +124,8 @@ fn repeats(active: &Plan, request: &v1::CopyDatabaseRequest) -> bool {
     source.as_str() == replaced_name(request)
         && restore.backup.database.as_str() == request.name
         && restore.backup.store.is_empty() == request.source.is_empty()
-        && matches!(restore.backup.point, Point::Archive { at_us, .. } if at_us == request.at_us)
+        && match restore.backup.point {
+            Point::Archive { at_us, .. } => at_us == request.at_us,
+            Point::Fork { .. } => request.at_us.is_none(),
+        }
 }

@@ -3,6 +3,7 @@
 
 mod data_rollback;
 mod database_effects;
+mod database_import;
 mod database_password;
 mod database_restore;
 mod database_upgrade;

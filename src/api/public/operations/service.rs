@@ -74,7 +74,11 @@ impl v1::operations_server::Operations for Api {
 }
 
 impl Api {
-    async fn operation_to_change(&self, tenant: &str, id: &str) -> Result<(ClusterState, Operation), Fault> {
+    pub(super) async fn operation_to_change(
+        &self,
+        tenant: &str,
+        id: &str,
+    ) -> Result<(ClusterState, Operation), Fault> {
         let scope = Scope::of(tenant)?;
         let state = self.view(false).await?.state;
         let operation = find(&state, &scope, id)?;

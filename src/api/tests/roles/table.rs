@@ -66,6 +66,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("deployer app owner", "Operations/Cancel Operations/Resume ProjectRollouts/Start"),
     ("deployer owner", "DataRollbacks/Plan DataRollbacks/Start"),
     ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/Restore DatabaseAdmin/ChangePassword"),
+    ("deployer owner", "DatabaseAdmin/StartImport DatabaseAdmin/FinishImport"),
     (
         "deployer app owner",
         "DatabaseAdmin/ListUsers DatabaseAdmin/AddUser DatabaseAdmin/ResetUser DatabaseAdmin/RemoveUser",

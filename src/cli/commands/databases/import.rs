@@ -4,8 +4,8 @@
 //! loaded by a temporary superuser, whose objects then pass to the app's role.
 
 use super::session::{CHUNK_BYTES, Primary, postgres_command};
-use super::sql_filter::SqlFilter;
-use super::{import_undo, parse_name, prerequisites};
+use super::sql_filter::{SEVERAL_DATABASES, SqlFilter};
+use super::{import_swap, import_undo, parse_name, prerequisites};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, units};
@@ -40,7 +40,7 @@ pub struct ImportArguments {
     name: String,
     /// The dump [default: standard input]
     file: Option<PathBuf>,
-    /// Do not secure the present data first
+    /// Do not secure the present data first; --clean then drops only the dump's own objects, in place
     #[arg(long)]
     no_backup: bool,
     #[command(flatten)]
@@ -92,50 +92,38 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
         Some(time) => format!("importing data as of {time}, in the time zone of pg_dump"),
         None => "the dump does not say when it was made".to_owned(),
     });
-    let replaces = match format {
-        Format::Plain => import_undo::may_remove_data(&dump.head),
-        Format::Custom | Format::Tar => import_undo::has_clean_option(&args.arguments),
-    };
-    let undo = match args.no_backup {
-        true => None,
-        false => Box::pin(import_undo::prepare(&out, client, &primary, name, replaces)).await?,
-    };
+    let swap_arguments = import_swap::without_clean(&args.arguments).filter(|_| !args.no_backup);
+    if swap_arguments.is_none() && dump.head.starts_with(SEVERAL_DATABASES.as_bytes()) {
+        return Err(Failure::new(
+            "this dump has several databases, which can only replace those of the server",
+        )
+        .hint(format!("nodectl db import {name} FILE -- --clean"))
+        .into());
+    }
 
-    let (done, mut outcome) = oneshot::channel();
-    let feed = move |sender: mpsc::Sender<ExecInput>| {
-        // A read of standard input cannot be cancelled, so it needs a thread that the process does not wait for.
-        std::thread::spawn(move || {
-            let mut writer = BufWriter::with_capacity(CHUNK_BYTES, InputWriter(sender));
-            // The outcome is known before the input ends, and so before the command does.
-            _ = done.send(send(dump, &mut writer));
-        });
-    };
-    let command = command(format, args.arguments);
-    let status = primary.run(client, command, feed, &mut io::sink()).await?;
-
-    let sent = match outcome.try_recv() {
-        Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-            return Err(Failure::new(format!("nothing was imported into {name}: {error}")).into());
-        }
-        _ if status != 0 => {
-            return Err(Failure::new(format!("the import into {name} failed"))
-                .hint("the cause is above, and the dump was rolled back; to replace tables, see `nodectl help db import`")
-                .into());
-        }
-        Ok(Ok(sent)) => Some(sent),
-        // pg_restore may stop reading once it has all that it needs.
-        _ if format != Format::Plain => None,
-        _ => {
-            return Err(
-                Failure::new(format!("nothing was imported into {name}: the script quit early")).into()
-            );
-        }
+    let mut previous = None;
+    let (sent, undo) = if let Some(arguments) = swap_arguments {
+        let load_into = async |target: &Primary| load(client, target, name, dump, arguments).await;
+        let (sent, old) = Box::pin(import_swap::replace(&out, client, name, load_into)).await?;
+        let undo = format!("nodectl db restore {old} --name {name} --keep-name");
+        previous = Some(old);
+        (sent, Some(undo))
+    } else {
+        let replaces = match format {
+            Format::Plain => import_undo::may_remove_data(&dump.head),
+            Format::Custom | Format::Tar => import_undo::has_clean_option(&args.arguments),
+        };
+        let undo = match args.no_backup {
+            true => None,
+            false => Box::pin(import_undo::prepare(&out, client, &primary, name, replaces)).await?,
+        };
+        (load(client, &primary, name, dump, args.arguments).await?, undo)
     };
 
     let omitted = sent.as_ref().map_or(0, |sent| sent.omitted_statements);
     if out.is_json() {
         let bytes = sent.map(|sent| sent.bytes);
-        return out.json(&serde_json::json!({ "name": name, "bytes": bytes, "as_of": as_of, "undo": undo }));
+        return out.json(&serde_json::json!({ "name": name, "bytes": bytes, "as_of": as_of, "undo": undo, "previous": previous }));
     }
     if format != Format::Plain {
         out.note(format!("left out the dump's owners and grants; {APP_USER} owns everything"));
@@ -149,7 +137,54 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
     if let Some(undo) = undo {
         out.note(format!("to undo: {undo}"));
     }
+    if let Some(previous) = previous {
+        out.next(format!("nodectl db rm {previous}, which has the previous data"));
+    }
     Ok(())
+}
+
+/// Returns `None` if pg_restore did not need all of the dump.
+async fn load(
+    client: &Client,
+    primary: &Primary,
+    name: &str,
+    dump: Dump,
+    arguments: Vec<String>,
+) -> anyhow::Result<Option<Sent>> {
+    let format = dump.format;
+    let role = format!("{IMPORT}_{:08x}", nodectl_base::clock::random_u64() >> 32);
+    let command = command(format, &role, arguments);
+
+    let (done, mut outcome) = oneshot::channel();
+    let feed = move |sender: mpsc::Sender<ExecInput>| {
+        // A read of standard input cannot be cancelled, so it needs a thread that the process does not wait for.
+        std::thread::spawn(move || {
+            let mut writer = BufWriter::with_capacity(CHUNK_BYTES, InputWriter(sender));
+            // The outcome is known before the input ends, and so before the command does.
+            _ = done.send(send(dump, &role, &mut writer));
+        });
+    };
+    let status = primary.run(client, command, feed, &mut io::sink()).await?;
+
+    let sent = match outcome.try_recv() {
+        Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
+            return Err(Failure::new(format!("nothing was imported into {name}: {error}")).into());
+        }
+        _ if status != 0 => {
+            return Err(Failure::new(format!("the import into {name} failed"))
+                .hint("the cause is above, and the dump was rolled back; if its tables exist already, see `nodectl help db import`")
+                .into());
+        }
+        Ok(Ok(sent)) => Some(sent),
+        // pg_restore may stop reading once it has all that it needs.
+        _ if format != Format::Plain => None,
+        _ => {
+            return Err(
+                Failure::new(format!("nothing was imported into {name}: the script quit early")).into()
+            );
+        }
+    };
+    Ok(sent)
 }
 
 fn open(file: Option<&Path>) -> anyhow::Result<Source> {
@@ -211,8 +246,7 @@ fn format_of(head: &[u8]) -> Result<Format, String> {
 }
 
 /// A shell script that creates the temporary role, runs the loader with `arguments`, and removes the role.
-fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
-    let role = format!("{IMPORT}_{:08x}", nodectl_base::clock::random_u64() >> 32);
+fn command(format: Format, role: &str, arguments: Vec<String>) -> Vec<String> {
     let psql = postgres_command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
     let session = format!("PGOPTIONS='-c role={role}' {psql}");
     // Either way, psql's input ends with COMMIT only if the dump is complete.
@@ -229,15 +263,7 @@ fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
         )
     };
 
-    // Only a superuser may own event triggers and foreign data wrappers.
-    let hand_over = format!(
-        "DO $$ DECLARE object text; BEGIN FOR object IN \
-         SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${role}$q$) \
-         UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
-         WHERE fdwowner = to_regrole($q${role}$q$) \
-         LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
-         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}; DROP ROLE {role}"
-    );
+    let hand_over = format!("{}; DROP ROLE {role}", hand_over(role));
     // A client that hangs up after the commit must not keep the objects from the app's role.
     let script = format!(
         "trap : HUP; export PGAPPNAME={IMPORT}; \
@@ -247,10 +273,23 @@ fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
     ["sh".to_owned(), "-c".to_owned(), script, "import".to_owned()].into_iter().chain(arguments).collect()
 }
 
-fn send(dump: Dump, writer: &mut impl Write) -> io::Result<Sent> {
+/// The SQL that gives the objects of `role` in the current database to the app's role.
+fn hand_over(role: &str) -> String {
+    // Only a superuser may own event triggers and foreign data wrappers.
+    format!(
+        "DO $$ DECLARE object text; BEGIN FOR object IN \
+         SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${role}$q$) \
+         UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
+         WHERE fdwowner = to_regrole($q${role}$q$) \
+         LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
+         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}"
+    )
+}
+
+fn send(dump: Dump, role: &str, writer: &mut impl Write) -> io::Result<Sent> {
     let Dump { format, prerequisites, mut source, .. } = dump;
     let sent = match format {
-        Format::Plain => send_sql(source, writer)?,
+        Format::Plain => send_sql(source, role, writer)?,
         Format::Custom | Format::Tar => {
             writeln!(writer, "{prerequisites}")?;
             Sent { bytes: io::copy(&mut source, writer)?, omitted_statements: 0 }
@@ -260,9 +299,11 @@ fn send(dump: Dump, writer: &mut impl Write) -> io::Result<Sent> {
     Ok(sent)
 }
 
-fn send_sql(source: Source, writer: &mut impl Write) -> io::Result<Sent> {
+fn send_sql(source: Source, role: &str, writer: &mut impl Write) -> io::Result<Sent> {
     let mut reader = BufReader::with_capacity(CHUNK_BYTES, source);
-    let (mut filter, mut line, mut bytes) = (SqlFilter::default(), Vec::new(), 0);
+    let mut filter = SqlFilter::new(format!("{}; ANALYZE;", hand_over(role)));
+    let mut line = Vec::new();
+    let mut bytes = 0;
     loop {
         line.clear();
         match reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? as u64 {
@@ -325,7 +366,7 @@ mod tests {
         for (length, commits) in [(whole.len(), true), (whole.len() - 10, false)] {
             let dump = recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
             let mut sent = Vec::new();
-            assert_eq!(send(dump, &mut sent).is_ok(), commits);
+            assert_eq!(send(dump, "loader", &mut sent).is_ok(), commits);
             assert_eq!(sent.ends_with(b"COMMIT;\n"), commits);
         }
     }

@@ -61,7 +61,7 @@ pub(super) async fn prepare(
         Failure::new(format!("nothing was imported into {name}: could not write {file}: {error:#}"))
             .hint("XDG_STATE_HOME chooses another directory, and --no-backup imports without this dump")
     })?;
-    Ok(Some(format!("nodectl db import {name} {} -- --clean --if-exists", shlex::try_quote(&file)?)))
+    Ok(Some(format!("nodectl db import {name} {} -- --clean", shlex::try_quote(&file)?)))
 }
 
 /// The directories for a dump, best first. None is relative, since the current one may be deployed or committed.

@@ -4,7 +4,9 @@ mod archive;
 mod attach;
 mod before_level_5;
 pub(crate) mod change;
+mod dump_all;
 mod import;
+mod import_swap;
 mod import_undo;
 mod operation;
 mod password;
@@ -81,9 +83,10 @@ pub enum Verb {
     /// Load a pg_dump file into a Postgres database, completely or not at all
     #[command(
         long_about = "Load a dump in the plain, custom or tar format, gzipped or not, in one transaction. The \
-         app's role becomes the owner of everything; the dump's owners and grants are left out.",
+         app's role becomes the owner of everything; the dump's owners and grants are left out. With \
+         `-- --clean`, the dump replaces the database, whose previous data stays as a second one.",
         after_help = "Examples:\n  nodectl db import main latest.dump\n  pg_dump \"$OLD_URL\" | nodectl db import main\n  \
-        nodectl db import main latest.dump -- --clean --if-exists"
+        nodectl db import main latest.dump -- --clean"
     )]
     Import(import::ImportArguments),
     /// Show the times that a Postgres database can be restored to

@@ -17,7 +17,14 @@ pub(super) async fn admin_service(client: &Client) -> anyhow::Result<DatabaseAdm
 
 /// Fails unless the operation succeeds. Ctrl-C undoes it while that is possible.
 pub(super) async fn follow(out: &Out, client: &Client, operation: Operation) -> anyhow::Result<()> {
-    let mut follower = Follower::new(out, client, operation).announced();
+    follow_to_end(out, client, Follower::new(out, client, operation).announced()).await
+}
+
+pub(super) async fn follow_to_end(
+    out: &Out,
+    client: &Client,
+    mut follower: Follower<'_>,
+) -> anyhow::Result<()> {
     let watch = async {
         while follower.update().await? {
             let apps: Vec<RolledApp> = follower.new_rollouts().into_iter().map(rolled_app).collect();

@@ -1,6 +1,7 @@
 //! `db connect`, `db url` and `db dump`. They run the image's own clients in the primary's container, so this
 //! machine needs none, and the versions always match.
 
+use super::dump_all::{self, Dump};
 use super::{fetch_one, parse_name, service};
 use crate::client::{Client, request};
 use crate::commands::apps::exec::{self, AHEAD, ExecArguments};
@@ -30,10 +31,8 @@ use tonic::Streaming;
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
-/// Gives the parts of a server that a dump of the app's database lacks, one in a line.
-const NOT_DUMPED: &str = "SELECT 'the databases ' || string_agg(datname, ', ' ORDER BY datname) FROM pg_database \
-    WHERE datname NOT IN (current_database(), 'postgres') AND NOT datistemplate; \
-    SELECT 'the roles ' || string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles \
+/// Gives the parts of a server that a dump lacks, one in a line.
+const NOT_DUMPED: &str = "SELECT 'the roles ' || string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles \
     WHERE rolname !~ '^(pg_.*|postgres|replicator|app)$'; \
     SELECT 'the settings ' || string_agg(DISTINCT name, ', ') FROM (SELECT split_part(unnest(setconfig), '=', 1) \
     FROM pg_db_role_setting WHERE setrole NOT IN ('postgres'::regrole, 'replicator'::regrole) \
@@ -150,6 +149,14 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
     };
     // Arguments choose the content, which is then the user's to know.
     let is_whole = args.arguments.is_empty();
+    let further = match primary.engine {
+        Engine::Postgres => dump_all::further_databases(client, &primary, &args.arguments).await?,
+        Engine::Valkey => Vec::new(),
+    };
+    let is_script = is_text && !args.arguments.iter().any(|it| dump_all::changes_format(it));
+    if !further.is_empty() && !is_script {
+        return Err(dump_all::refuse_archive(&args.name, &further).into());
+    }
     command.extend(args.arguments);
     if primary.engine == Engine::Postgres && is_whole {
         let omitted = primary.script(client, APP_DATABASE, NOT_DUMPED).await?;
@@ -164,28 +171,25 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
         }
     }
 
-    let check = |status: i32| match status {
-        0 => Ok(()),
-        _ => Err(Failure::new(format!("the dump of {} failed, with exit status {status}", args.name))),
-    };
+    let dump = Dump { name: &args.name, primary: &primary, command, further };
     let Some(path) = file else {
         if !is_text && io::stdout().is_terminal() {
             return Err(Failure::usage("this dump is not text")
                 .hint("name a file, or redirect the output")
                 .into());
         }
-        return Ok(check(primary.run(client, command, drop, &mut io::stdout()).await?)?);
+        return dump.write(client, &mut io::stdout()).await;
     };
 
     let writing = || format!("could not write {}", path.display());
     // A device or a pipe, such as /dev/stdout, must be written to instead of being replaced.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         let mut stream = std::fs::OpenOptions::new().write(true).open(path).with_context(writing)?;
-        return Ok(check(primary.run(client, command, drop, &mut stream).await?)?);
+        return dump.write(client, &mut stream).await;
     }
 
     let mut partial = PartialFile::create(path).with_context(writing)?;
-    check(primary.run(client, command, drop, &mut partial.file).await?)?;
+    dump.write(client, &mut partial.file).await?;
     let size = partial.persist().with_context(writing)?;
     say(Tone::Plain, &format!("wrote {} ({})", path.display(), units::bytes(size)));
     Ok(())
@@ -204,7 +208,7 @@ fn pg_dump_command(format: Option<DumpFormat>, file: Option<&Path>) -> (Vec<Stri
     let mut command = postgres_command("pg_dump", SUPERUSER);
     command.push("--no-owner".to_owned());
     command.push(String::from(match format {
-        DumpFormat::Plain if extension == "gz" => "--compress=6",
+        DumpFormat::Plain if extension == "gz" => dump_all::GZIP,
         DumpFormat::Plain => "--format=plain",
         DumpFormat::Custom => "--format=custom",
         DumpFormat::Tar => "--format=tar",

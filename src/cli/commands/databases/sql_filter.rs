@@ -4,6 +4,13 @@
 use super::prerequisites;
 use std::borrow::Cow;
 
+/// The comments of `db dump` for several databases: its first line, the line before each further database, and its last.
+pub const SEVERAL_DATABASES: &str = "-- nodectl: a dump of several databases";
+pub const NEXT_DATABASE: &str = "-- nodectl: the next database";
+pub const ALL_DATABASES_END: &str = "-- nodectl: the end of all databases";
+/// The comment that begins a dump of pg_dumpall.
+pub const WHOLE_SERVER: &str = "-- PostgreSQL database cluster dump";
+
 /// Statements that name roles or databases of the source, which do not exist here.
 const FOREIGN: [&[u8]; 9] = [
     b"GRANT ",
@@ -70,14 +77,29 @@ pub struct SqlFilter {
     control: Option<Control>,
     /// pg_dump's opening comment was seen, and its closing one was not.
     awaits_trailer: bool,
+    /// The dump has several databases, and has not ended.
+    awaits_databases: bool,
+    /// The first database has ended. The others keep their names, and are loaded without a transaction.
+    is_further_database: bool,
+    /// The SQL that ends each of several databases.
+    epilogue: String,
     lines: u64,
     omitted: u64,
 }
 
 impl SqlFilter {
+    pub fn new(epilogue: String) -> Self {
+        Self { epilogue, ..Self::default() }
+    }
+
     /// Returns the line, or its replacement. Line numbers stay the same, for psql's messages.
     pub fn line<'a>(&mut self, line: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
         let text = self.is_between_statements().then(|| std::str::from_utf8(line).ok()).flatten();
+        if let Some(replacement) = text.and_then(|text| self.between_databases(text)) {
+            self.lines += 1;
+            return Ok(replacement.into_bytes().into());
+        }
+
         let kept = self.filter(line)?;
         let Some(text) =
             text.map(str::trim).filter(|text| text.starts_with("CREATE ") || text.starts_with("ALTER "))
@@ -96,6 +118,29 @@ impl SqlFilter {
             return Ok(format!("CREATE SCHEMA IF NOT EXISTS {name}\n").into_bytes().into());
         }
         Ok(prerequisites::before(text).map_or(kept.into(), |sql| [sql.as_bytes(), kept].concat().into()))
+    }
+
+    /// The replacement of a line that separates, creates or selects one of several databases.
+    fn between_databases(&mut self, line: &str) -> Option<String> {
+        let text = line.trim();
+        if text == SEVERAL_DATABASES && self.lines == 0 {
+            self.awaits_databases = true;
+        }
+        if !self.awaits_databases {
+            return None;
+        }
+
+        if text == NEXT_DATABASE || text == ALL_DATABASES_END {
+            let commit = if self.is_further_database { "" } else { "COMMIT; " };
+            self.is_further_database = true;
+            self.awaits_databases = text == NEXT_DATABASE;
+            let begin = if self.awaits_databases { "" } else { " BEGIN;" };
+            return Some(format!("{commit}{}{begin}\n", self.epilogue));
+        }
+        let is_kept =
+            ["CREATE DATABASE ", "ALTER DATABASE ", "\\connect "].iter().any(|it| text.starts_with(it))
+                && !changes_owner(text.as_bytes());
+        (text == WHOLE_SERVER || (self.is_further_database && is_kept)).then(|| line.to_owned())
     }
 
     fn filter<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], Error> {
@@ -130,7 +175,7 @@ impl SqlFilter {
 
     /// Returns the number of statements on owners, grants and databases that were left out.
     pub fn finish(self) -> Result<u64, Error> {
-        if self.awaits_trailer || self.context != Context::Code {
+        if self.awaits_trailer || self.awaits_databases || self.context != Context::Code {
             return Err(Error::Incomplete(self.lines));
         }
         Ok(self.omitted)
@@ -144,7 +189,7 @@ impl SqlFilter {
         match text {
             b"-- PostgreSQL database dump" => self.awaits_trailer = true,
             b"-- PostgreSQL database dump complete" => self.awaits_trailer = false,
-            b"-- PostgreSQL database cluster dump" => return Err(Error::WholeServer),
+            _ if text == WHOLE_SERVER.as_bytes() => return Err(Error::WholeServer),
             _ if text.starts_with(b"-- MySQL dump") => return Err(Error::OtherEngine("MySQL")),
             _ if text.starts_with(b"-- MariaDB dump") => return Err(Error::OtherEngine("MariaDB")),
             _ => {}
@@ -323,6 +368,20 @@ mod tests {
             let with_grant = format!("{sql}GRANT ALL ON t TO y;\n");
             assert_eq!(filtered(&with_grant), Ok((format!("{sql}\n"), 1)), "{sql}");
         }
+    }
+
+    #[test]
+    fn further_databases_keep_their_names_and_all_must_be_there() {
+        let start = format!(
+            "{SEVERAL_DATABASES}\n{WHOLE_SERVER}\nSELECT 1;\n{NEXT_DATABASE}\nCREATE DATABASE queue;\n\
+             ALTER DATABASE queue OWNER TO old;\n\\connect queue\n"
+        );
+        let (sql, _) = filtered(&format!("{start}{ALL_DATABASES_END}\n")).unwrap();
+        assert!(
+            sql.ends_with("SELECT 1;\nCOMMIT; \nCREATE DATABASE queue;\n\n\\connect queue\n BEGIN;\n"),
+            "{sql}"
+        );
+        assert_eq!(filtered(&start), Err(Error::Incomplete(7)));
     }
 
     #[test]

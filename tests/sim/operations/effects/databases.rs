@@ -144,7 +144,10 @@ impl Operations {
                 self.reach_for_copy(cluster, copy.node)?;
                 self.overwrite(cluster, &copy, self.disks.read(&volume));
             }
-            Sql::Ping | Sql::CopyRoles { .. } | Sql::CopyRoleSettings { .. } => {}
+            Sql::Ping
+            | Sql::CopyRoles { .. }
+            | Sql::CopyRoleSettings { .. }
+            | Sql::CopyAppSettings { .. } => {}
         }
         Ok(Reply::Done)
     }

@@ -49,13 +49,13 @@ pub(super) async fn run(
             let files = Files { database: Some(directory), ..Files::default() };
             process::run_with(job, files, None, Some(&mut psql), &cancelled).await
         }
-        Some(Work::Fork(_)) => {
+        Some(Work::Fork(job)) => {
             let (record, (directory, mut psql)) =
                 (parse_record(host, target)?, open_member(host, member).await?);
             start_backup(&mut psql, &cancelled).await?;
 
             let runtime = Handle::current();
-            stage(host, record, move |volume| fork(&directory, volume, psql, &runtime, &cancelled)).await
+            stage(host, record, move |volume| fork(&directory, volume, job, psql, &runtime, &cancelled)).await
         }
         Some(Work::Restore(_)) => {
             let (record, runtime) = (parse_record(host, target)?, Handle::current());
@@ -126,6 +126,7 @@ async fn archive_wal(
 fn fork(
     member: &Path,
     volume: &Path,
+    job: v1::ForkDatabaseJob,
     mut psql: Psql,
     runtime: &Handle,
     cancelled: &CancellationToken,
@@ -138,7 +139,11 @@ fn fork(
     let end = runtime.block_on(psql.stop_backup()).map_err(other)?;
     let copy = DataDirectory::open(volume, DATA_DIR).map_err(other)?;
     let recovery = original.complete_copy(&copy, &end, reserve_bytes).map_err(other)?;
-    let job = v1::RestoreDatabaseJob { disables_subscriptions: true, ..Default::default() };
+    let job = v1::RestoreDatabaseJob {
+        disables_subscriptions: true,
+        keeps_users: job.keeps_users,
+        ..Default::default()
+    };
     request_recovery(volume, recovery, &job).map_err(other)?;
     Ok(reply(v1::DatabaseJobReply { is_reflinked, ..Default::default() }))
 }
