@@ -243,10 +243,10 @@ fn installing_a_service_without_systemd_is_refused_with_the_reason() {
 fn a_time_without_a_zone_is_printed_as_it_was_understood() {
     let home = tempfile::tempdir().unwrap();
     for (line, time, note) in [
-        ("logs shop --since", "2026-03-01 14:30", "--since is read as 2026-03-01T13:30:00.000Z"),
+        ("logs shop --since", "2026-03-01 14:30", "as 2026-03-01T13:30:00.000Z (2026-03-01 14:30:00 CET)"),
         ("audit --since", "2026-03-01 14:30", "--since is read as 2026-03-01T13:30:00.000Z"),
-        ("backups restore shop/data --at", "2026-03-01", "--at is read as 2026-03-01T23:59:59.999Z"),
-        ("db restore main --at", "2026-03-01 14:30", "--at is read as 2026-03-01T14:30:00.000Z"),
+        ("backups restore shop/data --at", "2026-03-01 UTC", "--at is read as 2026-03-01T23:59:59.999Z"),
+        ("db restore main --at", "2026-03-01 14:30", "a script must name the time's zone"),
     ] {
         let mut command = nodectl(home.path(), &line.split(' ').chain([time]).collect::<Vec<_>>());
         command

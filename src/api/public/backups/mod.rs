@@ -1,6 +1,7 @@
 //! The Backups service. Handlers authorize a request and queue operations; the leader's loop in
 //! `controller::backups` carries them out through this module's [`Runner`].
 
+pub(crate) mod moment;
 mod password;
 mod progress;
 mod promotion;
@@ -97,6 +98,7 @@ impl v1::backups_server::Backups for Api {
     async fn restore(&self, request: Request<v1::RestoreBackupRequest>) -> Reply<v1::BackupOperations> {
         let request = request.into_inner();
         let selector = Selector::read(&request.tenant, &request.volume, true)?;
+        moment::check_not_future(request.at_ms, self.store.now())?;
         self.await_catalogues().await?;
         if let Some(reply) = self.restore_with_standbys(&selector, &request).await? {
             return Ok(Response::new(reply));

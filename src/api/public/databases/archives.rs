@@ -2,6 +2,7 @@
 //! fork or a restore; the leader's loop fills it.
 
 use super::{NewDatabase, database_name, find, newer};
+use crate::public::backups::moment::check_not_future;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -29,8 +30,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTPUT_BYTES_KEPT: usize = 4096;
 const OUTPUT_LINES: usize = 5;
-/// The clocks of a client and the cluster may differ by this much.
-const SKEW_MS: u64 = 60_000;
 
 #[nodectl_macros::async_impl]
 impl v1::database_archives_server::DatabaseArchives for Api {
@@ -275,12 +274,7 @@ impl Api {
     ) -> Result<(NewDatabase, v1::CopyDatabaseReply), Fault> {
         state.check_new_database(&key, &Origin::Empty)?;
         let at_ms = request.at_us.map(|at_us| at_us / 1000);
-        if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms > self.store.now().unix_ms + SKEW_MS) {
-            let time = format_time(at_ms, "UTC");
-            return Err(Fault::Invalid(format!(
-                "{time} is in the future; a time without an offset is in UTC"
-            )));
-        }
+        check_not_future(at_ms, self.store.now())?;
 
         let Archives { surveys, problem } = self.read_archives_in(state, original, &request.source).await?;
         if surveys.is_empty() && state.database(original).is_none() {

@@ -23,7 +23,7 @@ pub struct EventsArguments {
     #[arg(long, value_name = "N", value_parser = parse_position)]
     pub after: Option<Position>,
     /// Show events from this time on, up to 30 days back: 12h, yesterday, 2026-11-21T13:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_since, allow_hyphen_values = true)]
     pub since: Option<At>,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]

@@ -25,10 +25,10 @@ pub struct LogsArguments {
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
     /// Search from this time on, across restarts and deploys: 5m, 2d, yesterday, 14:30, 2026-11-21T13:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_since, allow_hyphen_values = true)]
     pub since: Option<At>,
     /// Search up to this time
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_until, allow_hyphen_values = true)]
     pub until: Option<At>,
     /// Search for lines that match a regular expression
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]

@@ -22,11 +22,11 @@ pub struct WhyArguments {
     #[arg(long, value_name = "[TENANT/]APP")]
     pub to: Option<String>,
     /// List when the app was slow, failing or down since this time: 12h, 7d, "yesterday 22:00"
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_since, allow_hyphen_values = true)]
     #[arg(conflicts_with = "to")]
     pub since: Option<At>,
     /// End the range of --since at this time [default: now]
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_until, allow_hyphen_values = true)]
     #[arg(requires = "since")]
     pub until: Option<At>,
     /// With --since, cover all apps [default: without an app or ./nodectl.toml]

@@ -37,8 +37,8 @@ pub struct RunArguments {
 pub struct RestoreArguments {
     #[command(flatten)]
     selection: Selection,
-    /// Use the newest backup not later than this: "2h ago", "yesterday 18:00", 2026-03-01 (UTC unless it has
-    /// a zone) [default: the newest]
+    /// Use the newest backup not later than this: "2h ago", "yesterday 18:00", 2026-03-01 (local time unless
+    /// it has a zone) [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = |text: &str| Purpose::Backup.parse(text), allow_hyphen_values = true)]
     at: Option<At>,
     /// Use the backup with this ID in `backups ls`

@@ -43,7 +43,7 @@ pub struct RestoreArguments {
     /// The database whose backups to use, which may have been removed
     #[arg(value_parser = parse_name, value_name = "NAME")]
     original: String,
-    /// Include the commits up to this time, such as "10m ago" or "2026-03-01 14:30:05" (UTC) [default: all]
+    /// Include the commits up to this time, such as "10m ago" or "2026-03-01 14:30:05" (local time) [default: all]
     #[arg(long, value_name = "TIME", value_parser = |text: &str| Purpose::Database.parse(text), allow_hyphen_values = true)]
     at: Option<At>,
     /// The new database, or with --keep-name the one whose data to replace [default: NAME]

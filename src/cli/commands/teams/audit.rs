@@ -26,7 +26,7 @@ pub struct AuditArguments {
     #[command(subcommand)]
     verb: Option<AuditVerb>,
     /// Show entries from this time on: 2h, 7d, yesterday, 14:30, 2026-11-21T13:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time::parse_search, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_since, allow_hyphen_values = true)]
     since: Option<At>,
     /// Show one user's entries: a name, or the ID of a login or token
     #[arg(long, value_name = "USER")]
