@@ -1,6 +1,6 @@
 //! Interprets an instance's response to a health check.
 
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{ANSWERED, Reason};
 
 /// A health check result. The texts are user-facing and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Answer {
             Some("CRITICAL") => Answer::Failed(says("critical")),
             Some("DEGRADED") if is_good => Answer::Degraded(says("degraded")),
             _ if is_good => Answer::Well,
-            _ => Answer::Unwell(format!("{request_line} answered {status}")),
+            _ => Answer::Unwell(format!("{request_line}{ANSWERED}{status}")),
         }
     }
 }

@@ -358,7 +358,10 @@ impl Containers for Host {
         if let Some(reason) = self.pause_reason(instance) {
             return Answer::Maintenance(reason);
         }
-        let answer = self.run_probe(instance, attempt, address, health).await;
+        let answer = match self.run_probe(instance, attempt, address, health).await {
+            Answer::Unwell(reason) if self.is_check_waived(instance) => Answer::Degraded(reason),
+            answer => answer,
+        };
         self.pause_reason(instance).map_or(answer, Answer::Maintenance)
     }
 

@@ -64,6 +64,7 @@ impl Story {
             superseded: false,
             awaited_page: None,
             checks_hangs: true,
+            is_check_waived: false,
             observed: Observed::default(),
             modified: 1,
         };

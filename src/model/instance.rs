@@ -27,6 +27,8 @@ pub struct Instance {
     pub awaited_page: Option<crate::app::front_page::FrontPage>,
     /// The default check may restart it if it hangs. False if it was placed before that could be turned off.
     pub checks_hangs: bool,
+    /// An error response to its health check only degrades it, because its release was kept in spite of that.
+    pub is_check_waived: bool,
     pub observed: Observed,
     /// Log index of the last change of the desired part.
     pub modified: u64,

@@ -17,6 +17,9 @@ pub const PORT_CLOSED: &str = "nothing listens";
 /// Precedes the app's open ports, in the message of a health check that found its own port closed.
 pub const LISTENERS_SEPARATOR: &str = ", but the app listens on ";
 
+/// Precedes the status, in the message of a health check that got an error response.
+pub const ANSWERED: &str = " answered ";
+
 /// Begins the part of a stopped instance's message that says that its grace period ran out.
 pub const KILLED_AFTER_GRACE: &str = "killed, because it still ran";
 

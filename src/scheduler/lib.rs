@@ -42,6 +42,6 @@ pub use extent::wanted;
 pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
-pub use rollout::verdict::{on_node, quote_log};
-pub use rollout::watch::{crash_loop_revert, may_have_migrated, needs_evidence};
+pub use rollout::verdict::{describe_crashes, on_node, quote_log};
+pub use rollout::watch::{awaits_volume_search, crash_loop_revert, may_have_migrated, needs_evidence};
 pub use work_queue::WorkQueue;

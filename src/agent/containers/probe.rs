@@ -34,6 +34,12 @@ impl Host {
         Some(PageReply { outcome, log_tail, last_status })
     }
 
+    pub(super) fn is_check_waived(&self, id: InstanceId) -> bool {
+        self.views.get().is_some_and(|views| {
+            views.borrow().instances.iter().any(|it| it.instance.id == id && it.instance.is_check_waived)
+        })
+    }
+
     pub(super) async fn run_probe(
         &self,
         instance: InstanceId,

@@ -178,6 +178,7 @@ impl Run {
             superseded: false,
             awaited_page: None,
             checks_hangs: false,
+            is_check_waived: false,
             observed: Observed::default(),
             modified: 0,
         };

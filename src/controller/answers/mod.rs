@@ -1,11 +1,13 @@
 //! The leader's loop that judges a new release by its responses. It reverts only on evidence that a revert will help,
 //! and otherwise keeps the release and warns.
 //!
-//! `rollout.rs` decides about new instances that do not serve their page, `watch.rs` about a release that fails
-//! afterwards, and `volumes.rs` names the volumes that a release may have migrated. They are pure: `evidence.rs`
+//! `rollout.rs` decides about new instances that do not serve their page, `own_check.rs` about those that fail
+//! their own check, `watch.rs` about a release that fails afterwards, and
+//! `volumes.rs` names the volumes that a release may have migrated. They are pure: `evidence.rs`
 //! makes their requests.
 
 mod evidence;
+mod own_check;
 mod rollout;
 #[cfg(test)]
 mod tests;
@@ -24,7 +26,7 @@ use nodectl_model::app::front_page::FrontPage;
 use nodectl_model::app::{Deployment, Release};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Change, ChangeKind, Expect};
-use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::ids::{AppKey, InstanceId, ProcessName};
 use nodectl_model::reason::Reason;
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{crash_loop_revert, needs_evidence};
@@ -41,6 +43,7 @@ const TRIAL_PAUSE: Duration = Duration::from_secs(15);
 /// A reason to examine a deployment.
 enum Suspicion {
     Stalled(rollout::Stalled),
+    FailsOwnCheck(InstanceId),
     Regressed(RequestTotals),
     /// A crash loop that the scheduler leaves to this loop.
     Crashing,
@@ -76,6 +79,9 @@ pub(crate) async fn run(store: Arc<dyn Store>, inspector: Arc<dyn Inspector>, us
         for (deployment, stalled) in waits.find_stalled(&state, store.now()) {
             suspects.push((deployment, Suspicion::Stalled(stalled)));
         }
+        for (deployment, instance) in own_check::find_failing(&state, store.now()) {
+            suspects.push((deployment, Suspicion::FailsOwnCheck(instance)));
+        }
         for deployment in find_crashing(&state, store.now()) {
             suspects.push((deployment, Suspicion::Crashing));
         }
@@ -110,6 +116,7 @@ impl Examiner<'_> {
     async fn handle_suspicion(&self, deployment: Arc<Deployment>, suspicion: Suspicion) -> AppKey {
         match suspicion {
             Suspicion::Stalled(stalled) => self.examine_stalled(&deployment, stalled).await,
+            Suspicion::FailsOwnCheck(instance) => self.examine_own_check(&deployment, instance).await,
             Suspicion::Regressed(totals) => self.examine_errors(&deployment, totals).await,
             Suspicion::Crashing => self.examine_crashes(&deployment).await,
         };
@@ -130,6 +137,13 @@ impl Examiner<'_> {
         let written = evidence::find_written_volume(self.inspector, state, deployment).await;
 
         let verdict = rollout::decide(&self.store.view().state, deployment, stalled, old, written.as_ref())?;
+        self.propose(deployment, verdict).await
+    }
+
+    async fn examine_own_check(&self, deployment: &Deployment, instance: InstanceId) -> Option<()> {
+        let state = &self.store.view().state;
+        let written = evidence::find_written_volume(self.inspector, state, deployment).await;
+        let verdict = own_check::decide(&self.store.view().state, deployment, instance, written.as_ref())?;
         self.propose(deployment, verdict).await
     }
 

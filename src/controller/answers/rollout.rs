@@ -38,17 +38,10 @@ pub(super) struct Waits(BTreeMap<(DeploymentId, InstanceId), Timestamp>);
 impl Waits {
     pub fn find_stalled(&mut self, state: &ClusterState, now: Timestamp) -> Vec<(Arc<Deployment>, Stalled)> {
         let earlier = std::mem::take(&mut self.0);
-        let running = state.apps.values().filter_map(|app| {
-            let id = app.deployment?;
-            state.deployments.get(&(app.key.clone(), id))
-        });
 
         let mut stalled = Vec::new();
-        for deployment in running.filter(|it| it.paused_at.is_none() && !it.baselines.is_empty()) {
-            let Some(release) = state.release(&deployment.app, deployment.release) else { continue };
-            let is_late =
-                deployment.deadline_at.since(now) <= DEADLINE_MARGIN.min(release.spec.deploy.deadline / 2);
-
+        for deployment in running(state).filter(|it| !it.baselines.is_empty()) {
+            let is_late = is_late(state, deployment, now);
             for instance in state.instances_of(&deployment.app).filter(|it| is_waiting(deployment, it)) {
                 let mut has_failed = false;
                 if let Some(patience) = patience(state, deployment, instance) {
@@ -64,6 +57,22 @@ impl Waits {
         }
         stalled
     }
+}
+
+/// The deployments that are neither over nor paused.
+pub(super) fn running(state: &ClusterState) -> impl Iterator<Item = &Arc<Deployment>> {
+    let current = state.apps.values().filter_map(|app| {
+        let id = app.deployment?;
+        state.deployments.get(&(app.key.clone(), id))
+    });
+    current.filter(|deployment| deployment.paused_at.is_none())
+}
+
+/// Whether the deployment must be examined now, because its deadline is near.
+pub(super) fn is_late(state: &ClusterState, deployment: &Deployment, now: Timestamp) -> bool {
+    state.release(&deployment.app, deployment.release).is_some_and(|release| {
+        deployment.deadline_at.since(now) <= DEADLINE_MARGIN.min(release.spec.deploy.deadline / 2)
+    })
 }
 
 fn is_waiting(deployment: &Deployment, instance: &Instance) -> bool {

@@ -296,6 +296,45 @@ async fn release_that_has_written_to_its_volume_is_kept() {
     }
 }
 
+#[tokio::test]
+async fn release_that_answers_its_own_check_with_errors_is_kept_only_on_a_volume_that_it_has_written() {
+    use DeploymentStatus::{Reverted, Running};
+    const ERRORS: &str = "not healthy within 30 s: GET /up on port 80 answered 500";
+    const SILENCE: &str = "not healthy within 30 s: nothing listens on port 80";
+
+    let rest = format!("{DATA}\nhealth = '/up'");
+    for (reason, is_written, expected) in [
+        (ERRORS, true, (Running, true)),
+        (ERRORS, false, (Reverted, false)),
+        (SILENCE, true, (Reverted, false)),
+    ] {
+        let mut world = with_new_image(deploying(&rest));
+        let running = (key("shop"), deployment(&world).id);
+        Arc::make_mut(world.state.deployments.get_mut(&running).unwrap()).baselines.clear();
+        for _ in 0..3 {
+            world.all_gone();
+            world.apply(&world.plan());
+        }
+        let id = world.state.instances().find(|it| it.release.0 == 2).unwrap().id;
+        world.report(id, |seen| {
+            seen.phase = Phase::Backoff;
+            seen.last_exit = Some(nodectl_model::instance::Exit::Unhealthy(reason.into()));
+        });
+        world.apply(&world.plan());
+
+        for (deployment, instance) in own_check::find_failing(&world.state, world.now) {
+            let nodes = Nodes { is_written: Ok(is_written), ..NODES };
+            let written = evidence::find_written_volume(&nodes, &world.state, &deployment).await;
+            let change = own_check::decide(&world.state, &deployment, instance, written.as_ref());
+            apply(&mut world, change);
+        }
+
+        let is_waived = world.state.instance(id).is_some_and(|it| it.is_check_waived);
+        assert_eq!((deployment(&world).status, is_waived), expected, "{reason}, {is_written}");
+        assert!(own_check::find_failing(&world.state, world.now).is_empty());
+    }
+}
+
 #[test]
 fn writes_of_old_code_do_not_count() {
     let mut same_image = deploying(DATA);

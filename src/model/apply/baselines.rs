@@ -5,6 +5,7 @@
 use super::Effects;
 use crate::app::Deployment;
 use crate::app::front_page::FrontPage;
+use crate::cluster::features::LEVEL_8;
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ProcessName, ReleaseNumber};
 use crate::instance::Instance;
@@ -36,6 +37,22 @@ impl ClusterState {
             self.touch_instance(fx, &instance);
             self.put_instance(Instance {
                 awaited_page: None,
+                modified: fx.index,
+                ..Instance::clone(&instance)
+            });
+        }
+    }
+
+    /// Lets the process's unready instances of the deployment serve although their health check gets errors.
+    fn waive_own_check(&mut self, fx: &mut Effects<'_>, deployment: &Deployment, process: &ProcessName) {
+        let is_waived = |instance: &&Arc<Instance>| {
+            instance.release == deployment.release && instance.process == *process && !instance.observed.ready
+        };
+        let instances: Vec<_> = self.instances_of(&deployment.app).filter(is_waived).cloned().collect();
+        for instance in instances {
+            self.touch_instance(fx, &instance);
+            self.put_instance(Instance {
+                is_check_waived: true,
                 modified: fx.index,
                 ..Instance::clone(&instance)
             });
@@ -76,7 +93,9 @@ impl ClusterState {
         let mut deployment =
             Deployment { warning: warning.to_owned(), modified: fx.index, ..Deployment::clone(old) };
         if let Some(process) = waived {
-            deployment.baselines.remove(process);
+            if deployment.baselines.remove(process).is_none() && self.feature_level >= LEVEL_8 {
+                self.waive_own_check(fx, &deployment, process);
+            }
             self.withdraw_pages(fx, &deployment);
         }
 

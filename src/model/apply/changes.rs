@@ -65,6 +65,7 @@ impl ClusterState {
                     superseded: false,
                     awaited_page: self.page_to_await(app, process, *release),
                     checks_hangs: self.feature_level >= LEVEL_7,
+                    is_check_waived: false,
                     observed: Observed::default(),
                     modified: fx.index,
                 };

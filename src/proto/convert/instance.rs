@@ -21,6 +21,7 @@ impl From<&Instance> for v1::Instance {
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.as_ref().map(Into::into),
             checks_hangs: instance.checks_hangs,
+            is_check_waived: instance.is_check_waived,
             observed: Some((&instance.observed).into()),
             modified: instance.modified,
         }
@@ -45,6 +46,7 @@ impl TryFrom<v1::Instance> for Instance {
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.map(Into::into),
             checks_hangs: instance.checks_hangs,
+            is_check_waived: instance.is_check_waived,
             observed: required(instance.observed, "observed")?,
             modified: instance.modified,
         })

@@ -7,6 +7,7 @@ use super::process::Process;
 use super::shortfall;
 use super::succession::Succession;
 use super::successor::Successor;
+use super::watch;
 use crate::context::Context;
 use crate::placement::pool::Pool;
 use crate::placement::refusal::Refusal;
@@ -153,12 +154,13 @@ pub(crate) fn failing(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deploymen
             // An older instance may have been failing before this deployment started.
             && instance.created_at >= deployment.started_at
             && eviction::undecided_until(ctx, instance).is_none()
+            && !watch::awaits_volume_search(ctx.state, deployment, instance)
     })?;
     Some(describe_crashes(ctx.state, failing))
 }
 
 /// `web.1 on node-1 exited with status 1 three times; its last lines: …`
-pub(crate) fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
+pub fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
     let message = match &instance.observed.last_exit {
         Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => {

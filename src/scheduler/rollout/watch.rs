@@ -4,9 +4,11 @@
 use super::verdict::{CRASHES_TO_FAIL, describe_crashes, is_up};
 use crate::context::Context;
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, Deployment, DeploymentStatus};
+use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::ChangeKind;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::{ANSWERED, Reason};
 use nodectl_model::time::Timestamp;
 
 /// The revert of a crash loop, unless the controller gathers evidence first.
@@ -27,6 +29,31 @@ pub fn may_have_migrated(state: &ClusterState, deployment: &Deployment) -> bool 
         (new.image != previous.image || new.spec.release_command().is_some())
             && new.spec.processes.values().any(|process| process.port.is_some() && process.has_volumes())
     })
+}
+
+/// Whether a new instance responds to its own health check with errors, on a volume that it may have migrated. The
+/// controller then decides about the deployment, once it knows whether the volume was written to.
+pub fn awaits_volume_search(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
+    let seen = &instance.observed;
+    let has_answered = match &seen.last_exit {
+        Some(Exit::Unhealthy(reason)) => Reason::NotHealthyInTime.is_in(reason) && reason.contains(ANSWERED),
+        Some(_) => false,
+        None => seen.message.contains(ANSWERED),
+    };
+    let Some(spec) = state.release(&instance.app, instance.release).map(|release| &release.spec) else {
+        return false;
+    };
+    let has_own_check = |process: &ProcessSpec| matches!(process.health.check, Check::Http { .. });
+
+    has_answered
+        && !seen.ready
+        && state.feature_level >= LEVEL_8
+        && instance.release == deployment.release
+        && instance.desired == Desired::Run
+        && deployment.stage == Stage::Rollout
+        && spec.deploy.auto_revert
+        && spec.processes.get(&instance.process).is_some_and(|it| has_own_check(it) && it.has_volumes())
+        && may_have_migrated(state, deployment)
 }
 
 /// The change that reverts the app's serving release, if it crash-loops while it is watched.

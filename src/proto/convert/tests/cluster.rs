@@ -116,6 +116,7 @@ pub(super) fn instance() -> impl Strategy<Value = Instance> {
                 cause: Cause { index, reason },
                 superseded,
                 checks_hangs: !superseded,
+                is_check_waived: superseded,
                 awaited_page: superseded
                     .then(|| nodectl_model::app::front_page::FrontPage::new("shop.test", true)),
                 observed,

@@ -1,0 +1,51 @@
+//! Decides about a new instance that responds to its own health check with errors, on a volume that its release may
+//! have migrated. The scheduler fails a deployment for any other failed check. Pure.
+
+use super::{rollout, volumes};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::app::{Deployment, DeploymentStatus};
+use nodectl_model::command::ChangeKind;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Instance;
+use nodectl_model::time::Timestamp;
+use nodectl_scheduler::{awaits_volume_search, describe_crashes};
+use std::sync::Arc;
+
+/// The instances whose grace period has run out, or whose deployment's deadline is near.
+pub(super) fn find_failing(state: &ClusterState, now: Timestamp) -> Vec<(Arc<Deployment>, InstanceId)> {
+    let mut failing = Vec::new();
+    for deployment in rollout::running(state) {
+        let is_due =
+            |it: &Instance| it.observed.last_exit.is_some() || rollout::is_late(state, deployment, now);
+        let instances = state.instances_of(&deployment.app).filter(|it| is_undecided(state, deployment, it));
+        failing.extend(instances.filter(|it| is_due(it)).map(|it| (deployment.clone(), it.id)));
+    }
+    failing
+}
+
+/// `written` is a volume that the new release has written to. The scheduler enforces the deadline.
+pub(super) fn decide(
+    state: &ClusterState,
+    deployment: &Deployment,
+    instance: InstanceId,
+    written: Option<&VolumeKey>,
+) -> Option<ChangeKind> {
+    let instance = state.instance(instance).filter(|it| is_undecided(state, deployment, it))?;
+    let process = &instance.process;
+    if let Some(volume) = written {
+        let fault = format!("{process} fails its health check");
+        return super::keep(deployment, &fault, &volumes::describe(volume), Some(process));
+    }
+
+    instance.observed.last_exit.is_some().then(|| ChangeKind::EndDeployment {
+        app: deployment.app.clone(),
+        deployment: deployment.id,
+        status: DeploymentStatus::Reverted,
+        message: describe_crashes(state, instance),
+    })
+}
+
+fn is_undecided(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
+    !instance.is_check_waived && awaits_volume_search(state, deployment, instance)
+}
