@@ -10,6 +10,7 @@ use crate::front_page::request;
 use nodectl_base::{background, clock};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
 use nodectl_runtime::{BootTime, Container, Launch};
 use std::net::SocketAddr;
@@ -23,8 +24,22 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The watch would not outlast a longer start.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// `Err` completes the sentence "the release …".
-type Verdict = Result<(), String>;
+/// The reason that a release has not passed its trial. It completes the sentence "the release …".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TrialError {
+    #[error("could not be tried: its node is stopping")]
+    NodeStopping,
+    #[error("could not be tried: it has no address")]
+    NoAddress,
+    #[error("could not be started: {0}")]
+    NotStarted(String),
+    #[error("now fails too ({0})")]
+    Exited(Exit),
+    #[error("now fails too (GET {path} {outcome})")]
+    PageFails { path: String, outcome: PageOutcome },
+}
+
+type Verdict = Result<(), TrialError>;
 
 impl Host {
     /// Returns as soon as the verdict is known; the instance then stops in the background. So it does if the future
@@ -34,18 +49,18 @@ impl Host {
         background::spawn(async move {
             let is_closed = self.is_closed.read().await;
             let started = match *is_closed {
-                true => Err("its node is stopping".to_owned()),
+                true => Err(TrialError::NodeStopping),
                 false => self.start_trial(&assignment).await,
             };
             let container = match started {
                 Ok(container) => container,
-                Err(cause) => return drop(reply.send(Err(format!("could not be started: {cause}")))),
+                Err(error) => return drop(reply.send(Err(error))),
             };
 
             let run = async {
                 let verdict = tokio::select! {
                     verdict = request_pages(&container, &assignment, &pages) => Some(verdict),
-                    exit = container.wait() => Some(Err(format!("now fails too ({})", exit_of(exit)))),
+                    exit = container.wait() => Some(Err(TrialError::Exited(exit_of(exit)))),
                     () = reply.closed() => None,
                 };
                 let _ = verdict.map(|verdict| reply.send(verdict));
@@ -67,30 +82,30 @@ impl Host {
                 let _ = tokio::fs::remove_dir_all(log_dir).await;
             }
         });
-        verdict.await.unwrap_or_else(|_| Err("could not be tried: its node is stopping".into()))
+        verdict.await.unwrap_or(Err(TrialError::NodeStopping))
     }
 
-    async fn start_trial(&self, assignment: &Assignment) -> Result<Container, String> {
-        let launch = self.prepare_task(assignment).await?;
+    async fn start_trial(&self, assignment: &Assignment) -> Result<Container, TrialError> {
+        let launch = self.prepare_task(assignment).await.map_err(TrialError::NotStarted)?;
         let id = clock::random_u64() | TASK_BIT;
         // No app can have this name, so `nodectl logs` never lists the container.
         let name = format!("_tasks/trial.{}", id as u32);
         let launch = Launch { instance: InstanceId(id), name, lease: Some(BootTime::now()), ..launch };
-        self.runtime.start(launch).await.map_err(start_failure)
+        self.runtime.start(launch).await.map_err(|error| TrialError::NotStarted(start_failure(error)))
     }
 }
 
 async fn request_pages(container: &Container, assignment: &Assignment, pages: &[FrontPage]) -> Verdict {
     let process = assignment.process();
     let address = process.and_then(|process| container.socket_address(process.port?));
-    let (process, address) = process.zip(address).ok_or("could not be tried: it has no address")?;
+    let (process, address) = process.zip(address).ok_or(TrialError::NoAddress)?;
     let deadline = Instant::now() + process.health.start_time_limit().min(START_TIME_MAX);
 
     for round in 0..ROUNDS {
         for page in pages {
             let outcome = request_page(address, page, round == 0, deadline).await;
             if !outcome.serves() {
-                return Err(format!("now fails too ({})", page.describe(outcome)));
+                return Err(TrialError::PageFails { path: page.path.clone(), outcome });
             }
         }
         sleep(INTERVAL).await;

@@ -84,7 +84,8 @@ impl Executor {
 
         let pages = request.pages.into_iter().map(Into::into).collect();
         let containers = self.runner.containers.clone().with_secrets(secrets);
-        Ok(v1::TryReleaseReply { failure: containers.try_release(assignment, pages).await.err() })
+        let failure = containers.try_release(assignment, pages).await.err();
+        Ok(v1::TryReleaseReply { failure: failure.map(|error| error.to_string()) })
     }
 
     pub fn is_running(&self, id: &str) -> bool {
