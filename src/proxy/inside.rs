@@ -190,6 +190,11 @@ impl ContainerConnections {
 }
 
 impl Entered {
+    /// The container's address on this node.
+    pub fn address(&self) -> IpAddr {
+        self.from
+    }
+
     /// The container's address, unless another node may have the same one.
     pub fn source(&self, worker: &Worker) -> Source {
         let IpAddr::V4(address) = self.from else { return None };

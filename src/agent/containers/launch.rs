@@ -4,6 +4,7 @@ use super::environment::{environment, hosts, secret_files, with_secrets};
 use super::{Given, Host, MountReservation, mounts};
 use nodectl_model::app::{ContainerOptions, ProcessSpec, UserNamespace};
 use nodectl_model::project::Assignment;
+use nodectl_model::routes::policy::{Caller, Server};
 use nodectl_model::tenant::network::caller_of;
 use nodectl_project::launcher;
 use nodectl_runtime::Launch;
@@ -71,6 +72,11 @@ impl Host {
 
         let instance = &assignment.instance;
         let hostname = process.container.hostname.clone();
+        let server = process.port.map(|port| Server {
+            process: instance.process.clone(),
+            release: instance.release,
+            port,
+        });
         let launch = Launch {
             instance: instance.id,
             attempt,
@@ -103,7 +109,7 @@ impl Host {
                 is_guest: process.container.guest.is_some(),
                 ..Default::default()
             },
-            caller: Some(caller_of(&instance.app, &assignment.release.spec.network)),
+            caller: Some(Caller { server, ..caller_of(&instance.app, &assignment.release.spec.network) }),
         };
 
         Ok((launch, mounting))

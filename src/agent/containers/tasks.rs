@@ -107,6 +107,9 @@ impl Host {
 
         // A task calls its app's instances by the app's names, and does not stand in for them.
         launch.hosts.retain(|(address, _)| *address != OWN_ADDRESS);
+        if let Some(caller) = &mut launch.caller {
+            caller.server = None;
+        }
 
         // No app can have this name, so `nodectl logs` never lists the container.
         let launch = Launch {

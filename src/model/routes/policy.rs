@@ -3,7 +3,7 @@
 //! The callee's half, [`CallerPolicy`], travels in the routing table. The caller's half, [`Caller`],
 //! is fixed when its container starts, so each container is judged by its own release.
 
-use crate::ids::{AppKey, AppName, InstanceId, NameError, TenantName};
+use crate::ids::{AppKey, AppName, InstanceId, NameError, ProcessName, ReleaseNumber, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -33,6 +33,16 @@ pub struct Caller {
     /// The instance that the container runs. The runtime fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<Server>,
+}
+
+/// The process that a container serves on a port.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    pub process: ProcessName,
+    pub release: ReleaseNumber,
+    pub port: u16,
 }
 
 /// The callers that an app accepts. The default is every app of its own tenant.
@@ -78,6 +88,7 @@ impl Caller {
             depends_on: BTreeSet::new(),
             project: None,
             instance: None,
+            server: None,
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::idle_timeout::IdleTimeout;
-use crate::upstream::{assets, pending, sticky};
+use crate::upstream::{assets, own_calls, pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
 use crate::{access, dashboard, hop, tick, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
@@ -442,7 +442,12 @@ impl Call<'_> {
 
         let unanswered = InFlightGuard::new(&service.counters);
         let target = &self.route.service;
-        let result = if service.queue.moves() || service.is_asleep() {
+        let result = if let Some(entered) = &self.client.inside
+            && let Some(caller) = own_calls::backend(worker, entered, target)
+            && let Some(result) = Box::pin(own_calls::send(worker, service, request, caller)).await
+        {
+            result
+        } else if service.queue.moves() || service.is_asleep() {
             Err(Failed { problem: Problem::NothingReady, sent: false, may_wait: true })
         } else {
             exchange(worker, Backends::Of(target), &service.counters, request, Some(self.began)).await

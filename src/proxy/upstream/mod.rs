@@ -12,6 +12,7 @@ pub(super) mod health;
 pub(super) mod http1;
 pub mod idle_timeout;
 pub(super) mod load;
+pub(super) mod own_calls;
 pub(super) mod pending;
 mod retry;
 pub(super) mod socket;

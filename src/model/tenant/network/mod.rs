@@ -96,6 +96,7 @@ pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
         depends_on,
         project: spec.project.as_ref().map(|project| project.name.clone()),
         instance: None,
+        server: None,
     }
 }
 
