@@ -3,7 +3,7 @@
 use super::volumes;
 use crate::history::reliance::named_apps;
 use nodectl_model::ClusterState;
-use nodectl_model::app::front_page::{PageOutcome, UNAVAILABLE, advice};
+use nodectl_model::app::front_page::{PageOutcome, UNAVAILABLE, advice, migration_advice};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Stage};
 use nodectl_model::command::ChangeKind;
@@ -169,10 +169,11 @@ pub(super) fn decide(
     let reverts = deployment.stage != Stage::Rollout || release.spec.deploy.auto_revert;
     let status = if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed };
     let message = format!(
-        "{}: {}, but v{previous} served that page; {}{}",
+        "{}: {}, but v{previous} served that page; {}{}{}",
         on_node(state, instance),
         instance.observed.message,
         advice(process),
+        migration_advice(&release.spec),
         quote_log(&instance.observed.log_tail)
     );
     let has_failed = stalled.has_failed && Reason::PageFails.is_in(&instance.observed.message);

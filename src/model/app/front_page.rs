@@ -212,6 +212,15 @@ pub fn advice(process: &ProcessName) -> String {
     format!("if that is intended, set health = {{ tcp = true }} in [process.{process}]")
 }
 
+/// The end of a message about a new release that responds with errors. `nodectl run` cannot migrate for it, because
+/// it runs the release that serves.
+pub fn migration_advice(spec: &AppSpec) -> &'static str {
+    match spec.release_command() {
+        Some(_) => "",
+        None => "; if it needs a migration first, set release_command in [deploy]",
+    }
+}
+
 /// The way forward for a new instance whose `message` may be about a maintenance page. The rollout still waits.
 pub fn maintenance_advice(app: &str, process: &str, message: &str) -> Option<String> {
     UNAVAILABLE.is_in(message).then(|| {

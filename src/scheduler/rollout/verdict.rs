@@ -17,7 +17,7 @@ use nodectl_model::app::{front_page, uptest};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
-use nodectl_model::reason::{LOG_SEPARATOR, Reason, awaits_page, port_advice};
+use nodectl_model::reason::{ANSWERED, LOG_SEPARATOR, Reason, awaits_page, port_advice};
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
@@ -183,7 +183,11 @@ pub fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
             // Without a question, the check does not use the process's port.
             let fix = port_advice(reason, instance.process.as_str()).filter(|_| !question.is_empty());
             let advice = fix.map_or(question, |fix| format!("; {fix}"));
-            format!("{place} was {reason}{advice}{hint}")
+            let release = state.release(&instance.app, instance.release);
+            let has_error = reason.contains(&format!("{ANSWERED}5"));
+            let migration =
+                release.filter(|_| has_error).map_or("", |it| front_page::migration_advice(&it.spec));
+            format!("{place} was {reason}{advice}{hint}{migration}")
         }
         Some(exit @ Exit::OutOfMemory { .. }) => format!(
             "{place} {exit} {}; raise memory in [process.{}]",
