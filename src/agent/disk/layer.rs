@@ -2,7 +2,7 @@
 
 use super::floor::Resource;
 use super::walk::walk;
-use crate::layers::contents::{in_container, is_expendable};
+use crate::layers::contents::{in_container, is_expendable, is_from_entrypoint};
 use nodectl_runtime::layers::Origin;
 use nodectl_runtime::volumes::Usage;
 use std::collections::BTreeMap;
@@ -21,12 +21,15 @@ pub(super) struct Contents {
 }
 
 pub(super) fn scan(layer: &Path, resource: Resource, entries_max: usize) -> Contents {
-    let disposable = Origin::of(layer).map(|origin| origin.disposable).unwrap_or_default();
+    let origin = Origin::of(layer).unwrap_or_default();
     let mut has_data = false;
     let mut amounts: BTreeMap<PathBuf, u64> = BTreeMap::new();
     let is_complete = walk(layer, &[], entries_max, |path, metadata| {
-        has_data =
-            has_data || metadata.is_file() && metadata.len() > 0 && !is_expendable(layer, path, &disposable);
+        has_data = has_data
+            || (metadata.is_file()
+                && metadata.len() > 0
+                && !is_expendable(layer, path, &origin.disposable)
+                && !is_from_entrypoint(layer, path, metadata, &origin));
 
         let inside = in_container(layer, path);
         let charged = if resource == Resource::Inodes { inside.parent().unwrap_or(&inside) } else { &inside };
@@ -64,6 +67,22 @@ mod tests {
         ] {
             let layer = layer_with(&[(path, content)]);
             assert_eq!(scan(layer.path(), Resource::Bytes, 100).may_hold_data, expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn system_file_is_data_only_if_it_was_written_after_the_start_up() {
+        for (path, ready_ms, expected) in [
+            ("upper/etc/nginx/site.conf", u64::MAX, false),
+            ("upper/etc/nginx/site.conf", 0, true),
+            ("upper/usr/share/nginx/html/uploads/a", u64::MAX, true),
+            ("upper/app/key", u64::MAX, true),
+        ] {
+            let ready_at = nodectl_model::time::Timestamp::from_unix_ms(ready_ms);
+            let origin = serde_json::json!(Origin { ready_at, ..Origin::default() }).to_string();
+            let scratch = layer_with(&[(path, "text"), ("origin", &origin)]);
+            let contents = scan(&scratch.path().join("upper"), Resource::Bytes, 100);
+            assert_eq!(contents.may_hold_data, expected, "{path}, ready at {ready_ms}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Decides which files of a layer are worth keeping. Unlike `scan`, which only chooses the names for warnings, it
 //! reads the whole layer and takes every doubtful file for data.
 
-use super::rules::{SQLITE_HEADER, SQLITE_JOURNAL_SUFFIXES, is_temporary};
+use super::rules::{SQLITE_HEADER, SQLITE_JOURNAL_SUFFIXES, is_system_file, is_temporary};
 use super::scan::{describe, is_after_start};
 use crate::disk::walk::walk;
 use nodectl_model::app::layer_files::{LayerFiles, is_within};
@@ -15,6 +15,20 @@ use std::path::{Path, PathBuf};
 pub(crate) fn is_expendable(layer: &Path, path: &Path, disposable: &[String]) -> bool {
     let inside = in_container(layer, path);
     is_within(&inside, disposable) || is_temporary(&inside) && !is_sqlite(database_of(path)).unwrap_or(true)
+}
+
+/// Whether the file is a setting that the container wrote during its start-up, and that its successor will write again.
+pub(crate) fn is_from_entrypoint(
+    layer: &Path,
+    path: &Path,
+    metadata: &fs::Metadata,
+    origin: &Origin,
+) -> bool {
+    let inside = in_container(layer, path);
+    is_system_file(&inside, &origin.working_dir)
+        && !is_after_start(origin, metadata)
+        && !is_within(&inside, &origin.image_volumes)
+        && !is_sqlite(database_of(path)).unwrap_or(true)
 }
 
 /// Deletes the logs, and the temporary and disposable files. Blocks.

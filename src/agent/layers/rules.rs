@@ -39,7 +39,11 @@ const GENERATED_DIRECTORIES: &[&str] = &[
     "target", "templates_c", "caddy", "catalina", "debugbar", "framework", "runtime", "webapps",
 ];
 /// Parts of names, such as in `proxy_temp`, `flask_session` and `access.log.1`.
-const GENERATED_WORDS: &[&str] = &["log", "logs", "pids", "session", "sessions", "temp", "tmp"];
+#[rustfmt::skip]
+const GENERATED_WORDS: &[&str] = &[
+    "heartbeat", "jwks", "log", "logs", "pids", "session", "sessions", "sitemap", "sitemaps", "temp", "tmp",
+    "thumb", "thumbs", "thumbnail", "thumbnails",
+];
 const CACHE_WORDS: &[&str] = &["cache", "caches", "celerybeat"];
 const BROWSER_WORDS: &[&str] = &["chrome", "chromium", "playwright", "puppeteer"];
 const GENERATED_EXTENSIONS: &[&str] = &["class", "err", "hprof", "jfr", "out", "sock", "swp", "tsbuildinfo"];
@@ -65,8 +69,7 @@ impl Directory {
         let name = lowercase_name(path);
         let is_hidden = name.starts_with('.') && name != ".data";
         let is_temporary = TEMPORARY_DIRECTORIES.contains(&name.as_str());
-        let is_in_app = working_dir.parent().is_some() && path.starts_with(working_dir);
-        let is_system = is_within(path, SYSTEM_PATHS) && !is_in_app;
+        let is_system = is_system_file(path, working_dir);
         match self {
             _ if working_dir.starts_with(path) && !is_temporary && self != Self::Temporary => Self::Ordinary,
             _ if has_word(&name, CACHE_WORDS) => Self::Ignored,
@@ -126,6 +129,12 @@ pub(crate) fn is_temporary(path: &Path) -> bool {
     is_below(&TEMPORARY_DIRECTORIES) || has_temporary_extension && !is_below(&UPLOAD_DIRECTORIES)
 }
 
+/// Whether a file is in one of the system's own directories, where an entrypoint writes its settings.
+pub(crate) fn is_system_file(path: &Path, working_dir: &Path) -> bool {
+    let is_in_app = working_dir.parent().is_some() && path.starts_with(working_dir);
+    is_within(path, SYSTEM_PATHS) && !is_in_app && !path.ancestors().any(is_uploads)
+}
+
 pub(super) fn has_database_extension(path: &Path) -> bool {
     path.extension().is_some_and(|extension| DATABASE_EXTENSIONS.iter().any(|known| extension == *known))
 }
@@ -151,16 +160,9 @@ pub(super) fn volume_directory<'a>(
     });
     candidates.reverse();
 
-    // Such a directory of the image holds samples, and no code.
-    let is_for_data = |path: &Path| {
-        let is_at_top = path.parent().is_some_and(|parent| parent == working_dir || parent == Path::new("/"));
-        is_at_top && ["data", "instance", "media", "storage"].iter().any(|name| path.ends_with(name))
-    };
     let mut candidates = candidates.into_iter();
     let uploads = candidates.clone().find(|path| is_uploads(path));
-    uploads.or_else(|| {
-        candidates.find(|path| is_for_data(path) && *path != working_dir || !image_has_files(path))
-    })
+    uploads.or_else(|| candidates.find(|path| !image_has_files(path)))
 }
 
 fn is_uploads(path: &Path) -> bool {
@@ -210,7 +212,8 @@ mod tests {
             /var/lib/php/sessions/sess_1 /app/var/cache/prod/Container.php /app/error_log /app/writable/session/ci_1
             /tmp/hsperfdata_root/1 /usr/local/tomcat/work/Catalina/localhost/ROOT/index_jsp.java /app/hs_err_pid1.log
             /usr/local/tomcat/webapps/ROOT/index.jsp /app/java_pid1.hprof /app/uploads/tmp/part /tmp/uploads/part
-            /var/lib/dpkg/status /usr/bin/vim /app/db.sqlite3-shm";
+            /var/lib/dpkg/status /usr/bin/vim /app/db.sqlite3-shm /app/public/sitemap.xml /app/heartbeat
+            /app/jwks.json /app/public/thumbnails/a.jpg /app/public/img/a_thumb.jpg";
         assert_eq!(paths.split_whitespace().filter(|path| is_data(path)).collect::<Vec<_>>(), [""; 0]);
     }
 
@@ -258,7 +261,8 @@ mod tests {
             ("/app/db", None),
             ("/tmp", None),
             ("/", None),
-            ("/app/data", Some("/app/data")),
+            ("/app/data", None),
+            ("/app/data/orders", Some("/app/data/orders")),
             ("/app/uploads/2027", Some("/app/uploads")),
             ("/app/static/photos/a", Some("/app/static/photos")),
             ("/app/storage/ab/cd", Some("/app/storage")),
