@@ -5,6 +5,7 @@
 //!                                           └──────▶ logs
 //! ```
 
+mod app_writes;
 pub(crate) mod data_dir;
 mod dotenv;
 mod feedback;

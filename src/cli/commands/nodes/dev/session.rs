@@ -1,5 +1,6 @@
 //! Deploys the directory of `dev`: once, or after each save. Start at [`run`].
 
+use super::app_writes::{AppWrites, SAMPLE_INTERVAL};
 use super::feedback::Feedback;
 use super::logs::{self, Selection};
 use super::resources::{Missing, Resources};
@@ -81,8 +82,11 @@ struct Session {
 impl Session {
     async fn deploy_after_each_save(&self, announce: Announce<'_>) -> anyhow::Result<()> {
         self.out.line(snapshot::banner(&self.dir))?;
-        let mut saves =
-            Saves { watcher: Watcher::start(&self.dir, &self.data_dir)?, feedback: Feedback::default() };
+        let mut saves = Saves {
+            watcher: Watcher::start(&self.dir, &self.data_dir)?,
+            feedback: Feedback::default(),
+            app_writes: AppWrites::default(),
+        };
         let mut announce = Some(announce);
 
         loop {
@@ -159,16 +163,33 @@ enum Phase {
 struct Saves {
     watcher: Watcher,
     feedback: Feedback,
+    app_writes: AppWrites,
 }
 
 impl Saves {
     /// Waits for a change that calls for a deploy, and names it. Cancel safe.
     async fn next(&mut self, phase: Phase) {
+        // Only a host process can write into the directory.
+        let has_host_processes = nodectl_base::trial::host_directory().is_some();
         loop {
-            let Changes { mut edited, touched } = self.watcher.next().await;
+            let Changes { mut edited, mut touched } = tokio::select! {
+                changes = self.watcher.next() => changes,
+                () = tokio::time::sleep(SAMPLE_INTERVAL), if has_host_processes => {
+                    self.app_writes.sample();
+                    continue;
+                }
+            };
 
-            // Only a host process can write into the directory.
-            if nodectl_base::trial::host_directory().is_some() {
+            if has_host_processes {
+                let writes = self.app_writes.recent();
+                self.feedback.remove_written(&mut touched, writes);
+                for path in self.feedback.remove_written(&mut edited, writes) {
+                    say(
+                        Tone::Dim,
+                        &plain(&format!("not deployed: the app seems to have written {}", path.display())),
+                    );
+                }
+
                 let follows_deploy = match phase {
                     Phase::Deploying => true,
                     Phase::Finished { at, .. } => at.elapsed() < FEEDBACK_WINDOW,

@@ -20,7 +20,7 @@ const SETTINGS: &str = ".dockerignore .env .gitignore .slugignore Containerfile 
 const NOISE_NAMES: &str = "4913 .DS_Store __pycache__ node_modules nohup.out";
 const NOISE_PREFIXES: &str = ".# .goutputstream-";
 const NOISE_SUFFIXES: &str = "~ # ___jb_old___ ___jb_tmp___ .kate-swp .swo .swp .swx .tmp \
-    .db .log .pid .pyc .sqlite .sqlite3 -journal -shm -wal";
+    .db .db3 .log .pid .pyc .sqlite .sqlite3 -journal -shm -wal";
 /// A larger file counts as edited whenever it is written.
 const HASHED_BYTES_MAX: u64 = 8 << 20;
 /// The banner follows only the node's startup messages.
