@@ -1,28 +1,29 @@
-//! Handles one request at the edge: matches a route (`routing/`), prepares the request, sends it
+//! Handles one request at the edge: matches a route (`destination.rs`), prepares the request, sends it
 //! (`proxy/upstream/exchange.rs`) and prepares the response for the client.
 
 use super::body::{Active, Download, Reply, Source, Upload};
 use super::closing::{UnreadBody, announce_close, discard_refused, is_kept_alive};
+use super::destination::{Destination, facts, find_route};
 use super::guard::Watched;
 use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::pages::{self, Problem};
 use super::received::Received;
-use super::{buffer, host, location, spelling, tunnel};
+use super::{buffer, location, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
 use crate::outside::{redirect, share};
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
-use crate::routing::{Route, compress, localhost, own_cookies, sign_in};
+use crate::routing::{Route, compress, own_cookies, sign_in};
 use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::idle_timeout::IdleTimeout;
 use crate::upstream::{assets, own_calls, pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
-use crate::{access, dashboard, hop, tick, upstream};
-use http::header::{CONNECTION, EXPECT, UPGRADE};
+use crate::{dashboard, hop, tick, upstream};
+use http::header::{CONNECTION, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
@@ -30,18 +31,15 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use nodectl_base::clock;
 use nodectl_model::ids::ReleaseNumber;
-use nodectl_model::ingress::on_demand::rule_host;
-use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
-use nodectl_model::tenant::hosts::{LOCALHOST, is_under_localhost};
 use std::convert::Infallible;
 use std::future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const BROKEN_BODY: Problem = Problem::Malformed("its body has invalid framing");
+pub(super) const BROKEN_BODY: Problem = Problem::Malformed("its body has invalid framing");
 
 pub(super) const CUT_SHORT: Problem =
     Problem::Malformed("its body is truncated, or its trailers are too large");
@@ -189,95 +187,6 @@ async fn serve_request(
     }
     announce_close(&worker, &client, version, unread, &mut response);
     Ok(response)
-}
-
-enum Destination {
-    App(Rc<Route>),
-    Dashboard,
-    /// A path of the proxy's own, on an app's host.
-    SignIn,
-}
-
-/// Validates the head of the connection's request `number`, and returns its host and destination.
-fn find_route(
-    worker: &Worker,
-    client: &Client,
-    parts: &Parts,
-    origin: Origin,
-    number: u64,
-) -> Result<(Host, Destination), Problem> {
-    // A body that arrived together with its head has been scanned already.
-    if client.watched.broke_body_of(number) {
-        return Err(BROKEN_BODY);
-    }
-    if host::is_refused(&parts.method) {
-        return Err(Problem::MethodRefused);
-    }
-    if parts.headers.get(EXPECT).is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
-        return Err(Problem::ExpectationRefused);
-    }
-
-    let host = host::of_request(parts).map_err(Problem::Malformed)?;
-    if parts.version >= Version::HTTP_2 {
-        headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
-    }
-
-    if client.inside.is_none() && is_local_name(worker, &host.name) {
-        localhost::check(&client.peer, origin, &parts.headers, |ip| worker.edge().is_trusted(ip))?;
-    }
-
-    // Before the routes, so that none can take the dashboard's host.
-    if let Some(dashboard) = worker.edge().dashboard().filter(|_| client.inside.is_none()) {
-        if host.name == dashboard.address.host {
-            return Ok((host, Destination::Dashboard));
-        }
-        if sign_in::is_own_path(parts.uri.path()) {
-            return Ok((host, Destination::SignIn));
-        }
-    }
-
-    // No host is known before the first table arrives.
-    let table = worker.table().ok_or(Problem::NothingReady)?;
-    let path = path::normalize(parts.uri.path());
-    let request = facts(parts, &host, &path);
-
-    let draw = |route: &Route| route.draws(origin.ip, || worker.random());
-    let route = match client.inside.as_ref().map(|entered| (entered, table.inside(entered.number))) {
-        None => match worker.edge().on_demand_app(&host.name).filter(|_| !table.has_host(&host.name)) {
-            None => table.find(&request, draw)?,
-            Some(app) => {
-                let found =
-                    table.find(&RequestFacts { host: &rule_host(app), ..facts(parts, &host, &path) }, draw);
-                found.map_err(|problem| match problem {
-                    Problem::NoRule { .. } => Problem::NoRule { host: host.name.clone() },
-                    other => other,
-                })?
-            }
-        },
-        Some((entered, Some(app))) => {
-            access::check(worker, app, entered).map_err(Problem::Denied)?;
-            app.routes.find(&request, draw)?
-        }
-        Some((_, None)) => return Err(Problem::NoRule { host: host.name }),
-    };
-    Ok((host, Destination::App(Rc::clone(route))))
-}
-
-/// `localhost` itself counts only if a route names it. A reverse proxy sends it for routes without a host.
-fn is_local_name(worker: &Worker, host: &str) -> bool {
-    is_under_localhost(host)
-        || (host == LOCALHOST && worker.table().is_some_and(|table| table.has_host(host)))
-}
-
-fn facts<'a>(parts: &'a Parts, host: &'a Host, path: &'a [u8]) -> RequestFacts<'a> {
-    RequestFacts {
-        host: &host.name,
-        method: parts.method.as_str(),
-        raw_path: parts.uri.path(),
-        path,
-        query: parts.uri.query().unwrap_or_default(),
-        headers: &parts.headers,
-    }
 }
 
 /// A request that has a route.

@@ -5,6 +5,7 @@ mod budget;
 mod buffer;
 mod closing;
 pub(super) mod connection;
+mod destination;
 pub(super) mod forward;
 pub mod framing;
 pub(super) mod guard;
