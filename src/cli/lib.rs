@@ -320,6 +320,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::App(AppVerb::Set(args)) => return commands::apps::edit::set(args, client).await,
         Verb::App(AppVerb::Unset(args)) => return commands::apps::edit::unset(args, client).await,
         Verb::App(AppVerb::Export(args)) => commands::apps::edit::export(args, client).await?,
+        Verb::App(AppVerb::Maintenance(verb)) => commands::apps::maintenance::run(verb, client).await?,
         Verb::App(AppVerb::Rename(args)) => commands::apps::rename::rename(args, client).await?,
         Verb::App(AppVerb::Rm(args)) => return commands::apps::app::remove(args, client).await,
         Verb::Volume(VolumeVerb::Ls(args)) => commands::apps::volume::list(args, client).await?,

@@ -38,6 +38,7 @@ pub struct EdgeConfig {
     pub https_port: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dashboard: Option<crate::sign_in::edge::DashboardEdge>,
+    pub controls: crate::ingress::controls::Controls,
 }
 
 impl EdgeConfig {

@@ -56,7 +56,9 @@ impl AppStatus {
         let state = self.state_with_release();
         let is_failing = self.findings.iter().any(|finding| finding.fails_requests);
         let alerts = self.findings.iter().filter(|finding| !finding.alert.is_empty()).count();
+        let is_in_maintenance = self.findings.iter().any(|finding| finding.is_maintenance);
         let label = match of_state {
+            _ if is_in_maintenance && !is_failing && alerts == 0 => format!("{state}, in maintenance"),
             Health::Critical => state,
             Health::Changing if is_failing => format!("{state}, failing"),
             _ if is_failing => "failing".to_owned(),
@@ -106,12 +108,14 @@ mod tests {
         let warning = AppFinding { alert: "oom".into(), ..AppFinding::default() };
         let critical = AppFinding { is_critical: true, ..warning.clone() };
         let rejections = AppFinding::default();
+        let maintenance = AppFinding { is_maintenance: true, ..AppFinding::default() };
         for (state, findings, health, label) in [
             ("running", vec![], "healthy", "running"),
             ("running", vec![&errors, &critical], "critical", "failing"),
             ("running", vec![&warning], "warning", "running, 1 alert"),
             ("running", vec![&critical, &warning], "critical", "running, 2 alerts"),
             ("running", vec![&rejections], "warning", "running, 1 warning"),
+            ("running", vec![&maintenance], "warning", "running, in maintenance"),
             ("degraded", vec![&warning], "warning", "degraded"),
             ("down", vec![&errors], "critical", "down"),
             ("deploying", vec![&warning], "changing", "deploying"),

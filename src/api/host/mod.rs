@@ -42,6 +42,13 @@ pub trait Host: Send + Sync + 'static {
     /// Waits, for a few seconds at most, until this node's proxy serves the routes of the state at `index`.
     async fn wait_for_routes(&self, index: u64);
 
+    /// Waits until the proxy of a node has a change; `None` is this node. The caller sets the deadline.
+    async fn await_proxy(
+        &self,
+        node: Option<NodeId>,
+        request: nodectl_proto::v1::AwaitProxyRequest,
+    ) -> Result<(), HostError>;
+
     /// The state of this node's HTTPS and public TCP listeners.
     fn ingress(&self) -> super::IngressStatus;
 

@@ -220,6 +220,14 @@ impl v1::machine_server::Machine for Machine {
         Ok(Response::new(self.host.access_log(None, request.into_inner()).await.map_err(Fault::from)?))
     }
 
+    async fn await_proxy(
+        &self,
+        request: Request<v1::AwaitProxyRequest>,
+    ) -> Result<Response<v1::AwaitProxyReply>, Status> {
+        self.host.await_proxy(None, request.into_inner()).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::AwaitProxyReply {}))
+    }
+
     async fn metrics(
         &self,
         _: Request<v1::MachineMetricsRequest>,
@@ -343,6 +351,10 @@ impl Remote {
         let required = Some(v1::VolumeUsage { bytes: required.bytes, files: required.files });
         let request = v1::VolumeUsageRequest { volume: Some(volume.into()), required };
         self.within(self.client.clone().volume_usage(request)).await.map(drop)
+    }
+
+    pub async fn await_proxy(&self, request: v1::AwaitProxyRequest) -> Result<(), HostError> {
+        self.within(self.client.clone().await_proxy(request)).await.map(drop)
     }
 
     pub async fn check_host_port(

@@ -5,6 +5,7 @@ pub(super) mod alerts;
 pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod cluster;
+pub(super) mod controls;
 pub(super) mod databases;
 pub(super) mod dependencies;
 pub(super) mod distribution;

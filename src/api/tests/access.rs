@@ -69,7 +69,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "NodeDisks" => [CallerKind::Server, CallerKind::Worker].into(),
         "Dns" => operators,
         "Departures" | "Edges" | "Standbys" => [CallerKind::Server, CallerKind::Worker].into(),
-        "Addresses" | "Outside" => operators,
+        "Addresses" | "Controls" | "Outside" => operators,
         "NodeAddresses" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),

@@ -37,6 +37,7 @@ pub struct TestHost {
     pub exec: Mutex<Option<ExecRequest>>,
     /// The log indexes whose routes the API has waited for.
     pub awaited_routes: Mutex<Vec<u64>>,
+    pub awaited_proxies: Mutex<Vec<v1::AwaitProxyRequest>>,
     /// The node that this host is, once it has been told of its removal.
     pub removed: Mutex<Option<NodeId>>,
     /// The data in the writable layer of every instance.
@@ -115,6 +116,11 @@ impl Host for TestHost {
 
     fn was_told_of_removal(&self, node: NodeId) -> bool {
         *self.removed.lock().expect("no panic") == Some(node)
+    }
+
+    async fn await_proxy(&self, _: Option<NodeId>, request: v1::AwaitProxyRequest) -> Result<(), HostError> {
+        self.awaited_proxies.lock().expect("no panic").push(request);
+        Ok(())
     }
 
     async fn wait_for_routes(&self, index: u64) {

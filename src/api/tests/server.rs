@@ -55,6 +55,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Backups",
                     "nodectl.v1.Cluster",
                     "nodectl.v1.Config",
+                    "nodectl.v1.Controls",
                     "nodectl.v1.DataRollbacks",
                     "nodectl.v1.DatabaseAdmin",
                     "nodectl.v1.DatabaseArchives",

@@ -28,11 +28,14 @@ const SHARED_METHODS: [&str; 4] =
     ["Ingress/RemoveCertificate", "Ingress/SetOptions", "Network/SetOptions", "Tenants/SetQuota"];
 
 /// The descriptions of calls, with `{}` for the target. Any other call has its name from the audit log.
-const PHRASES: [(&str, &str); 29] = [
+const PHRASES: [(&str, &str); 32] = [
     ("Apps/CancelDeployment", "deployment cancelled"),
     ("Apps/Deploy", "deployed"),
     ("Apps/Scale", "scaled"),
     ("Backups/Restore", "backup of {} restored"),
+    ("Controls/AddBlocks", "clients blocked"),
+    ("Controls/RemoveBlocks", "clients unblocked"),
+    ("Controls/SetMaintenance", "maintenance mode set"),
     ("DataRollbacks/Start", "rolled back with its data"),
     ("DatabaseAdmin/AddUser", "database user added"),
     ("DatabaseAdmin/ChangePassword", "database password changed"),

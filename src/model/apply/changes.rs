@@ -215,6 +215,7 @@ impl ClusterState {
         self.forget_failed_deploys(key);
         self.forget_preemptions(key);
         self.forget_repository(key);
+        self.forget_controls(key);
         self.settings.remove(&crate::app::secret::build_secrets_key(key));
         self.settings.remove(&crate::app::precedence::record_key(key));
         self.forget_dependency_requests(fx, key);

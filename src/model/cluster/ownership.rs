@@ -8,6 +8,7 @@ use super::records::Record;
 use super::settings::SettingChange;
 use crate::command::Rejection;
 use crate::ids::{AppKey, TenantName};
+use crate::ingress::controls;
 use crate::tenant::network::allowance_prefix;
 use crate::{ClusterState, app, backup, forge, operation, stack, task::job};
 use std::sync::Arc;
@@ -43,6 +44,8 @@ const AREAS: &[(&str, Owner)] = &[
     (backup::restore_point::RECORDS, Owner::App),
     ("forge/connection/", Owner::App),
     ("forge/progress/", Owner::App),
+    (controls::blocks::APP_RECORDS, Owner::App),
+    (controls::MAINTENANCE_RECORDS, Owner::App),
     ("job/health/", Owner::App),
     (job::HISTORY_PREFIX, Owner::App),
     ("job/state/", Owner::App),
@@ -117,6 +120,8 @@ const AREAS: &[(&str, Owner)] = &[
     ("dns/delivery", Owner::Cluster),
     ("dns/name/", Owner::Cluster),
     ("dns/notify", Owner::Cluster),
+    (controls::blocks::CLUSTER_RECORDS, Owner::Cluster),
+    (controls::VERSION_KEY, Owner::Cluster),
     ("ingress/challenge/", Owner::Cluster),
     ("ingress/dns-provider", Owner::Cluster),
     ("ingress/sign-in", Owner::Cluster),

@@ -18,7 +18,7 @@ use crate::app::{drill, priority, uptest};
 use crate::command::{Action, Rejection};
 use crate::dependencies::requests;
 use crate::ids::{NodeId, TenantName};
-use crate::ingress::certificates;
+use crate::ingress::{certificates, controls};
 use crate::task::job;
 use crate::tenant::change::TenantChange;
 use crate::tenant::{self, network, quota, self_service};
@@ -47,6 +47,7 @@ records! {
     kept {
         pub ADDRESS: address::FloatingAddress = address::RECORDS;
         pub ADMINISTRATOR_GROUPS: BTreeSet<String> = sign_in::ADMINISTRATORS;
+        pub(crate) APP_BLOCKS: controls::blocks::Blocks = controls::blocks::APP_RECORDS;
         pub DESTINATION_LIST: Vec<String> = self_service::ALERT_DESTINATIONS;
         pub BACKUP_LINEAGE: backup::Lineage = backup::LINEAGE_KEY;
         pub BACKUP_STORE: backup::Store = backup::STORE_KEY;
@@ -54,6 +55,7 @@ records! {
         // The CA issues the others again.
         pub CERTIFICATE: certificates::Certificate = certificates::CERTIFICATES,
             where |name| !name.starts_with("acme/");
+        pub(crate) CLUSTER_BLOCKS: controls::blocks::Blocks = controls::blocks::CLUSTER_RECORDS;
         pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX;
         pub DATABASE_REVOKED_LOGINS: Vec<database::revoked::Login> = database::revoked::PREFIX;
         pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS;
@@ -65,6 +67,7 @@ records! {
         pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
         pub JOB_STATE: job::JobState = job::STATE_PREFIX;
         pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
+        pub(crate) MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
         pub OPERATION: crate::operation::Operation = crate::operation::ACTIVE;

@@ -3,6 +3,7 @@
 
 pub mod certificate_set;
 pub mod certificates;
+pub mod controls;
 pub mod dashboard;
 pub mod on_demand;
 pub mod options;

@@ -159,7 +159,10 @@ impl Ingress {
                     self.supervisor.edge().publish(config.clone(), certificates);
                 }
                 closed.extend(self.bind_tcp_ports(&config));
-                self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
+                self.status.send_modify(|status| {
+                    status.has_ssh_keys = config.has_ssh_keys;
+                    status.controls_version = config.controls.version;
+                });
                 published = current;
             }
 

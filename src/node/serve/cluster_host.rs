@@ -100,6 +100,17 @@ impl Host for ClusterHost {
         self.here.wait_for_routes(index).await;
     }
 
+    async fn await_proxy(
+        &self,
+        node: Option<NodeId>,
+        request: nodectl_proto::v1::AwaitProxyRequest,
+    ) -> Result<(), HostError> {
+        match node.filter(|node| *node != self.node) {
+            None => self.here.await_proxy(None, request).await,
+            Some(node) => self.remote(node).await_proxy(request).await,
+        }
+    }
+
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.here.ingress()
     }

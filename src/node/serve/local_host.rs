@@ -184,6 +184,21 @@ impl Host for LocalHost {
         self.proxy_progress.wait_for(index, ROUTES_TIMEOUT).await;
     }
 
+    async fn await_proxy(
+        &self,
+        _: Option<NodeId>,
+        request: nodectl_proto::v1::AwaitProxyRequest,
+    ) -> Result<(), HostError> {
+        self.proxy_progress.wait_for_change(request.routes_index).await;
+
+        let mut ingress = self.ingress.clone();
+        let published = ingress.wait_for(|status| status.controls_version >= request.controls_version);
+        published.await.map(drop).map_err(|_| HostError::Unable("the node is stopping".into()))?;
+        // Each worker of the proxy takes its messages in order, so its reply confirms the configuration.
+        let reply = self.supervisor.access_log(nodectl_proxy::AccessQuery::default()).await;
+        reply.map(drop).map_err(|error| HostError::Unable(error.to_string()))
+    }
+
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.ingress.borrow().clone()
     }

@@ -24,17 +24,38 @@ impl ProxyProgress {
     /// Waits until the proxy serves the routes of the state at `index` or later, at most for `timeout`.
     /// Returns at once if no task builds tables, as on a worker.
     pub async fn wait_for(&self, index: u64, timeout: Duration) {
-        let (mut tables, mut served) = (self.tables.clone(), self.served.clone());
         let wait = async {
-            let built = tables.wait_for(|progress| progress.index >= index).await;
-            let Ok(table) = built.map(|progress| progress.table) else { return };
-            // Fails only during shutdown.
-            let _ = served.wait_for(|version| *version >= Some(table)).await;
+            if let Some(table) = self.table_of(index).await {
+                self.wait_until_served(|served| served >= table).await;
+            }
         };
 
         if tokio::time::timeout(timeout, wait).await.is_err() {
             tracing::debug!(index, "the proxy does not serve the latest routes yet");
         }
+    }
+
+    /// Waits until the proxy has the change of routes at `index`, also on a worker.
+    pub async fn wait_for_change(&self, index: u64) {
+        match self.table_of(index).await {
+            Some(table) => self.wait_until_served(|served| served >= table).await,
+            None => self.wait_until_served(|served| served.index >= index).await,
+        }
+    }
+
+    /// The version of a table that covers the state at `index`. `None` if no task builds tables.
+    async fn table_of(&self, index: u64) -> Option<ViewVersion> {
+        let mut tables = self.tables.clone();
+        // A closed channel still has its first value, which is no table.
+        tables.has_changed().ok()?;
+        let built = tables.wait_for(|progress| progress.index >= index).await;
+        built.ok().map(|progress| progress.table)
+    }
+
+    async fn wait_until_served(&self, is_current: impl Fn(ViewVersion) -> bool) {
+        let mut served = self.served.clone();
+        // Fails only during shutdown.
+        let _ = served.wait_for(|version| version.is_some_and(&is_current)).await;
     }
 }
 

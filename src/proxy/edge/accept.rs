@@ -6,6 +6,7 @@ use super::{Edge, on_demand};
 use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers::Peer;
+use crate::http::pages::Problem;
 use crate::http::signals::Signals;
 use crate::stream;
 use crate::tls::ACME_ALPN;
@@ -93,6 +94,9 @@ fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream, from: IpAddr) 
         Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
     let target = stream.local_addr().ok().and_then(|local| edge.tcp.get(&local.port()).copied());
     let Some(target) = target.filter(|_| has_capacity) else { return stream::cut(&stream) };
+    if edge.controls.refusal(from, || Some(target.app_number)) == Some(Problem::Blocked) {
+        return stream::cut(&stream);
+    }
     // No public client may pass for a container.
     let is_container = worker.callers.borrow().contains_key(&from.to_canonical())
         || worker.subnet_with(clients::source_of(from)).is_some();

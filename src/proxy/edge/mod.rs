@@ -6,6 +6,7 @@
 //! [`Edge`] is the loaded form of the node's `EdgeConfig`, shared by all workers. Start with `accept.rs`.
 
 pub mod accept;
+mod controls;
 pub mod handle;
 pub mod listeners;
 pub mod on_demand;
@@ -42,6 +43,7 @@ pub struct Edge {
     is_draining: bool,
     https_port: Option<u16>,
     dashboard: Option<DashboardEdge>,
+    pub controls: controls::Controls,
 }
 
 impl Edge {
@@ -75,6 +77,7 @@ impl Edge {
             is_draining: config.is_draining,
             https_port: config.https_port,
             dashboard: config.dashboard,
+            controls: controls::Controls::new(config.controls),
         })
     }
 

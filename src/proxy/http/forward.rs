@@ -13,6 +13,7 @@ use super::{buffer, location, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
 use crate::outside::{redirect, share};
+use crate::routing::access_log::PeerKind;
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, compress, own_cookies, sign_in};
@@ -53,6 +54,16 @@ pub struct Client {
     pub inside: Option<Entered>,
     /// Holds the connection's slot while any part of the connection is alive.
     pub _registration: ConnectionRegistration,
+}
+
+impl Client {
+    fn kind(&self, request: &Parts) -> PeerKind {
+        match self.inside {
+            Some(_) => PeerKind::Container,
+            None if self.peer.is_untrusted_proxy(&request.headers) => PeerKind::UntrustedProxy,
+            None => PeerKind::Client,
+        }
+    }
 }
 
 /// Returns a response to one request, even on failure.
@@ -103,6 +114,14 @@ async fn serve_request(
         found = find_route(&worker, &client, &parts, origin, number);
     }
 
+    // The refusal of a request with a route comes later, so that the app's access log has it.
+    if client.inside.is_none()
+        && !matches!(found, Ok((_, Destination::App(_))))
+        && let Some(problem) = worker.edge().controls.refusal(origin.ip, || None)
+    {
+        found = Err(problem);
+    }
+
     let mut response = match found {
         Ok((host, Destination::App(route))) => {
             if parts.uri.path().starts_with(dashboard::PREFIX) {
@@ -130,9 +149,11 @@ async fn serve_request(
                 began,
                 approval: None,
             };
-            let admitted = match route.is_plain {
-                true => Ok(()),
-                false => Box::pin(call.admit(&mut parts, &host, &body, &id)).await,
+            active.record(|outcome| outcome.peer = client.kind(&parts));
+            let admitted = match call.refusal_by_controls() {
+                Some(problem) => Err(problem),
+                None if route.is_plain => Ok(()),
+                None => Box::pin(call.admit(&mut parts, &host, &body, &id)).await,
             };
             let mut response = match admitted {
                 Ok(()) => {
@@ -152,7 +173,9 @@ async fn serve_request(
                 }
                 Err(problem) => {
                     discard_refused(&parts, body);
-                    service.counters.ledger.count_refusal(problem.status(), began);
+                    if !problem.is_intended() {
+                        service.counters.ledger.count_refusal(problem.status(), began);
+                    }
                     call.refuse(&problem, None, active)
                 }
             };
@@ -208,6 +231,15 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Containers still reach an app in maintenance mode, as they pass the restrictions of its routes.
+    fn refusal_by_controls(&self) -> Option<Problem> {
+        if self.client.inside.is_some() {
+            return None;
+        }
+        let app_number = || self.worker.table()?.number_of(&self.service.key.app);
+        self.worker.edge().controls.refusal(self.origin.ip, app_number)
+    }
+
     /// Applies the route's policies, and rewrites the target.
     async fn admit(
         &mut self,
@@ -453,7 +485,7 @@ impl Call<'_> {
         service.counters.answered(problem.status(), self.began.elapsed());
         if let Some(summary) = problem.cause() {
             let cause = detail.map_or_else(|| summary.to_owned(), |detail| format!("{summary}: {detail}"));
-            if !matches!(problem, Problem::Maintenance(_)) && service.log.should_warn() {
+            if !problem.is_intended() && service.log.should_warn() {
                 tracing::warn!(app = %service.key.app.qualified(), status = problem.status().as_u16(), cause, "request failed");
             }
             active.record(|outcome| outcome.cause = Some(cause));

@@ -46,6 +46,8 @@ pub enum Problem {
     Unauthorized,
     /// The client's address is not on the route's allow-list.
     Forbidden,
+    /// The client's address is on a list of blocked clients.
+    Blocked,
     /// The network policy denies the container, for this reason.
     Denied(String),
     BodyTooLarge,
@@ -71,10 +73,17 @@ impl Problem {
             Problem::RedirectWithCookie(_) => StatusCode::FOUND,
             Problem::AuthRefused(verdict) => verdict.status,
             Problem::Unauthorized => StatusCode::UNAUTHORIZED,
-            Problem::Forbidden | Problem::Denied(_) | Problem::NotInGroup(_) => StatusCode::FORBIDDEN,
+            Problem::Forbidden | Problem::Blocked | Problem::Denied(_) | Problem::NotInGroup(_) => {
+                StatusCode::FORBIDDEN
+            }
             Problem::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Problem::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
         }
+    }
+
+    /// Whether an operator has asked for the response. It then says nothing about the app's health.
+    pub fn is_intended(&self) -> bool {
+        matches!(self, Problem::Blocked | Problem::Maintenance(_))
     }
 
     /// Returns the cause that is logged for a 502, 503 or 504.
@@ -121,7 +130,9 @@ impl Problem {
                 "Your access could not be confirmed. Try again in a moment.".into()
             }
             Problem::Unauthorized => "A user name and password are required.".into(),
-            Problem::Forbidden => "Your address is not allowed to access this page.".into(),
+            Problem::Forbidden | Problem::Blocked => {
+                "Your address is not allowed to access this page.".into()
+            }
             Problem::Denied(reason) => format!("Denied by the network policy: {}.", escape(reason)),
             Problem::BodyTooLarge => "The request body is too large.".into(),
             Problem::RateLimited(_) => "Too many requests. Try again later.".into(),

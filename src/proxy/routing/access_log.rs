@@ -183,6 +183,17 @@ pub struct Outcome {
     pub response_after: Option<Duration>,
     /// Set once the request is on its way to the app.
     pub stopwatch: Option<Stopwatch>,
+    pub peer: PeerKind,
+}
+
+/// The kind of the client's address. It is not archived.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum PeerKind {
+    #[default]
+    Client,
+    Container,
+    /// It sent forwarded headers, but is not a trusted proxy.
+    UntrustedProxy,
 }
 
 /// A request in progress. It is logged when this is dropped.
@@ -370,7 +381,13 @@ impl Record {
     }
 
     fn to_json(&self, key: &ProcessKey) -> String {
-        self.to_logged().fields(key.app.app.as_str(), key.process.as_str()).to_string()
+        let mut json = self.to_logged().fields(key.app.app.as_str(), key.process.as_str());
+        match self.outcome.peer {
+            PeerKind::Client => {}
+            PeerKind::Container => json["peer"] = "container".into(),
+            PeerKind::UntrustedProxy => json["peer"] = "untrusted_proxy".into(),
+        }
+        json.to_string()
     }
 }
 

@@ -80,6 +80,11 @@ impl Peer {
         origin
     }
 
+    /// Whether it names another client, and is not believed.
+    pub fn is_untrusted_proxy(&self, headers: &HeaderMap) -> bool {
+        !self.is_trusted && (headers.contains_key(X_FORWARDED_FOR) || headers.contains_key(FORWARDED))
+    }
+
     /// Sets the forwarded headers, or extends those of a trusted proxy.
     pub fn set_headers(&self, headers: &mut HeaderMap, origin: Origin, authority: HeaderValue) {
         if !self.is_trusted {

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
 /// The methods that change only replicated state, or that skip their other effects if `Api::is_dry_run` is set.
-const METHODS: [&str; 24] = [
+const METHODS: [&str; 27] = [
     rpc::apps::CANCEL_DEPLOYMENT.name,
     rpc::apps::PAUSE.name,
     rpc::apps::PROMOTE.name,
@@ -31,6 +31,9 @@ const METHODS: [&str; 24] = [
     rpc::apps::START.name,
     rpc::apps::STOP.name,
     rpc::config::CHANGE.name,
+    rpc::controls::ADD_BLOCKS.name,
+    rpc::controls::REMOVE_BLOCKS.name,
+    rpc::controls::SET_MAINTENANCE.name,
     rpc::databases::ATTACH.name,
     rpc::databases::DETACH.name,
     rpc::databases::REMOVE.name,

@@ -33,6 +33,8 @@ pub struct IngressStatus {
     pub has_local_ca: bool,
     /// The cluster accepts `git push` over SSH.
     pub has_ssh_keys: bool,
+    /// The version of the maintenance modes and blocked clients that was last passed on to the proxy.
+    pub controls_version: u64,
     /// Public TCP ports that could not be bound, with the cause.
     pub closed_ports: BTreeMap<u16, String>,
 }

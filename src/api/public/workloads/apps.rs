@@ -324,7 +324,8 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let view = self.view(request.stale).await?;
-        let lines = self.explain(&view, &tenant, &request.target)?;
+        let mut lines = self.explain(&view, &tenant, &request.target)?;
+        lines.extend(Box::pin(self.explain_clients(&view.state, &request.tenant, &request.target)).await);
         Ok(Response::new(v1::WhyReply { lines }))
     }
 }

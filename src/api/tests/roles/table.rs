@@ -57,6 +57,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("owner", "Stacks/Get Stacks/Set Stacks/Build Stacks/Remove"),
     ("viewer deployer app owner", "Edits/ListDomains"),
     ("deployer owner", "Edits/Rename"),
+    ("viewer deployer app owner", "Controls/ListBlocks"),
+    ("deployer app owner", "Controls/SetMaintenance Controls/AddBlocks Controls/RemoveBlocks"),
     (
         "deployer app owner",
         "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",

@@ -60,6 +60,9 @@ pub enum AppVerb {
     /// Start a stopped app
     #[command(after_help = "Example:\n  nodectl app start shop")]
     Start(TargetOnly),
+    /// Turn an app's maintenance page on or off, without a deploy
+    #[command(subcommand)]
+    Maintenance(super::maintenance::MaintenanceVerb),
     /// Show live CPU, memory and request rates by app and node
     #[command(after_help = "Example:\n  nodectl app top")]
     Top(crate::commands::monitoring::top::TopArguments),

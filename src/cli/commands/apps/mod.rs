@@ -11,6 +11,7 @@ mod incidents;
 pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod logs;
+pub(crate) mod maintenance;
 pub(crate) mod open;
 pub(crate) mod port_forward;
 pub(crate) mod rename;

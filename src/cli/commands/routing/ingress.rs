@@ -39,6 +39,9 @@ pub enum IngressVerb {
         after_help = "Example:\n  nodectl ingress backends nginx /etc/nginx/conf.d/nodectl.conf --reload 'nginx -s reload'"
     )]
     Backends(super::backends::BackendsArguments),
+    /// Block abusive clients by address
+    #[command(subcommand)]
+    Block(super::block::BlockVerb),
     /// List routing rules, or explain where a URL goes
     #[command(subcommand)]
     Route(super::route::RouteVerb),
@@ -122,6 +125,7 @@ pub struct UnsetArguments {
 pub async fn run(verb: IngressVerb, client: Client) -> anyhow::Result<()> {
     let (output, changes) = match verb {
         IngressVerb::Backends(args) => return super::backends::run(args, client).await,
+        IngressVerb::Block(verb) => return super::block::run(verb, client).await,
         IngressVerb::Route(verb) => return super::route::run(verb, client).await,
         IngressVerb::Cert(verb) => return super::cert::run(verb, client).await,
         IngressVerb::Dns(verb) => return super::dns::run(verb, client).await,

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 mod backends;
+pub(crate) mod block;
 pub(crate) mod cert;
 pub(crate) mod dns;
 pub(crate) mod domain;

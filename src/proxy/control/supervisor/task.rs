@@ -155,11 +155,14 @@ impl Task {
         }
     }
 
-    /// A new identity goes first, so that the response confirms it too.
+    /// A new identity or edge configuration goes first, so that the response confirms it too.
     async fn send_request(&mut self, link: &mut Link, request: SupervisorRequest) -> io::Result<()> {
         let frame = self.frame_for(request);
         if self.credentials.has_changed().unwrap_or(false) {
             self.send_identity(link).await?;
+        }
+        if self.edge.has_changed().unwrap_or(false) {
+            self.send_edge(link).await?;
         }
         link.send(frame).await
     }

@@ -1,6 +1,7 @@
 //! Gathers the evidence for an app's verdict that its instances do not show: failing requests and firing alerts.
 
 use crate::Api;
+use crate::public::controls::maintenance;
 use nodectl_controller::alert::records::Records;
 use nodectl_controller::usage::History;
 use nodectl_model::ClusterState;
@@ -36,6 +37,7 @@ impl<'a> Findings<'a> {
                 message: alert.summary.clone(),
                 is_critical: alert.is_critical,
                 fails_requests: alert.rule == nodectl_controller::alert::DATABASE_DOWN,
+                is_maintenance: false,
             });
         }
         Self { state, usage: api.host.usage(), alerts, now }
@@ -48,6 +50,7 @@ impl<'a> Findings<'a> {
             message,
             is_critical: true,
             fails_requests: true,
+            is_maintenance: false,
         });
         let rejections = self.rejections(app).map(|message| v1::AppFinding { message, ..Default::default() });
 
@@ -60,7 +63,12 @@ impl<'a> Findings<'a> {
             _ => !app.removing,
         };
         let alerts = self.alerts.get(&app.key).into_iter().flatten().filter(is_current).cloned();
-        failures.chain(alerts).chain(rejections).collect()
+        let maintenance = maintenance::describe(self.state, app).into_iter().map(|message| v1::AppFinding {
+            message,
+            is_maintenance: true,
+            ..Default::default()
+        });
+        failures.chain(alerts).chain(maintenance).chain(rejections).collect()
     }
 
     /// The sentence that says that most requests are rejected. It is only a warning, since one client can cause it.

@@ -65,7 +65,8 @@ impl Api {
             findings.failures(app).into_iter().map(|failure| format!("{key} is failing: {failure}"));
         let rejections =
             findings.rejections(app).map(|text| format!("{text}; see `nodectl why {key} --since 1h`"));
-        failures.chain(rejections).collect()
+        let maintenance = crate::public::controls::maintenance::describe(state, app);
+        maintenance.into_iter().chain(failures).chain(rejections).collect()
     }
 
     /// The app's missing certificates and closed ports.

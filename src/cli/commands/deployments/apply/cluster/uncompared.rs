@@ -4,7 +4,7 @@
 //! it is listed there.
 
 pub const LEFT_OUT: [&str; 6] = [
-    "previews, and the state of stopped apps",
+    "previews, maintenance mode, blocked clients, and the state of stopped apps",
     "images, and the data of volumes and databases",
     "nodes, container subnets, rebalancing and encryption keys",
     "users, tokens, sign-in, self-service, git connections, registries, stacks and catalogues",
