@@ -14,6 +14,7 @@ pub mod drill;
 pub mod edit;
 pub mod environment;
 pub mod files;
+pub(crate) mod former_name;
 pub mod front_page;
 pub mod job;
 pub mod layer_files;

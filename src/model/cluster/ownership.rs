@@ -40,6 +40,7 @@ enum Owner {
 
 /// A key prefix or a whole key, and its owner. An area may contain a narrower one; both then apply.
 const AREAS: &[(&str, Owner)] = &[
+    (app::former_name::RECORDS, Owner::App),
     (app::precedence::RECORDS, Owner::App),
     (backup::restore_point::RECORDS, Owner::App),
     ("forge/connection/", Owner::App),

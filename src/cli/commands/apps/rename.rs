@@ -41,9 +41,7 @@ pub async fn rename(args: RenameArguments, client: Client) -> anyhow::Result<()>
     if !out.is_json() {
         out.line(format!("renamed {old} to {new}"))?;
     }
-    out.note(format!(
-        "write app = \"{new}\" in its manifest: a deploy under the old name creates another app"
-    ));
+    out.note(format!("write app = \"{new}\" in its manifest: a deploy under the old name is refused"));
     let status = match args.detach {
         true => read_status(new, &client).await?,
         false => until_restarted(new, &before.unwrap_or_default(), &client).await?,

@@ -14,6 +14,7 @@ use crate::app::config::ConfigKey;
 use crate::app::trash::DeletedVolume;
 use crate::app::volume::VolumeRecord;
 use crate::app::{App, Deployment, Release, files};
+use crate::cluster::features::LEVEL_8;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::{EventKind, Fact};
@@ -46,6 +47,9 @@ impl ClusterState {
         let app = next.living_app(new)?;
         next.current_releases(&app).try_for_each(|release| next.check_routes(new, &release.spec))?;
         *self = next;
+        if self.feature_level >= LEVEL_8 {
+            self.record_former_name(&old.app, new);
+        }
 
         let attached = self.databases_of(&old.tenant).filter(|it| it.attachments.contains_key(&old.app));
         for database in attached.cloned().collect::<Vec<_>>() {

@@ -84,6 +84,7 @@ impl Api {
                 return Err(Fault::Invalid("only a plan can do without an image: build it first".into()));
             }
             super::left_volumes::check(&prepared, request.leave_volumes)?;
+            super::former_name::check(&prepared, request.leave_volumes)?;
             exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
             super::environments::check_consent(&prepared, request.replace_environment)?;
             if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {

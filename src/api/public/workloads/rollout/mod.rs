@@ -9,6 +9,7 @@ pub(crate) mod deploy;
 pub(super) mod deploy_source;
 pub(crate) mod environments;
 pub(crate) mod exposed_routes;
+mod former_name;
 pub(super) mod identical;
 mod image_volumes;
 pub(super) mod kills;
