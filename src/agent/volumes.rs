@@ -20,7 +20,7 @@ use nodectl_model::app::volume::{VolumeKey, VolumeRecord, missing_message};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::time::Timestamp;
-use nodectl_runtime::volumes::{Claim, Presence, TrashEntry, Volumes};
+use nodectl_runtime::volumes::{Claim, DiskSpace, Presence, TrashEntry, Volumes};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
@@ -87,6 +87,22 @@ fn is_expendable(claim: &Claim, view: &Assignments) -> bool {
     is_deleted(claim, view) && !is_protected(claim, view) && !is_replaced(claim, view)
 }
 
+/// The size from which disk pressure takes a volume from the trash now; `None` if it takes none.
+fn evicted_bytes_min(volumes: &Volumes, view: &Assignments) -> Option<u64> {
+    let space = DiskSpace::of(volumes.directory()).ok()?;
+    let trash = volumes.list_trash().ok()?;
+    let expendable = trash.iter().filter(|entry| is_expendable(&entry.claim, view));
+    let sizes: Vec<u64> = expendable.map(|entry| entry.usage().bytes).collect();
+    useful_bytes_min(&sizes, space.low_bytes.saturating_sub(space.free_bytes))
+}
+
+/// A volume is given up only if that helps: the trash must hold half of the missing space, and the volume must be
+/// no trifle beside that space or the largest volume.
+fn useful_bytes_min(sizes: &[u64], missing_bytes: u64) -> Option<u64> {
+    let largest_bytes = *sizes.iter().max()?;
+    (sizes.iter().sum::<u64>() >= missing_bytes / 2).then(|| missing_bytes.min(largest_bytes) / 10)
+}
+
 /// Reconciles local volumes with each view. Volumes in use are left for a later pass.
 pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
     // A view from before the node's restart may list a volume as deleted that has since been undeleted.
@@ -114,7 +130,11 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
                     })
                 };
                 let pass = Pass { volumes, view: &view, now: clock::now(), unless_in_use: &unless_in_use };
-                pass.run(|| needs_space && volumes.is_low_on_space(true))
+                let bytes_min = if needs_space { evicted_bytes_min(volumes, &view) } else { None };
+                pass.run(|entry| {
+                    bytes_min
+                        .is_some_and(|bytes| volumes.is_low_on_space(true) && entry.usage().bytes >= bytes)
+                })
             })
         };
         let Outcome { missing, error } = pass
@@ -221,7 +241,7 @@ struct Outcome {
 }
 
 impl Pass<'_> {
-    fn run(&self, needs_space: impl Fn() -> bool) -> Outcome {
+    fn run(&self, needs_space: impl Fn(&TrashEntry) -> bool) -> Outcome {
         let (volumes, view) = (self.volumes, self.view);
         let mut results = vec![for_each(volumes.list(), |claim| self.reconcile_directory(claim))];
 
@@ -293,7 +313,11 @@ impl Pass<'_> {
         (self.unless_in_use)(&record.key, &install).map(drop)
     }
 
-    fn reconcile_trash(&self, entry: &TrashEntry, needs_space: impl Fn() -> bool) -> io::Result<()> {
+    fn reconcile_trash(
+        &self,
+        entry: &TrashEntry,
+        needs_space: impl Fn(&TrashEntry) -> bool,
+    ) -> io::Result<()> {
         let (claim, view) = (&entry.claim, self.view);
         if view.live_volumes().any(|record| claim.is_of(record)) {
             return Ok(());
@@ -306,7 +330,7 @@ impl Pass<'_> {
             Fate::Delete => "it was purged",
             Fate::Vouch => return self.volumes.vouch_in_trash(entry, view.version.incarnation),
             _ if has_expired => "it expired",
-            _ if is_expendable(claim, view) && needs_space() => "the disk is low on space",
+            _ if is_expendable(claim, view) && needs_space(entry) => "the disk is low on space",
             Fate::Keep | Fate::Hold => {
                 let _moving = lock_moves();
                 return self.volumes.set_protected(entry, must_stay || is_replaced(claim, view)).map(drop);

@@ -77,7 +77,7 @@ impl Disk {
     fn pass_with(&self, view: &Assignments, needs_space: impl Fn() -> bool) -> BTreeSet<VolumeKey> {
         let unless_in_use = |_: &VolumeKey, work: Work<'_>| work().map(|()| true);
         let pass = Pass { volumes: &self.volumes, view, now: self.now, unless_in_use: &unless_in_use };
-        let Outcome { missing, error } = pass.run(needs_space);
+        let Outcome { missing, error } = pass.run(|_| needs_space());
         assert!(error.is_none(), "{error:?}");
         missing
     }
@@ -196,6 +196,15 @@ fn disk_pressure_evicts_the_oldest_deleted_volumes_only() {
 
     assert_eq!(disk.trash(), ["unknown", "newer"]);
     assert_eq!(disk.volumes.presence(&older).unwrap(), Presence::Missing);
+}
+
+#[test]
+fn disk_pressure_takes_no_volume_whose_loss_would_not_help() {
+    assert_eq!(super::useful_bytes_min(&[3], 1000), None);
+    assert_eq!(super::useful_bytes_min(&[3, 4000], 1000), Some(100));
+    assert_eq!(super::useful_bytes_min(&[20; 50], 1000), Some(2));
+    // Only inodes are short.
+    assert_eq!(super::useful_bytes_min(&[3], 0), Some(0));
 }
 
 #[test]
