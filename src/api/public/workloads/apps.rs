@@ -249,6 +249,8 @@ impl v1::apps_server::Apps for Api {
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
         let mut notes = self.replacement_notes(&self.store.view().state, &app, None, &is_restarted).await;
         notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
+        let outdated = redeploy::outdated_secrets_warning(&self.store.view().state, &app);
+        notes.extend(outdated.map(|text| format!("warning: {text}")));
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
         let waiting =
             super::rollout::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;

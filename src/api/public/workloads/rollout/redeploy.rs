@@ -93,6 +93,23 @@ pub(in crate::public::workloads) fn pending_config_warning(
     ))
 }
 
+/// A warning for an app whose secrets have changed since its release. A restart keeps the earlier values.
+pub(in crate::public::workloads) fn outdated_secrets_warning(
+    state: &ClusterState,
+    key: &AppKey,
+) -> Option<String> {
+    let app =
+        state.app(key).filter(|app| app.deployment.is_none() && app.target == app.serving && !app.stopped)?;
+    let release = state.release(key, app.serving?).filter(|_| state.database(key).is_none())?;
+    let now = state.configure(key, &release.spec).ok()?;
+    (now.spec.all_secrets() != release.spec.all_secrets()).then(|| {
+        format!(
+            "the secrets of {key} have changed, but v{} keeps its own until the next deploy: see `nodectl secret ls`",
+            release.number
+        )
+    })
+}
+
 /// Whether the app keeps a failed release, as `auto_revert = false` asks, whose variables have changed since.
 fn holds_outdated_release(state: &ClusterState, app: &App) -> bool {
     let held = app.target.filter(|_| app.deployment.is_none() && app.target != app.serving);

@@ -66,6 +66,10 @@ impl Query {
                 .warnings
                 .extend(last.and_then(|deployment| kills::warning(view, &app.key, deployment.started_at)));
             status.warnings.extend(view.state.environment_warning(app));
+            status.warnings.extend(crate::public::workloads::rollout::redeploy::outdated_secrets_warning(
+                &view.state,
+                &app.key,
+            ));
             status.warnings.extend(view.state.explain_stacks(app));
             status.warnings.extend(nodectl_scheduler::split::warning(&view.state, &app.key));
             let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());
