@@ -28,7 +28,7 @@ pub(super) fn next(attempt: &mut Attempt, project: &str, kind: Option<Backup>) -
 
     if is_required {
         return Err(Error::Conflict(format!(
-            "the backup failed, so nothing was updated; `project update --no-backup` skips it: {cause}"
+            "the backup failed, so nothing was updated; --no-backup skips it: {cause}"
         )));
     }
     attempt.operation.note(format!("warning: the backup failed, so this update has none: {cause}"));

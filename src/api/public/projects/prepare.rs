@@ -94,6 +94,7 @@ impl Api {
         }
         let may_back_up = !message.no_backup && state.backup_store().is_some_and(|store| store.is_on);
         request.backs_up_first = may_back_up && is_update && view.is_some() && !summary.changes.is_empty();
+        request.is_backup_optional &= !request.backs_up_first;
         request.backs_up_for_new_image = may_back_up && is_running;
         if message.update && !message.pull {
             let images = summary.services.iter().map(|service| service.image.clone());

@@ -137,7 +137,7 @@ pub struct Request {
     /// The images to pull again, because their tags may have moved in their registries.
     #[serde(default)]
     pub refreshed_images: BTreeSet<String>,
-    /// The backup neither stops the project nor fails the deploy, as scripts for `deploy --template` expect.
+    /// The backup neither stops the project nor fails the deploy. An update of a template needs its backup.
     #[serde(default)]
     pub is_backup_optional: bool,
     /// The deploy skips the stopped services, instead of starting them.
