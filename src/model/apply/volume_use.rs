@@ -6,7 +6,7 @@ use crate::app::{App, ProcessSpec};
 use crate::cluster::features::LEVEL_8;
 use crate::cluster::node::Node;
 use crate::command::Rejection;
-use crate::ids::ProcessName;
+use crate::ids::{AppKey, ProcessName};
 use crate::instance::Desired;
 use crate::state::ClusterState;
 
@@ -16,24 +16,25 @@ impl ClusterState {
     /// # Errors
     /// An app that is not stopped mounts the volume.
     pub fn check_no_app_mounts(&self, key: &VolumeKey) -> Result<(), Rejection> {
-        let node = self.volumes.get(key).and_then(|record| self.nodes.get(&record.node));
-        let Some(node) = node.filter(|_| self.feature_level >= LEVEL_8) else { return Ok(()) };
+        let user = self.possible_user(key).filter(|_| self.feature_level >= LEVEL_8);
+        let Some((app, process)) = user else { return Ok(()) };
+        Err(Rejection::Conflict(format!(
+            "volume {key} is in use by {app}/{process}.{}, which may start at any time: run `nodectl app stop {app}` first",
+            key.slot
+        )))
+    }
 
-        for app in self.apps_of(&key.app.tenant).filter(|app| !app.stopped) {
+    /// A process that mounts the volume, and that can get an instance at any time.
+    pub fn possible_user(&self, key: &VolumeKey) -> Option<(AppKey, ProcessName)> {
+        let node = self.nodes.get(&self.volumes.get(key)?.node)?;
+        self.apps_of(&key.app.tenant).filter(|app| !app.stopped).find_map(|app| {
             let mut processes = self.current_releases(app).flat_map(|release| &release.spec.processes);
-            let user = processes.find(|(name, process)| {
+            let (name, _) = processes.find(|(name, process)| {
                 process.mounts_volume(&app.key, key.slot, key)
                     && self.may_start(app, name, process, key.slot, node)
-            });
-            if let Some((name, _)) = user {
-                return Err(Rejection::Conflict(format!(
-                    "volume {key} is in use by {0}/{name}.{1}, which may start at any time: run \
-                     `nodectl app stop {0}` first",
-                    app.key, key.slot
-                )));
-            }
-        }
-        Ok(())
+            })?;
+            Some((app.key.clone(), name.clone()))
+        })
     }
 
     /// Whether the process can get an instance in `slot`, whose volume is on `node`, without a user's command.

@@ -183,6 +183,13 @@ pub(in crate::public::workloads) fn shown(state: &ClusterState, record: &VolumeR
         Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => None,
     });
 
+    let mut users: Vec<String> = state.users_of(&record.key).iter().map(|user| user.name()).collect();
+    if users.is_empty() {
+        users.extend(
+            state.possible_user(&record.key).map(|(app, process)| format!("{app}/{process} (not running)")),
+        );
+    }
+
     let standby = state.standby_of(record);
     let standby_node = standby.as_ref().and_then(|standby| state.nodes.get(&standby.node));
 
@@ -193,7 +200,7 @@ pub(in crate::public::workloads) fn shown(state: &ClusterState, record: &VolumeR
         node: node.map(|node| node.name.to_string()).unwrap_or_default(),
         zone: node.map(|node| node.zone.to_string()).unwrap_or_default(),
         node_is_up: node.is_some_and(|node| node.status == NodeStatus::Up),
-        used_by: state.users_of(&record.key).iter().map(|user| user.name()).collect::<Vec<_>>().join(", "),
+        used_by: users.join(", "),
         path: mount.map(|mount| mount.path.clone()).unwrap_or_default(),
         reserved_bytes,
         usage: None,
