@@ -1,6 +1,6 @@
 //! Enters the writable layers that nodes keep in the trash. See `app/layer_files.rs`.
 
-use crate::app::layer_files::{KeptLayer, superseded, trash_name};
+use crate::app::layer_files::{KeptLayer, is_within, superseded, trash_name};
 use crate::app::trash::DeletedVolume;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
@@ -8,7 +8,7 @@ use crate::cluster::features::LEVEL_8;
 use crate::cluster::node::Node;
 use crate::event::EventKind;
 use crate::ids::AppKey;
-use crate::instance::Instance;
+use crate::instance::{Instance, Phase};
 use crate::state::ClusterState;
 
 impl ClusterState {
@@ -54,6 +54,14 @@ impl ClusterState {
             return;
         }
 
+        // Their node never reported their end, so nobody knows what they wrote.
+        for instance in self.instances_on(node.id).filter(|instance| self.may_have_own_files(instance)) {
+            let name = instance.name();
+            let text =
+                format!("{name} was lost with node {}, and so were any files outside its volumes", node.name);
+            fx.event(EventKind::VolumeChanged, Some(&instance.app), name, text).node = Some(node.id);
+        }
+
         for deleted in self.named_layers_on(node.id).cloned().collect::<Vec<_>>() {
             let key = &deleted.record.key;
             let text = format!(
@@ -68,6 +76,18 @@ impl ClusterState {
                 DeletedVolume { deleted_at: self.now, is_protected: false, ..deleted },
             );
         }
+    }
+
+    /// Whether it was last known to run, with a writable layer that its manifest does not call disposable.
+    fn may_have_own_files(&self, instance: &Instance) -> bool {
+        let release = self.release(&instance.app, instance.release);
+        let process = release.and_then(|release| release.spec.processes.get(&instance.process));
+        instance.observed.phase == Phase::Running
+            && process.is_some_and(|process| {
+                !process.read_only_root
+                    && !process.is_database_server()
+                    && !is_within("/", &process.container.disposable)
+            })
     }
 
     fn add_layer(&mut self, fx: &mut Effects<'_>, instance: &Instance, layer: &KeptLayer) {
