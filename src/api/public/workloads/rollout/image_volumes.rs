@@ -10,6 +10,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::layer_files::is_within;
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::instance::Instance;
 use nodectl_model::manifest::image_volumes::{self, ImageVolume};
 use nodectl_proto::v1;
 
@@ -116,7 +117,15 @@ impl<'a> ImageVolumes<'a> {
             return Ok(());
         }
 
-        let running = api.scan_layers(self.state, self.key, &|_| true).await;
+        let has_open_path =
+            |instance: &Instance| open.iter().any(|volume| volume.process == instance.process);
+        let running =
+            api.scan_layers_or_fail(self.state, self.key, &has_open_path).await.map_err(|fault| {
+                Fault::Conflict(format!(
+                    "{fault}; try again, or give the image's VOLUME {} a volume, or list it in `disposable`",
+                    open[0].path
+                ))
+            })?;
         let mut layers: Vec<_> = running.iter().map(|(instance, files)| (&instance.process, files)).collect();
         for (deleted, layer) in self.state.kept_layers(self.key).filter(|(_, layer)| layer.files.is_used) {
             layers.push((&deleted.record.process, &layer.files));

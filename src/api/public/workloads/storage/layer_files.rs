@@ -22,6 +22,8 @@ use std::time::Duration;
 const INSTANCES_MAX: usize = 8;
 /// A node may be unreachable, and the command has to go on.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// For a scan that decides whether a deploy may go on.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Selects instances of an app.
 pub(crate) type Filter<'a> = &'a (dyn Fn(&Instance) -> bool + Sync);
@@ -90,33 +92,69 @@ impl Api {
         app: &'a AppKey,
         is_selected: Filter<'_>,
     ) -> Vec<(&'a Instance, LayerFiles)> {
-        let mut by_process = BTreeMap::<&ProcessName, BTreeMap<u32, &Instance>>::new();
-        for instance in state.instances_of(app) {
-            let is_up = state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up);
-            let runs = instance.desired == Desired::Run && instance.observed.phase == Phase::Running;
-            if is_up && runs && is_selected(instance) {
-                by_process.entry(&instance.process).or_default().entry(instance.slot).or_insert(instance);
-            }
-        }
+        let found = self.scan_each(scanned_instances(state, app, is_selected), TIMEOUT).await;
+        let skip = |error: Fault| tracing::debug!(%error, "could not scan an instance's layer");
+        found
+            .into_iter()
+            .filter_map(|scan| scan.map_err(skip).ok())
+            .filter(|(_, files)| !files.paths.is_empty())
+            .collect()
+    }
 
+    /// As [`Api::scan_layers`], for a decision: fails unless every instance was scanned.
+    pub(crate) async fn scan_layers_or_fail<'a>(
+        &self,
+        state: &'a ClusterState,
+        app: &'a AppKey,
+        is_selected: Filter<'_>,
+    ) -> Result<Vec<(&'a Instance, LayerFiles)>, Fault> {
+        self.scan_each(scanned_instances(state, app, is_selected), DECISION_TIMEOUT)
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn scan_each<'a>(
+        &self,
+        instances: Vec<&'a Instance>,
+        timeout: Duration,
+    ) -> Vec<Result<(&'a Instance, LayerFiles), Fault>> {
         let mut scans = Vec::new();
-        for slots in by_process.into_values() {
-            for instance in slots.into_values().take(INSTANCES_MAX) {
-                scans.push(self.scan_one_layer(instance));
-            }
+        for instance in instances {
+            scans.push(self.scan_one_layer(instance, timeout));
         }
-        join_all(scans).await.into_iter().flatten().collect()
+        join_all(scans).await
     }
 
-    async fn scan_one_layer<'a>(&self, instance: &'a Instance) -> Option<(&'a Instance, LayerFiles)> {
-        match tokio::time::timeout(TIMEOUT, self.host.scan_layer(instance.id)).await {
-            Ok(Ok(files)) => (!files.paths.is_empty()).then_some((instance, files)),
-            failure => {
-                tracing::debug!(instance = instance.name(), ?failure, "could not scan an instance's layer");
-                None
-            }
+    async fn scan_one_layer<'a>(
+        &self,
+        instance: &'a Instance,
+        timeout: Duration,
+    ) -> Result<(&'a Instance, LayerFiles), Fault> {
+        let cause = match tokio::time::timeout(timeout, self.host.scan_layer(instance.id)).await {
+            Ok(Ok(files)) => return Ok((instance, files)),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "its node is too slow".to_owned(),
+        };
+        Err(Fault::Conflict(format!("could not look for data in {}: {cause}", instance.name())))
+    }
+}
+
+/// The first few running instances of each process.
+fn scanned_instances<'a>(
+    state: &'a ClusterState,
+    app: &'a AppKey,
+    is_selected: Filter<'_>,
+) -> Vec<&'a Instance> {
+    let mut by_process = BTreeMap::<&ProcessName, BTreeMap<u32, &Instance>>::new();
+    for instance in state.instances_of(app) {
+        let is_up = state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up);
+        let runs = instance.desired == Desired::Run && instance.observed.phase == Phase::Running;
+        if is_up && runs && is_selected(instance) {
+            by_process.entry(&instance.process).or_default().entry(instance.slot).or_insert(instance);
         }
     }
+    by_process.into_values().flat_map(|slots| slots.into_values().take(INSTANCES_MAX)).collect()
 }
 
 fn current_spec<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a AppSpec> {
