@@ -14,11 +14,11 @@ pub(super) struct Identity {
 impl Identity {
     /// Whether the viewer has `role` for at least one app.
     pub fn has(&self, role: TenantRole) -> bool {
-        self.is_administrator || self.grant().is_some_and(|grant| grant.role() >= role)
+        self.is_administrator || self.own_grants().any(|grant| grant.role() >= role)
     }
 
     pub fn has_in_whole_tenant(&self, role: TenantRole) -> bool {
-        self.has(role) && self.grant().is_none_or(|grant| grant.app.is_none())
+        self.is_administrator || self.own_grants().any(|grant| grant.role() >= role && grant.app.is_none())
     }
 
     /// Databases and projects belong to the tenant, not to one app.
@@ -31,8 +31,9 @@ impl Identity {
         self.is_administrator && self.tenant == "default"
     }
 
-    pub fn grant(&self) -> Option<&v1::Grant> {
-        self.grants.iter().find(|grant| grant.tenant == self.tenant)
+    /// Those in the open tenant.
+    pub fn own_grants(&self) -> impl Iterator<Item = &v1::Grant> {
+        self.grants.iter().filter(|grant| grant.tenant == self.tenant)
     }
 }
 
@@ -57,9 +58,12 @@ pub(super) fn role_name(role: TenantRole) -> &'static str {
     }
 }
 
-/// Such as `deployer of billing/shop`, or `administrator` without a grant.
-pub(super) fn describe(grant: Option<&v1::Grant>) -> String {
-    let Some(grant) = grant else { return "administrator".to_owned() };
-    let app = grant.app.as_ref().map(|app| format!("/{app}")).unwrap_or_default();
-    format!("{} of {}{app}", role_name(grant.role()), grant.tenant)
+/// Such as `viewer of billing, deployer of billing/shop`, or `administrator` without a grant.
+pub(super) fn describe<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> String {
+    let describe_one = |grant: &v1::Grant| {
+        let app = grant.app.as_ref().map(|app| format!("/{app}")).unwrap_or_default();
+        format!("{} of {}{app}", role_name(grant.role()), grant.tenant)
+    };
+    let all: Vec<String> = grants.into_iter().map(describe_one).collect();
+    if all.is_empty() { "administrator".to_owned() } else { all.join(", ") }
 }

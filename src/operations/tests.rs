@@ -29,6 +29,7 @@ fn upgrade_at(position: usize) -> Operation {
         keeps_name: false,
         was_stopped: false,
         restore: None,
+        import: None,
     });
     let author = Author {
         name: "ann".into(),

@@ -83,7 +83,7 @@ impl Authorizer {
                 method: method.into(),
                 rule,
                 source: origin.source,
-                authorized_tenants: Arc::default(),
+                authorized: Arc::default(),
             }))
         };
 
@@ -175,7 +175,7 @@ impl Call {
             method: method.to_owned(),
             rule: Rule::write(Requirement::Authenticated),
             source: origin.source,
-            authorized_tenants: Arc::default(),
+            authorized: Arc::default(),
         }
     }
 

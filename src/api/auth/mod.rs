@@ -17,7 +17,7 @@ use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::TENANT_KEY;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The rights that a public RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,13 +63,23 @@ pub(crate) struct Call {
     pub rule: Rule,
     /// `None` on the Unix socket.
     pub source: Option<IpAddr>,
-    pub authorized_tenants: Arc<Mutex<BTreeSet<TenantName>>>,
+    pub authorized: Arc<Mutex<Authorized>>,
+}
+
+/// The subjects that the handler of a member's call has authorized so far.
+#[derive(Debug, Default)]
+pub(crate) struct Authorized {
+    /// Those of [`tenant`].
+    pub tenants: BTreeSet<TenantName>,
+    /// Those of [`check_app`].
+    pub apps: BTreeSet<AppKey>,
+    /// The reply may describe something for which the caller is only a viewer.
+    pub is_viewing: bool,
 }
 
 impl Call {
-    /// The tenants that [`tenant`] has authorized for this call so far.
-    pub fn authorized_tenants(&self) -> BTreeSet<TenantName> {
-        self.authorized_tenants.lock().expect("no panic while it is held").clone()
+    pub fn authorized(&self) -> MutexGuard<'_, Authorized> {
+        self.authorized.lock().expect("no panic while it is held")
     }
 
     /// Refuses a caller that meets the rule in no tenant.
@@ -87,19 +97,19 @@ impl Call {
     /// or not the tenant exists.
     pub fn check_tenant(&self, tenant: &TenantName) -> Result<(), Fault> {
         let Rights::Member(grants) = &self.rights else { return Ok(()) };
-        let (name, method) = (&self.name, &self.method);
-        let grant = grants.iter().find(|grant| grant.tenant == *tenant);
-        let reason = match (self.rule.requires, grant) {
+        let Call { name, method, .. } = self;
+        let own: Vec<&Grant> = grants.iter().filter(|grant| grant.tenant == *tenant).collect();
+        let reason = match (self.rule.requires, own.iter().map(|grant| grant.role).max()) {
             (Requirement::Administrator, _) => format!("{method} is only for cluster administrators"),
             (_, None) => format!("{name} has no role in tenant {tenant}: see `nodectl tenant ls`"),
-            (Requirement::Tenant(role) | Requirement::App(role), Some(grant)) if grant.role < role => {
-                format!(
-                    "{method} needs the role {role} in tenant {tenant}; {name} has the role {}",
-                    grant.role
-                )
+            (Requirement::Tenant(role) | Requirement::App(role), Some(highest)) if highest < role => {
+                format!("{method} needs the role {role} in tenant {tenant}; {name} has the role {highest}")
             }
-            (Requirement::Tenant(_), Some(Grant { app: Some(app), .. })) => {
-                format!("{method} applies to all of tenant {tenant}; {name} is limited to app {app}")
+            (Requirement::Tenant(role), _) if !self.rights.allows(tenant, None, role) => {
+                let enough = own.iter().filter(|grant| grant.role >= role);
+                let apps: Vec<&str> = enough.filter_map(|grant| Some(grant.app.as_ref()?.as_str())).collect();
+                let apps = apps.join(", ");
+                format!("{method} applies to all of tenant {tenant}; {name} is limited to app {apps}")
             }
             _ => return Ok(()),
         };
@@ -122,7 +132,7 @@ impl Call {
     }
 
     /// The role that the rule requires for an app.
-    fn required_role(&self) -> Role {
+    pub fn required_role(&self) -> Role {
         match self.rule.requires {
             Requirement::Tenant(role) | Requirement::App(role) => role,
             Requirement::Administrator | Requirement::Authenticated => Role::Viewer,
@@ -133,7 +143,7 @@ impl Call {
 #[derive(Clone)]
 struct Context {
     call: Arc<Call>,
-    /// Tells whether a tenant exists.
+    /// Tells whether a tenant exists, and which apps use a database.
     store: Option<Arc<dyn Store>>,
 }
 
@@ -191,7 +201,7 @@ pub(crate) fn tenant(name: &str) -> Result<TenantName, Fault> {
         return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
     }
 
-    call.authorized_tenants.lock().expect("no panic while it is held").insert(tenant.clone());
+    call.authorized().tenants.insert(tenant.clone());
     Ok(tenant)
 }
 
@@ -211,17 +221,20 @@ pub(crate) fn requested_tenant(headers: &http::HeaderMap, rights: &Rights) -> Re
 pub(crate) fn check_app(key: &AppKey) -> Result<(), Fault> {
     let Some(call) = current() else { return Ok(()) };
     let role = call.required_role();
-    if call.rights.allows(&key.tenant, Some(&key.app), role) {
+    if allows(&call.rights, &key.tenant, Some(&key.app), role) {
+        if call.rights != Rights::Administrator {
+            call.authorized().apps.insert(key.clone());
+        }
         return Ok(());
     }
     Err(Fault::Denied(format!("{} needs the role {role} for app {}", call.name, key.qualified())))
 }
 
-/// Refuses a caller that is limited to one app, for something that the tenant's apps share.
+/// Refuses a caller that is limited to some apps, for something that the tenant's apps share.
 pub(crate) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Fault> {
     let Some(call) = current() else { return Ok(()) };
     let role = call.required_role();
-    if call.rights.allows(tenant, None, role) {
+    if allows(&call.rights, tenant, None, role) {
         return Ok(());
     }
     Err(Fault::Denied(format!("{} needs the role {role} for all of tenant {tenant}", call.name)))
@@ -229,7 +242,28 @@ pub(crate) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Fault> {
 
 /// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
 pub(crate) fn has_role(tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
-    current().is_some_and(|call| call.rights.allows(tenant, app, role))
+    current().is_some_and(|call| allows(&call.rights, tenant, app, role))
+}
+
+/// As [`Rights::allows`], but an app's databases count too. Notes in the current call if it is only viewing.
+pub(crate) fn allows(rights: &Rights, tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
+    if rights.allows(tenant, app, role.max(Role::Deployer)) {
+        return true;
+    }
+    let Some(Context { call, store }) = context() else { return rights.allows(tenant, app, role) };
+
+    let has = |role| match app.zip(store.as_ref()) {
+        Some((app, store)) => {
+            let key = AppKey { tenant: tenant.clone(), app: app.clone() };
+            rights.allows_app(&store.shared_view().state, &key, role)
+        }
+        None => rights.allows(tenant, app, role),
+    };
+    let is_allowed = has(role);
+    if is_allowed && role == Role::Viewer && !has(Role::Deployer) {
+        call.authorized().is_viewing = true;
+    }
+    is_allowed
 }
 
 /// Whether a list may show the app to the caller.

@@ -54,9 +54,15 @@ impl Lease {
             Rights::Administrator => now == Rights::Administrator,
             Rights::Member(grants) => {
                 // Until the handler has read its request, the call may be for any of the caller's tenants.
-                let tenants = call.authorized_tenants();
+                let authorized = call.authorized();
+                let tenants = &authorized.tenants;
                 let mut used = grants.iter().filter(|it| tenants.is_empty() || tenants.contains(&it.tenant));
+
+                // A database is lost once another app uses it too.
+                let view = authorizer.store.shared_view();
+                let mut databases = authorized.apps.iter().filter(|key| view.state.database(key).is_some());
                 used.all(|grant| now.allows(&grant.tenant, grant.app.as_ref(), grant.role))
+                    && databases.all(|key| now.allows_app(&view.state, key, call.required_role()))
             }
         };
         if is_kept {

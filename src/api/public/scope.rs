@@ -43,12 +43,12 @@ impl Scope {
     /// Whether `key` is in the scope, and the caller has `role` for it.
     pub fn allows(&self, key: &AppKey, role: Role) -> bool {
         self.is_cluster()
-            || (key.tenant == self.tenant && self.rights.allows(&key.tenant, Some(&key.app), role))
+            || (key.tenant == self.tenant && auth::allows(&self.rights, &key.tenant, Some(&key.app), role))
     }
 
     /// Whether the caller has `role` for the whole tenant, as opposed to one app.
     pub fn allows_tenant(&self, role: Role) -> bool {
-        self.rights.allows(&self.tenant, None, role)
+        auth::allows(&self.rights, &self.tenant, None, role)
     }
 
     /// The name of an app, with its tenant if that is not the selected one.

@@ -2,12 +2,15 @@
 
 use crate::http::CALLBACK_PATH;
 use crate::oidc;
+use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::sign_in::{ADMINISTRATORS, EVERYONE, PROVIDER, Provider, ROLES, parse_group};
+use nodectl_model::tenant::rights::Grant;
 use nodectl_proto::{convert, v1};
 use std::ops::RangeInclusive;
 use tonic::{Request, Response, Status};
@@ -160,7 +163,7 @@ fn mapping_write(
         || Fault::NotFound(format!("the group {group:?} has no such role: see `nodectl user oidc show`"));
 
     let write = if mapping.is_administrator {
-        if !mapping.tenant.is_empty() || group == EVERYONE {
+        if !mapping.tenant.is_empty() || !mapping.app.is_empty() || group == EVERYONE {
             return Err(Fault::Invalid("administrators are a named group, and belong to no tenant".into()));
         }
 
@@ -177,14 +180,23 @@ fn mapping_write(
             return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
         }
 
-        let mut roles = state.group_roles().remove(&tenant).unwrap_or_default();
+        let app = (!mapping.app.is_empty()).then(|| target::app_name(&mapping.app)).transpose()?;
+        let mut key = format!("{ROLES}{tenant}");
+        if let Some(app) = &app {
+            state.require_level(LEVEL_8, "a group's role for one app")?;
+            key = format!("{key}/{app}");
+        }
+
+        let mut roles = state.group_roles().remove(&(tenant.clone(), app.clone())).unwrap_or_default();
         if is_added {
             let role = convert::tenant::role(mapping.role, "role");
-            roles.insert(group.clone(), role.map_err(|error| Fault::Invalid(error.to_string()))?);
+            let role = role.map_err(|error| Fault::Invalid(error.to_string()))?;
+            Grant { tenant, role, app }.validate()?;
+            roles.insert(group.clone(), role);
         } else if roles.remove(&group).is_none() {
             return Err(not_mapped());
         }
-        SettingWrite::json(format!("{ROLES}{tenant}"), &roles)
+        SettingWrite::json(key, &roles)
     };
 
     let version = state.setting_version(&write.key);
@@ -207,10 +219,15 @@ fn describe(state: &ClusterState) -> v1::SignInSettings {
     for group in state.administrator_groups() {
         mappings.push(v1::GroupMapping { group, is_administrator: true, ..Default::default() });
     }
-    for (tenant, roles) in state.group_roles() {
+    for ((tenant, app), roles) in state.group_roles() {
         for (group, role) in roles {
-            let (tenant, role) = (tenant.to_string(), i32::from(v1::TenantRole::from(role)));
-            mappings.push(v1::GroupMapping { group, is_administrator: false, tenant, role });
+            mappings.push(v1::GroupMapping {
+                group,
+                is_administrator: false,
+                tenant: tenant.to_string(),
+                role: v1::TenantRole::from(role).into(),
+                app: app.as_ref().map(ToString::to_string).unwrap_or_default(),
+            });
         }
     }
 

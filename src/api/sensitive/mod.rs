@@ -38,19 +38,24 @@ use tonic::body::Body;
 pub(crate) const HIDDEN: &str = "(hidden)";
 
 /// Runs `handler`, and hides the marked fields of its replies unless the caller is at least a deployer
-/// in the tenant that the handler has authorized.
+/// of everything that the handler has authorized.
 pub(crate) async fn hide_from_viewers(
     call: Arc<Call>,
     handler: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
     let Some(reply_type) = sensitive_reply_type(&call) else { return handler.await };
     let response = handler.await;
-    let tenants = call.authorized_tenants();
-    if !tenants.is_empty() && !tenants.iter().any(|tenant| is_viewer_in(&call.rights, Some(tenant))) {
-        return response;
-    }
+    let hide = move |frame| if is_for_deployer(&call) { frame } else { hide_in_frame(&reply_type, frame) };
+    response.map(move |body| Body::new(body.map_frame(hide)))
+}
 
-    response.map(move |body| Body::new(body.map_frame(move |frame| hide_in_frame(&reply_type, frame))))
+/// A caller that has both roles in a tenant sees the values only in a reply about the apps that it may deploy.
+fn is_for_deployer(call: &Call) -> bool {
+    let authorized = call.authorized();
+    let is_about_own_apps =
+        call.required_role() >= Role::Deployer || !authorized.apps.is_empty() && !authorized.is_viewing;
+    !authorized.tenants.is_empty()
+        && (is_about_own_apps || !authorized.tenants.iter().any(|it| is_viewer_in(&call.rights, Some(it))))
 }
 
 /// `spec` as a viewer receives it. `None` if that is no longer a valid spec.
@@ -71,7 +76,8 @@ fn sensitive_reply_type(call: &Call) -> Option<String> {
 /// `None` is any tenant.
 fn is_viewer_in(rights: &Rights, tenant: Option<&TenantName>) -> bool {
     let Rights::Member(grants) = rights else { return false };
-    grants.iter().any(|grant| grant.role == Role::Viewer && tenant.is_none_or(|name| *name == grant.tenant))
+    let mut own = grants.iter().filter(|grant| tenant.is_none_or(|name| *name == grant.tenant));
+    own.any(|grant| !rights.allows(&grant.tenant, grant.app.as_ref(), Role::Deployer))
 }
 
 /// Ends the response with an error if the frame cannot be read.

@@ -151,6 +151,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         owners: Vec::new(),
         ended_sessions: Vec::new(),
         is_personal: false,
+        more_grants: Vec::new(),
         used: 0,
         grant: None,
     };
@@ -428,6 +429,7 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            more_grants: Vec::new(),
             used: 0,
             grant: None,
         };

@@ -103,6 +103,8 @@ pub struct CreatedToken {
     /// Omitted for a cluster-wide token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<super::Grant>,
+    /// `grant`, and any further ones.
+    pub grants: Vec<super::Grant>,
     /// Omitted if its logins do not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub login_lifetime_ms: Option<u64>,
@@ -131,6 +133,8 @@ pub struct Token {
     /// Omitted for a cluster-wide token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<super::Grant>,
+    /// `grant`, and any further ones.
+    pub grants: Vec<super::Grant>,
     /// Omitted if its logins do not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub login_lifetime_ms: Option<u64>,
@@ -140,6 +144,7 @@ impl Token {
     pub fn new(view: &v1::TokenView) -> Self {
         let token = view.token.clone().unwrap_or_default();
         Self {
+            grants: token.grants().map(super::Grant::new).collect(),
             kind: token_kind(token.kind),
             id: token.id,
             created_at: units::rfc3339(token.created_at_ms),

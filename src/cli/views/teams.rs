@@ -97,8 +97,12 @@ impl Grant {
         }
     }
 
-    fn of_user(user: &v1::UserView, grant: &v1::Grant) -> Self {
-        let at_ms = user.expires_at_ms.get(&grant.tenant).copied();
+    /// `viewer of billing, deployer of billing/shop`.
+    pub fn list<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> String {
+        grants.into_iter().map(|grant| Self::new(grant).to_string()).collect::<Vec<_>>().join(", ")
+    }
+
+    fn with_expiry((grant, at_ms): (&v1::Grant, Option<u64>)) -> Self {
         let has_expired = at_ms.is_some_and(|at| at <= units::now_ms());
         Self { expires_at: at_ms.map(units::rfc3339), has_expired, ..Self::new(grant) }
     }
@@ -137,7 +141,7 @@ impl User {
             id: has_login.then(|| view.id.clone()),
             name: view.name.clone(),
             is_administrator: view.is_administrator,
-            grants: view.grants.iter().map(|grant| Grant::of_user(view, grant)).collect(),
+            grants: view.grants_with_expiry().map(Grant::with_expiry).collect(),
             created_at: has_login.then(|| units::rfc3339(view.created_at_ms)),
         }
     }

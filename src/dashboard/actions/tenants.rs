@@ -56,6 +56,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             let body = html! {
                 (role_field("Role", "deployer"))
                 label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off" data-flag="--app"; }
+                label { "Also a deployer of" input name="deploys" placeholder="apps, separated by spaces" autocapitalize="off"; }
                 label { "Days until the role ends" input name="days" type="number" min="1" placeholder="no limit" data-flag="--login-expires" data-unit="d"; }
             };
             let command = format!("tenant invite {} --role ROLE", quote(tenant));
@@ -67,7 +68,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             (
                 format!("Change the role of {name}"),
                 command,
-                html! { (role_field("Role", role)) (keep_tokens_field()) (last_owner_field()) },
+                html! { (role_field("Role", role)) (app_field(context.field("only"))) (keep_tokens_field()) (last_owner_field()) },
             )
         }
         "user-remove" => {
@@ -75,7 +76,12 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
                 "" => format!("user rm {id}"),
                 tenant => format!("--tenant {} user rm {id}", quote(tenant)),
             };
-            (format!("Remove {name}"), command, html! { (keep_tokens_field()) (last_owner_field()) })
+            let one_role = checkbox("one_role", "Only this role, and keep the user's others", false);
+            (
+                format!("Remove {name}"),
+                command,
+                html! { (one_role) (keep_tokens_field()) (last_owner_field()) },
+            )
         }
         _ => return Err(unknown_action()),
     })
@@ -115,17 +121,22 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 role: role.into(),
                 force,
                 keep_tokens: keep_tokens(context),
+                app: field("apps"),
+                is_tenant_role: field("apps").is_empty(),
             };
             let reply = client.write(rpc::tenants::SET_ROLE, request).await?;
             let message = format!("{name} now has the role {}.", role_name(role));
             with_departure(message, reply.departure)
         }
         "user-remove" => {
+            let is_one_role = is_checked(context, "one_role");
             let request = v1::RemoveUserRequest {
                 tenant: field("tenant"),
                 user: field("id"),
                 force,
                 keep_tokens: keep_tokens(context),
+                app: if is_one_role { field("only") } else { String::new() },
+                is_tenant_role: is_one_role && field("only").is_empty(),
             };
             let reply = client.write(rpc::tenants::REMOVE_USER, request).await?;
             with_departure(format!("Removed {name}."), reply.departure)
@@ -166,6 +177,7 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
         login_lifetime_s: login_lifetime_s(context)?,
         uses: Some(1),
         is_personal: false,
+        more_grants: context.field("deploys").split_whitespace().map(deployer_of).collect(),
         grant: Some(grant),
     };
     let reply = context.client.write(rpc::tokens::CREATE, request).await?;
@@ -190,6 +202,10 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
     } }))
 }
 
+fn deployer_of(app: &str) -> v1::Grant {
+    v1::Grant { tenant: String::new(), role: TenantRole::Deployer.into(), app: Some(app.to_owned()) }
+}
+
 fn login_lifetime_s(context: &Context) -> Result<Option<u64>, Status> {
     match context.field("days").trim() {
         "" => Ok(None),
@@ -198,6 +214,13 @@ fn login_lifetime_s(context: &Context) -> Result<Option<u64>, Status> {
             _ => Err(Status::invalid_argument(format!("days must be a whole number from 1, not {text:?}"))),
         },
     }
+}
+
+fn app_field(app: &str) -> Markup {
+    html! { label {
+        "For this app; another name adds a role"
+        input name="apps" value=(app) placeholder="all apps" autocapitalize="off" data-flag="--app";
+    } }
 }
 
 fn keep_tokens_field() -> Markup {

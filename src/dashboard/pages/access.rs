@@ -9,8 +9,7 @@ use nodectl_proto::v1::{self, TenantRole, TokenKind};
 
 pub(super) async fn render(context: &Context) -> Page {
     let identity = context.identity();
-    let grant = identity.grants.iter().find(|grant| grant.tenant == identity.tenant);
-    let role = html! { span { "Your role: " (identity::describe(grant)) } };
+    let role = html! { span { "Your role: " (identity::describe(identity.own_grants())) } };
     if !identity.has_in_whole_tenant(TenantRole::Owner) {
         let note =
             html! { p class="empty" { "Only the tenant's owners see its users, tokens and SSH keys." } };
@@ -49,27 +48,33 @@ pub(super) async fn render(context: &Context) -> Page {
 
 /// One row for each role of a user.
 fn users(context: &Context, users: &[v1::UserView]) -> Markup {
-    let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>)> = Vec::new();
+    let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>, Option<u64>)> = Vec::new();
     for user in users {
-        roles.extend(user.grants.is_empty().then_some((user, None)));
-        roles.extend(user.grants.iter().map(|grant| (user, Some(grant))));
+        roles.extend(user.grants.is_empty().then_some((user, None, None)));
+        roles.extend(user.grants_with_expiry().map(|(grant, expiry)| (user, Some(grant), expiry)));
     }
 
-    roles.retain(|(user, grant)| {
+    roles.retain(|(user, grant, _)| {
         context.matches(&|| format!("{} {} {}", user.name, user.id, role_of(user, *grant)))
     });
 
-    let mut rows = roles.into_iter().map(|(user, grant)| {
+    let mut rows = roles.into_iter().map(|(user, grant, expiry)| {
         let tenant = grant.map_or("", |grant| grant.tenant.as_str());
         let role = grant.map_or("", |grant| identity::role_name(grant.role()));
-        let of_user =
-            [("id", user.id.as_str()), ("name", user.name.as_str()), ("tenant", tenant), ("role", role)];
-        html! { tr id={ "user-" (user.id) "-" (tenant) } {
+        let only = grant.and_then(|grant| grant.app.as_deref()).unwrap_or_default();
+        let of_user = [
+            ("id", user.id.as_str()),
+            ("name", user.name.as_str()),
+            ("tenant", tenant),
+            ("role", role),
+            ("only", only),
+        ];
+        html! { tr id={ "user-" (user.id) "-" (tenant) @if !only.is_empty() { "-" (only) } } {
             td { (user.name) }
             td { code { (format!("{:.8}", user.id)) } }
             td {
                 (role_of(user, grant))
-                @if let Some(at) = user.expires_at_ms.get(tenant) { div class="dim" { "Expiry: " (widgets::time(*at)) } }
+                @if let Some(at) = expiry { div class="dim" { "Expiry: " (widgets::time(at)) } }
             }
             td { (widgets::time(user.created_at_ms)) }
             td class="end" {
@@ -114,7 +119,7 @@ fn access(token: &v1::Token) -> String {
     if token.grant.is_none() && token.kind() != TokenKind::Operator {
         return "whole cluster".to_owned();
     }
-    identity::describe(token.grant.as_ref())
+    identity::describe(token.grants())
 }
 
 fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {

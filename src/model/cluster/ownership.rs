@@ -85,7 +85,7 @@ const AREAS: &[(&str, Owner)] = &[
     (backup::project::CONTENT, Owner::Tenant),
     ("registry/tenant-login/", Owner::Tenant),
     ("scheduler/priority/", Owner::Tenant),
-    ("sign-in/role/", Owner::Tenant),
+    ("sign-in/role/", Owner::App),
     (stack::TENANT_RECORDS, Owner::Tenant),
     (stack::TENANT_SCRIPTS, Owner::Tenant),
     ("tenancy/unnamed-image/", Owner::Tenant),

@@ -9,6 +9,7 @@ pub mod archive;
 mod attach;
 mod change;
 pub mod failover;
+mod grants;
 mod guard;
 pub mod image;
 pub mod layout;

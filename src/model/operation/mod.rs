@@ -239,8 +239,20 @@ impl Operation {
             && self.plan.conflicts_with(&other.plan)
     }
 
+    /// The database, if the operation changes only that one and keeps its name.
+    pub fn changed_database(&self) -> Option<AppKey> {
+        match &self.plan {
+            Plan::DatabasePassword(plan) => Some(self.app_key(&plan.database)),
+            Plan::DatabaseReplacement(plan) if plan.keeps_name => Some(self.app_key(&plan.source)),
+            _ => None,
+        }
+    }
+
     /// Whether `rights` suffice to start it.
-    pub fn is_allowed_for(&self, rights: &Rights) -> bool {
+    pub fn is_allowed_for(&self, state: &ClusterState, rights: &Rights) -> bool {
+        if let Some(database) = self.changed_database() {
+            return rights.allows_app(state, &database, Role::Deployer);
+        }
         match (&self.tenant, &self.plan) {
             (None, _) | (_, Plan::VolumeMove(_)) => *rights == Rights::Administrator,
             (Some(tenant), Plan::ProjectRollout(_)) => {

@@ -20,6 +20,7 @@ fn upgrade_at_last_step() -> Operation {
         keeps_name: false,
         was_stopped: false,
         restore: None,
+        import: None,
     });
     let author = Author {
         name: "ann".into(),

@@ -1,14 +1,13 @@
 //! The logins of the provider's users. Their roles follow from their groups at each sign-in, and whenever
 //! the mapping changes.
 
-use super::{ADMINISTRATORS, External, GROUP_TOKEN, GroupRoles, PROVIDER, Profile, ROLES};
+use super::{ADMINISTRATORS, External, GROUP_TOKEN, GroupRoles, PROVIDER, Profile, ROLES, RoleScope};
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::members::Operator;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
-use crate::ids::TenantName;
 use crate::tenant::rights::{Grant, Membership, Rights};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,15 +23,15 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// The groups that have roles.
 struct Mapping {
     administrators: BTreeSet<String>,
-    tenants: BTreeMap<TenantName, GroupRoles>,
+    roles: BTreeMap<RoleScope, GroupRoles>,
 }
 
 impl Mapping {
     fn of(state: &ClusterState) -> Self {
-        Self { administrators: state.administrator_groups(), tenants: state.group_roles() }
+        Self { administrators: state.administrator_groups(), roles: state.group_roles() }
     }
 
-    /// The memberships of a user, or `None` for an administrator. Those from invitations stay, and take precedence.
+    /// The memberships of a user, or `None` for an administrator. Those from invitations stay.
     fn memberships(&self, profile: &Profile, known: Option<&Operator>) -> Option<Vec<Membership>> {
         if self.administrators.iter().any(|group| profile.is_in(group)) {
             return None;
@@ -41,11 +40,15 @@ impl Mapping {
         let held = known.and_then(|login| login.memberships.as_ref()).into_iter().flatten();
         let mut memberships: Vec<Membership> =
             held.filter(|held| held.token != GROUP_TOKEN).cloned().collect();
-        for (tenant, groups) in &self.tenants {
+        for ((tenant, app), groups) in &self.roles {
             let role = groups.iter().filter(|(group, _)| profile.is_in(group)).map(|(_, role)| *role).max();
-            if let Some(role) = role.filter(|_| memberships.iter().all(|held| held.grant.tenant != *tenant)) {
-                let grant = Grant { tenant: tenant.clone(), role, app: None };
-                memberships.push(Membership { grant, token: GROUP_TOKEN.to_owned(), expires_at: None });
+            let replaces_groups = |held: &Membership| {
+                held.grant.tenant == *tenant && held.token != GROUP_TOKEN && !held.adds_to_groups
+            };
+            if let Some(role) = role.filter(|_| !memberships.iter().any(replaces_groups)) {
+                let grant = Grant { tenant: tenant.clone(), role, app: app.clone() };
+                let token = GROUP_TOKEN.to_owned();
+                memberships.push(Membership { grant, token, expires_at: None, adds_to_groups: false });
             }
         }
 
@@ -211,6 +214,7 @@ mod tests {
     use crate::cluster::features::LEVEL_8;
     use crate::cluster::members::{Token, TokenKind};
     use crate::command::{Action, Command};
+    use crate::ids::TenantName;
     use crate::sign_in::Provider;
     use crate::tenant::change::TenantChange;
     use crate::tenant::rights::Role;
@@ -285,6 +289,7 @@ mod tests {
             owners: vec![1],
             ended_sessions: Vec::new(),
             is_personal: false,
+            more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));
 

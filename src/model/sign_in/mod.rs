@@ -9,7 +9,7 @@ pub mod signed;
 
 use crate::ClusterState;
 use crate::cluster::records::{ADMINISTRATOR_GROUPS, GROUP_ROLES, IDENTITY_PROVIDER};
-use crate::ids::TenantName;
+use crate::ids::{AppName, TenantName};
 use crate::tenant::rights::Role;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const PROVIDER: &str = "ingress/sign-in";
 /// The setting with the groups whose members are administrators.
 pub const ADMINISTRATORS: &str = "sign-in/administrators";
-/// Followed by a tenant: its [`GroupRoles`].
+/// Followed by `TENANT` or `TENANT/APP`: its [`GroupRoles`].
 pub const ROLES: &str = "sign-in/role/";
 /// Stands in for the token of a role that comes from a group. Real token ids have eight characters.
 pub const GROUP_TOKEN: &str = "oidc";
@@ -31,6 +31,8 @@ pub const EVERYONE: &str = "*";
 const GROUP_BYTES_MAX: usize = 256;
 
 pub type GroupRoles = BTreeMap<String, Role>;
+/// A whole tenant, or one of its apps.
+pub type RoleScope = (TenantName, Option<AppName>);
 
 /// The cluster's identity provider.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,11 +127,15 @@ impl ClusterState {
         self.readable(&ADMINISTRATOR_GROUPS, ADMINISTRATORS).unwrap_or_default()
     }
 
-    /// The mapped groups of each tenant that has any.
-    pub fn group_roles(&self) -> BTreeMap<TenantName, GroupRoles> {
-        let all = self.settings_under(ROLES).filter_map(|(tenant, setting)| {
-            Some((TenantName::new(tenant).ok()?, setting.readable(&GROUP_ROLES)?))
+    /// The mapped groups of each tenant and app that has any.
+    pub fn group_roles(&self) -> BTreeMap<RoleScope, GroupRoles> {
+        let all = self.settings_under(ROLES).filter_map(|(name, setting)| {
+            let scope = match name.split_once('/') {
+                Some((tenant, app)) => (TenantName::new(tenant).ok()?, Some(AppName::new(app).ok()?)),
+                None => (TenantName::new(name).ok()?, None),
+            };
+            Some((scope, setting.readable(&GROUP_ROLES)?))
         });
-        all.filter(|(tenant, _)| self.has_tenant(tenant)).collect()
+        all.filter(|((tenant, _), _)| self.has_tenant(tenant)).collect()
     }
 }

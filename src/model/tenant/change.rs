@@ -11,7 +11,7 @@ use crate::cluster::features::LEVEL_2;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
-use crate::ids::TenantName;
+use crate::ids::{AppName, TenantName};
 use crate::sign_in::External;
 
 /// Tenants share the limit on settings with everything else.
@@ -41,10 +41,20 @@ pub enum TenantChange {
         token: String,
         secret_hash: [u8; 32],
     },
+    /// Changes a user's only role in the tenant. `SetGrant` replaces it at level 8.
     SetRole {
         user: u128,
         tenant: TenantName,
         role: Role,
+    },
+    /// Adds, changes or removes one of a member's roles.
+    SetGrant {
+        user: u128,
+        tenant: TenantName,
+        /// `None` is the whole tenant.
+        app: Option<AppName>,
+        /// `None` removes the role.
+        role: Option<Role>,
     },
     RemoveUser {
         user: u128,
@@ -96,6 +106,9 @@ impl ClusterState {
                 self.join_tenant(fx, *user, token, secret_hash)
             }
             TenantChange::SetRole { user, tenant, role } => self.set_role(fx, *user, tenant, *role),
+            TenantChange::SetGrant { user, tenant, app, role } => {
+                self.set_grant(fx, *user, tenant, app.as_ref(), *role)
+            }
             TenantChange::RemoveUser { user, tenant } => self.remove_user(fx, *user, tenant.as_ref()),
             TenantChange::RevokeToken { id } => self.revoke_token(fx, id),
             TenantChange::SignIn { new_id, external } => self.sign_in(fx, *new_id, external),

@@ -30,7 +30,7 @@ impl Credential {
             Credential::Login(id) => state.operators.get(id)?.rights(now),
             Credential::Token(id) => {
                 let token = state.tokens.get(id)?;
-                token.expires_at.is_none_or(|at| at > now).then(|| Rights::of_grant(token.grant.as_ref()))
+                token.expires_at.is_none_or(|at| at > now).then(|| Rights::of_grants(token.grants()))
             }
         }
     }

@@ -37,11 +37,12 @@ impl Operator {
         self.grant_in(tenant?).map(|grant| grant.role)
     }
 
-    /// The id of the token that gave the role in `tenant`.
-    fn token_for(&self, tenant: Option<&TenantName>) -> Option<&str> {
-        let Some(memberships) = &self.memberships else { return Some(&self.token) };
-        let held = memberships.iter().find(|held| Some(&held.grant.tenant) == tenant)?;
-        Some(&held.token)
+    /// The id of the token that gave the highest role in `tenant`.
+    pub fn token_for(&self, tenant: Option<&TenantName>) -> Option<&str> {
+        if self.memberships.is_none() {
+            return Some(&self.token);
+        }
+        self.highest_membership(tenant?).map(|held| held.token.as_str())
     }
 }
 
@@ -87,6 +88,14 @@ impl ClusterState {
         let (id, tenant, role) = match change {
             TenantChange::RemoveUser { user, tenant } => (user, tenant.as_ref(), None),
             TenantChange::SetRole { user, tenant, role } => (user, Some(tenant), Some(*role)),
+            TenantChange::SetGrant { user, tenant, app, role } => {
+                let Some(before) = self.operators.get(user) else { return BTreeSet::new() };
+                // A change that is refused leaves no tokens.
+                let Ok(after) = before.with_grant(tenant, app.as_ref(), *role) else {
+                    return BTreeSet::new();
+                };
+                return self.tokens_left_by(before, Some(&after));
+            }
             _ => return BTreeSet::new(),
         };
         let Some(before) = self.operators.get(id) else { return BTreeSet::new() };

@@ -4,6 +4,7 @@ pub mod change;
 pub mod credential;
 mod dashboard_host;
 pub mod departures;
+mod grants;
 pub(crate) mod handover;
 pub mod hosts;
 pub(crate) mod images;

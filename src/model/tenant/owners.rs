@@ -74,6 +74,9 @@ fn ends_ownership(change: &TenantChange, id: u128, held: &Membership) -> bool {
         TenantChange::SetRole { user, tenant, role } => {
             *user == id && *tenant == held.grant.tenant && *role != Role::Owner
         }
+        TenantChange::SetGrant { user, tenant, app: None, role } => {
+            *user == id && *tenant == held.grant.tenant && *role != Some(Role::Owner)
+        }
         TenantChange::RemoveUser { user, tenant } => {
             *user == id && tenant.as_ref().is_none_or(|tenant| *tenant == held.grant.tenant)
         }
@@ -113,6 +116,7 @@ mod tests {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));
     }

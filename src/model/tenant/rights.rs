@@ -1,7 +1,8 @@
-//! Roles, and the rights of a login or token.
+//! Roles, and the rights of a login or token: any number of grants, of which the highest applies.
 
+use crate::ClusterState;
 use crate::command::Rejection;
-use crate::ids::{AppName, TenantName};
+use crate::ids::{AppKey, AppName, TenantName};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -47,6 +48,19 @@ impl Grant {
             _ => Ok(()),
         }
     }
+
+    /// Whether it gives `role` for `app`, or for the whole tenant if `app` is `None`.
+    pub fn allows(&self, tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
+        self.tenant == *tenant && self.role >= role && (self.app.is_none() || self.app.as_ref() == app)
+    }
+}
+
+/// `owner of billing`, or `deployer of billing/shop`.
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.role, self.tenant)?;
+        self.app.iter().try_for_each(|app| write!(f, "/{app}"))
+    }
 }
 
 /// A login's grant. Revoking the token that gave it removes it.
@@ -56,11 +70,20 @@ pub struct Membership {
     pub token: String,
     /// `None`: never.
     pub expires_at: Option<Timestamp>,
+    /// An invitation from before level 8 replaced the roles of the user's groups in its tenant, and still does.
+    pub adds_to_groups: bool,
 }
 
 impl Membership {
     pub fn has_expired(&self, now: Timestamp) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
+    }
+
+    /// Whether `other` would add neither a right nor time.
+    pub(crate) fn covers(&self, other: &Membership) -> bool {
+        let Grant { tenant, role, app } = &other.grant;
+        let lasts = self.expires_at.is_none_or(|own| other.expires_at.is_some_and(|at| at <= own));
+        lasts && self.grant.allows(tenant, app.as_ref(), *role)
     }
 }
 
@@ -69,14 +92,14 @@ impl Membership {
 #[serde(rename_all = "snake_case")]
 pub enum Rights {
     Administrator,
-    /// At most one grant for each tenant. The first names the default tenant of the caller.
+    /// The first grant names the default tenant of the caller.
     Member(Vec<Grant>),
 }
 
 impl Rights {
-    /// The rights of a token or SSH key. One without a grant is valid for the whole cluster.
-    pub fn of_grant(grant: Option<&Grant>) -> Self {
-        grant.map_or(Rights::Administrator, |grant| Rights::Member(vec![grant.clone()]))
+    /// The rights of a token or a forwarded call. One without a grant is valid for the whole cluster.
+    pub fn of_grants(grants: Vec<Grant>) -> Self {
+        if grants.is_empty() { Rights::Administrator } else { Rights::Member(grants) }
     }
 
     /// The rights of a login at `now`. `None` once all its memberships have expired.
@@ -98,10 +121,12 @@ impl Rights {
     /// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
     pub fn allows(&self, tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
         let Rights::Member(grants) = self else { return true };
-        grants.iter().any(|grant| {
-            grant.tenant == *tenant
-                && grant.role >= role
-                && (grant.app.is_none() || grant.app.as_ref() == app)
-        })
+        grants.iter().any(|grant| grant.allows(tenant, app, role))
+    }
+
+    /// Whether the caller has `role` for the app or database `key`. A role for all of a database's apps covers it.
+    pub fn allows_app(&self, state: &ClusterState, key: &AppKey, role: Role) -> bool {
+        let is_granted = |key: &AppKey| self.allows(&key.tenant, Some(&key.app), role);
+        is_granted(key) || state.only_users_of_database(key).is_some_and(|apps| apps.iter().all(is_granted))
     }
 }

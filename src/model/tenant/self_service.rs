@@ -157,7 +157,12 @@ impl ClusterState {
 
         // No token gave this role, so revoking one does not end it.
         let grant = Grant { tenant: name.clone(), role: Role::Owner, app: None };
-        let membership = Membership { grant, token: format!("creator of {name}"), expires_at: None };
+        let membership = Membership {
+            grant,
+            token: format!("creator of {name}"),
+            expires_at: None,
+            adds_to_groups: false,
+        };
         user.memberships.get_or_insert_default().push(membership);
 
         let message = format!("{} is the owner of tenant {name}, with {}", user.label(), policy.quota);

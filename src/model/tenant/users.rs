@@ -3,6 +3,7 @@
 use super::rights::{Grant, Membership, Role};
 use crate::ClusterState;
 use crate::apply::Effects;
+use crate::cluster::features::LEVEL_8;
 use crate::cluster::members::{Operator, TokenKind};
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
@@ -30,10 +31,14 @@ impl Operator {
         format!("{}#{}", &name[..name.floor_char_boundary(LABEL_NAME_BYTES_MAX)], self.short_id())
     }
 
-    /// An administrator has no grants.
+    /// The highest grant in `tenant`. An administrator has none.
     pub fn grant_in(&self, tenant: &TenantName) -> Option<&Grant> {
-        let mut grants = self.memberships.iter().flatten().map(|membership| &membership.grant);
-        grants.find(|grant| grant.tenant == *tenant)
+        self.highest_membership(tenant).map(|held| &held.grant)
+    }
+
+    pub(super) fn highest_membership(&self, tenant: &TenantName) -> Option<&Membership> {
+        let own = self.memberships.iter().flatten().filter(|held| held.grant.tenant == *tenant);
+        own.max_by_key(|held| held.grant.role)
     }
 
     /// Whether revoking the token takes the login, or one of its memberships, away.
@@ -57,13 +62,16 @@ impl ClusterState {
         user.memberships.iter_mut().for_each(|all| all.retain(|held| !held.has_expired(self.now)));
 
         let invitation = self.usable_token(token, secret_hash, &[TokenKind::Operator])?;
-        let Some(membership) = invitation.membership(self.now) else {
+        let Some(mut added) = invitation.memberships(self.now) else {
             return Err(Rejection::Invalid(format!(
                 "the token {token} is not an invitation to a tenant: use it with `nodectl login`"
             )));
         };
-        let grant = &membership.grant;
-        if let Some(held) = user.grant_in(&grant.tenant) {
+        let grant = added[0].grant.clone();
+        let has_several = self.feature_level >= LEVEL_8;
+        let is_held = |new: &Membership| user.memberships.iter().flatten().any(|held| held.covers(new));
+        if let Some(held) = user.grant_in(&grant.tenant).filter(|_| !has_several || added.iter().all(is_held))
+        {
             return Err(Rejection::Conflict(format!(
                 "you have the role {} in tenant {} already: an owner can change it with `nodectl user set`",
                 held.role, held.tenant
@@ -79,7 +87,8 @@ impl ClusterState {
         };
 
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
-        memberships.push(membership);
+        added.iter_mut().for_each(|new| new.adds_to_groups = has_several);
+        memberships.extend(added);
         announce(fx, &user, message);
         self.operators.insert(id, Arc::new(user));
 
@@ -96,10 +105,7 @@ impl ClusterState {
         let mut user = self.user(id)?;
         let label = user.label();
         if user.has_group_role_in(tenant) {
-            return Err(Rejection::Conflict(format!(
-                "the role of {label} in tenant {tenant} comes from a group of the identity provider: change \
-                 the user's groups there, or ask an administrator to use `nodectl user oidc map`"
-            )));
+            return Err(from_group(&label, tenant));
         }
 
         let mut grants = user.memberships.iter_mut().flatten().map(|membership| &mut membership.grant);
@@ -171,11 +177,18 @@ impl ClusterState {
     }
 }
 
-fn not_a_member(label: &str, tenant: &TenantName) -> Rejection {
+pub(super) fn from_group(label: &str, tenant: &TenantName) -> Rejection {
+    Rejection::Conflict(format!(
+        "the role of {label} in tenant {tenant} comes from a group of the identity provider: change the user's \
+         groups there, ask an administrator to use `nodectl user oidc map`, or add a role with an invitation"
+    ))
+}
+
+pub(super) fn not_a_member(label: &str, tenant: &TenantName) -> Rejection {
     Rejection::NotFound(format!("{label} is not a member of tenant {tenant}: see `nodectl user ls`"))
 }
 
-fn announce(fx: &mut Effects<'_>, user: &Operator, message: String) {
+pub(super) fn announce(fx: &mut Effects<'_>, user: &Operator, message: String) {
     fx.event(EventKind::AccessChanged, None, user.label(), message);
     fx.touched.members = true;
 }

@@ -4,8 +4,8 @@ use super::members::{hash, owners_from_wire, owners_to_wire};
 use super::{Error, hex_u128, known, name, required};
 use crate::v1;
 use crate::v1::tenant_change::{
-    Authentication, Kind, Limits, OwnCreation, Redemption, RoleChange, SessionEnd, TokenSessionEnd,
-    TokenTakeover, UserRemoval,
+    Authentication, GrantChange, Kind, Limits, OwnCreation, Redemption, RoleChange, SessionEnd,
+    TokenSessionEnd, TokenTakeover, UserRemoval,
 };
 use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::sign_in::{External, Profile};
@@ -54,12 +54,30 @@ impl TryFrom<v1::Grant> for Grant {
     }
 }
 
+impl v1::Token {
+    /// Empty for a cluster-wide token.
+    pub fn grants(&self) -> impl Iterator<Item = &v1::Grant> {
+        self.grant.iter().chain(&self.more_grants)
+    }
+}
+
+impl v1::UserView {
+    /// Each grant with the time at which it expires. Version 0.7 sends that by tenant.
+    pub fn grants_with_expiry(&self) -> impl Iterator<Item = (&v1::Grant, Option<u64>)> {
+        self.grants.iter().enumerate().map(|(index, grant)| {
+            let at_ms = self.grant_expiries_ms.get(index).or_else(|| self.expires_at_ms.get(&grant.tenant));
+            (grant, at_ms.copied().filter(|at_ms| *at_ms > 0))
+        })
+    }
+}
+
 impl From<&Membership> for v1::TenantMembership {
     fn from(membership: &Membership) -> Self {
         Self {
             grant: Some((&membership.grant).into()),
             token_id: membership.token.clone(),
             expires_at_ms: membership.expires_at.map(super::ms),
+            adds_to_groups: membership.adds_to_groups,
         }
     }
 }
@@ -71,6 +89,7 @@ impl TryFrom<v1::TenantMembership> for Membership {
             grant: required(membership.grant, "grant")?,
             token: membership.token_id,
             expires_at: membership.expires_at_ms.map(super::timestamp),
+            adds_to_groups: membership.adds_to_groups,
         })
     }
 }
@@ -137,6 +156,12 @@ impl From<&TenantChange> for v1::TenantChange {
                 tenant: tenant.to_string(),
                 role: v1::TenantRole::from(*role).into(),
             }),
+            TenantChange::SetGrant { user, tenant, app, role } => Kind::SetGrant(GrantChange {
+                user_id: format!("{user:032x}"),
+                tenant: tenant.to_string(),
+                app: app.as_ref().map(ToString::to_string),
+                role: role.map(|role| v1::TenantRole::from(role).into()),
+            }),
             TenantChange::RemoveUser { user, tenant } => Kind::RemoveUser(UserRemoval {
                 user_id: format!("{user:032x}"),
                 tenant: tenant.as_ref().map(ToString::to_string),
@@ -199,6 +224,12 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                 tenant: tenant(&change.tenant)?,
                 role: role(change.role, "role")?,
             },
+            Kind::SetGrant(change) => Self::SetGrant {
+                user: hex_u128(&change.user_id, "user_id")?,
+                tenant: tenant(&change.tenant)?,
+                app: change.app.map(|app| name(AppName::new(&app), "app")).transpose()?,
+                role: change.role.map(|value| role(value, "role")).transpose()?,
+            },
             Kind::RemoveUser(removal) => Self::RemoveUser {
                 user: hex_u128(&removal.user_id, "user_id")?,
                 tenant: removal.tenant.as_deref().map(tenant).transpose()?,
@@ -252,6 +283,13 @@ mod tests {
             TenantChange::SignIn { new_id: 7, external },
             TenantChange::EndSession { user: 7, expires_at_ms: 5 },
             TenantChange::EndTokenSession { token: "t".into(), expires_at_ms: 5 },
+            TenantChange::SetGrant { user: 1, tenant: tenant(), app: None, role: None },
+            TenantChange::SetGrant {
+                user: 1,
+                tenant: tenant(),
+                app: AppName::new("shop").ok(),
+                role: Some(Role::Viewer),
+            },
             TenantChange::TakeOverToken { id: "t".into(), owners: vec![7, u128::MAX] },
             TenantChange::KeepingOwner(Box::new(TenantChange::RevokeToken { id: "t".into() })),
         ] {

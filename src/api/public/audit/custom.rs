@@ -231,6 +231,9 @@ fn of_new_token(request: v1::CreateTokenRequest) -> Subject {
         Some(grant) => {
             let lifetime = request.login_lifetime_s.map(|seconds| format!("logins expire after {seconds}s"));
             let subject = subject.with(&enum_word(grant.role().as_str_name())).with_all(lifetime);
+            let subject = subject.with_all(request.more_grants.iter().map(|it| {
+                format!("{}:{}", enum_word(it.role().as_str_name()), it.app.as_deref().unwrap_or("*"))
+            }));
             Subject { tenant: grant.tenant, app: grant.app.unwrap_or_default(), ..subject }
         }
         None => subject.or_cluster(),

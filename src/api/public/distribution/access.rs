@@ -41,7 +41,7 @@ pub(super) async fn authenticate(api: &Api, request: &Parts) -> Result<RegistryC
         Call { method: method.into(), rule, ..call.ok_or_else(|| Code::Unauthorized.error(message))? }
     };
 
-    let scope = ImageScope::new(call.tenant.clone(), &call.rights);
+    let scope = ImageScope::new(call.tenant.clone(), &call.rights, call.required_role());
     Ok(RegistryClient { api: api.clone(), call, scope, is_server })
 }
 

@@ -43,17 +43,21 @@ impl Gate for PushGate {
         }
 
         // Anyone can add a public key to their own tenant, so a refusal must not use other tenants' records.
-        let permitted = known.iter().find(|key| may_push(&key.rights(), &app));
+        let permitted = known.iter().find(|key| may_push(&rights_of(key, &*self.api.store), &app));
         let key = permitted.or_else(|| known.iter().find(|key| key.is_in(&app.tenant))).cloned();
         let call = Call {
             credential: Credential::SshKey(fingerprint.to_owned()),
             name: format!("key {}", key.as_ref().map_or(fingerprint, |key| &key.name)),
-            rights: key.as_ref().map_or(Rights::Member(Vec::new()), keys::Key::rights),
+            rights: key.as_ref().map_or(Rights::Member(Vec::new()), |key| rights_of(key, &*self.api.store)),
             ..Call::anonymous(Origin { caller: Caller::Stranger, source }, METHOD)
         };
 
+        let pushed = app.clone();
         let is_valid = move |store: &dyn Store| {
-            key.as_ref().is_some_and(|key| keys::with_fingerprint(store, &key.fingerprint).contains(key))
+            key.as_ref().is_some_and(|key| {
+                keys::with_fingerprint(store, &key.fingerprint).contains(key)
+                    && may_push(&rights_of(key, store), &pushed)
+            })
         };
         self.authorize(call, app, Mode::Session, is_valid).await
     }
@@ -136,6 +140,10 @@ fn validity(call: &Call, app: &AppKey) -> impl Fn(&dyn Store) -> bool + Send + u
     move |store: &dyn Store| {
         credential.rights(&store.view().state, store.now()).is_some_and(|rights| may_push(&rights, &app))
     }
+}
+
+fn rights_of(key: &keys::Key, store: &dyn Store) -> Rights {
+    key.rights(&store.view().state, store.now()).unwrap_or(Rights::Member(Vec::new()))
 }
 
 fn may_push(rights: &Rights, key: &AppKey) -> bool {

@@ -7,6 +7,7 @@
 
 use crate::auth::{self, Call, Credential};
 use crate::git;
+use crate::public::images::ImageScope;
 use crate::{Api, Fault, Store, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::{Setting, SettingWrite};
@@ -103,8 +104,24 @@ impl Key {
         }
     }
 
-    pub fn rights(&self) -> Rights {
-        Rights::of_grant(self.grant.as_ref())
+    /// The roles to deploy that the key's sponsor has now, within the key's own limit. `None` if there are none.
+    pub fn rights(&self, state: &ClusterState, now: Timestamp) -> Option<Rights> {
+        let (credential, limit) = match (&self.sponsor, &self.grant) {
+            (Some(Sponsor::Login(id)), Some(grant)) => (Credential::Login(*id), grant),
+            (Some(Sponsor::Token(id)), Some(grant)) => (Credential::Token(id.clone()), grant),
+            _ => return Some(Rights::of_grants(self.grant.iter().cloned().collect())),
+        };
+
+        match credential.rights(state, now)? {
+            rights if rights.allows(&limit.tenant, limit.app.as_ref(), limit.role) => {
+                Some(Rights::Member(vec![limit.clone()]))
+            }
+            Rights::Member(mut grants) if limit.app.is_none() => {
+                grants.retain(|grant| grant.tenant == limit.tenant && grant.role >= limit.role);
+                (!grants.is_empty()).then_some(Rights::Member(grants))
+            }
+            Rights::Administrator | Rights::Member(_) => None,
+        }
     }
 
     pub fn is_in(&self, tenant: &TenantName) -> bool {
@@ -112,13 +129,7 @@ impl Key {
     }
 
     fn is_valid(&self, state: &ClusterState, now: Timestamp) -> bool {
-        let (credential, grant) = match (&self.sponsor, &self.grant) {
-            (Some(Sponsor::Login(id)), Some(grant)) => (Credential::Login(*id), grant),
-            (Some(Sponsor::Token(id)), Some(grant)) => (Credential::Token(id.clone()), grant),
-            _ => return true,
-        };
-        let rights = credential.rights(state, now);
-        rights.is_some_and(|rights| rights.allows(&grant.tenant, grant.app.as_ref(), grant.role))
+        self.rights(state, now).is_some()
     }
 
     /// Owners manage all keys of their tenant, and other members those that they added.
@@ -140,7 +151,8 @@ pub(super) fn with_fingerprint(store: &dyn Store, fingerprint: &str) -> Vec<Key>
 
 /// The rights of each registration of a key.
 pub(crate) fn rights_of(store: &dyn Store, fingerprint: &str) -> Vec<Rights> {
-    with_fingerprint(store, fingerprint).iter().map(Key::rights).collect()
+    let state = store.view().state;
+    with_fingerprint(store, fingerprint).iter().filter_map(|key| key.rights(&state, store.now())).collect()
 }
 
 /// The member who added a key to `tenant`.
@@ -178,20 +190,19 @@ fn grant_for(
 ) -> Result<Option<Grant>, Fault> {
     let app = (!app.is_empty()).then(|| AppName::new(app)).transpose();
     let app = app.map_err(|error| Fault::Invalid(error.to_string()))?;
-    let app = match &call.rights {
-        Rights::Administrator if app.is_none() && !names_tenant => return Ok(None),
-        Rights::Administrator => app,
-        Rights::Member(grants) => {
-            app.or_else(|| grants.iter().find(|own| own.tenant == *tenant)?.app.clone())
-        }
-    };
-    if !call.rights.allows(tenant, app.as_ref(), Role::Deployer) {
+    if call.rights == Rights::Administrator && app.is_none() && !names_tenant {
+        return Ok(None);
+    }
+    if app.is_some() && !call.rights.allows(tenant, app.as_ref(), Role::Deployer) {
         return Err(Fault::Denied(format!(
             "{} cannot add a key for an app that it may not deploy",
             call.name
         )));
     }
 
+    // The key of a member with several apps follows that member's roles.
+    let scope = ImageScope::new(tenant.clone(), &call.rights, Role::Deployer);
+    let app = app.or_else(|| scope.apps().filter(|apps| apps.len() == 1)?.first().cloned());
     Ok(Some(Grant { tenant: tenant.clone(), role: Role::Deployer, app }))
 }
 

@@ -6,7 +6,6 @@
 use super::ImageScope;
 use crate::host::Loaded;
 use crate::public::registry::blocking;
-use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_base::clock;
 use nodectl_images::{NewLayer, Pin};
@@ -132,7 +131,7 @@ fn recent_files(state: &ClusterState, app: &AppKey) -> Vec<Digest> {
     digests.filter(|digest| seen.insert(*digest)).cloned().collect()
 }
 
-/// A digest proves nothing: the files must be an upload or in a release that the caller can see.
+/// A digest proves nothing: the files must be an upload or in a release that the caller may deploy.
 fn is_usable(state: &ClusterState, app: &AppKey, digest: &Digest) -> bool {
     let has_files =
         |key: &AppKey| state.releases_of(key).any(|it| it.spec.stored_files.as_ref() == Some(digest));
@@ -140,7 +139,7 @@ fn is_usable(state: &ClusterState, app: &AppKey, digest: &Digest) -> bool {
 
     has_files(app)
         || scope.own_images(state).any(|(_, record)| record.digest == *digest)
-        || target::visible_apps(state, &app.tenant).any(|other| has_files(&other.key))
+        || state.apps_of(&app.tenant).any(|other| scope.owns(other.key.app.as_str()) && has_files(&other.key))
 }
 
 fn check_seeds(spec: &AppSpec, contents: &Contents) -> Result<(), Fault> {

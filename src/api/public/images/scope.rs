@@ -12,12 +12,16 @@ use nodectl_model::app::Release;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ImageScope {
     pub tenant: TenantName,
+    /// The apps for which the caller has the role that its call needs.
     reach: Reach,
+    /// The apps for which it has any role. It could save their images, so it may also deploy them.
+    readable: Reach,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,28 +29,51 @@ enum Reach {
     /// An administrator in the default tenant, who also manages the nodes' stores and caches.
     Cluster,
     Tenant,
-    App(AppName),
+    Apps(BTreeSet<AppName>),
+}
+
+impl Reach {
+    fn new(tenant: &TenantName, rights: &Rights, role: Role) -> Self {
+        match rights {
+            Rights::Administrator if tenant.is_default() => Reach::Cluster,
+            Rights::Member(grants) if !rights.allows(tenant, None, role) => {
+                let enough = grants.iter().filter(|grant| grant.tenant == *tenant && grant.role >= role);
+                Reach::Apps(enough.filter_map(|grant| grant.app.clone()).collect())
+            }
+            Rights::Administrator | Rights::Member(_) => Reach::Tenant,
+        }
+    }
+
+    fn covers(&self, name: &str) -> bool {
+        match self {
+            Reach::Apps(apps) => apps.iter().any(|app| app.as_str() == last_part(name)),
+            Reach::Cluster | Reach::Tenant => true,
+        }
+    }
+
+    fn to_grants(&self, tenant: &TenantName, role: Role) -> Vec<Grant> {
+        let grant = |app| Grant { tenant: tenant.clone(), role, app };
+        match self {
+            Reach::Cluster => Vec::new(),
+            Reach::Tenant => vec![grant(None)],
+            Reach::Apps(apps) => apps.iter().cloned().map(Some).map(grant).collect(),
+        }
+    }
 }
 
 impl ImageScope {
-    /// The caller has checked that `rights` include a role in `tenant`.
-    pub fn new(tenant: TenantName, rights: &Rights) -> Self {
-        let reach = match rights {
-            Rights::Administrator if tenant.is_default() => Reach::Cluster,
-            Rights::Administrator => Reach::Tenant,
-            Rights::Member(grants) => {
-                let grant = grants.iter().find(|grant| grant.tenant == tenant);
-                grant.and_then(|grant| grant.app.clone()).map_or(Reach::Tenant, Reach::App)
-            }
-        };
-        Self { tenant, reach }
+    /// The scope of a call that needs `role`. The caller has checked that `rights` include it in `tenant`.
+    pub fn new(tenant: TenantName, rights: &Rights, role: Role) -> Self {
+        let reach = Reach::new(&tenant, rights, role);
+        let readable = Reach::new(&tenant, rights, Role::Viewer);
+        Self { tenant, reach, readable }
     }
 
     /// The scope of the current call in a tenant that it is authorized for.
     pub fn of_caller(tenant: TenantName) -> Self {
         match auth::current() {
-            Some(call) => Self::new(tenant, &call.rights),
-            None => Self { tenant, reach: Reach::Tenant },
+            Some(call) => Self::new(tenant, &call.rights, call.required_role()),
+            None => Self { tenant, reach: Reach::Tenant, readable: Reach::Tenant },
         }
     }
 
@@ -55,49 +82,59 @@ impl ImageScope {
         crate::tenant(tenant).map(Self::of_caller)
     }
 
-    /// A grant from which another server derives the same scope; `None` for the whole cluster.
-    pub fn to_grant(&self) -> Option<Grant> {
-        let grant = Grant { tenant: self.tenant.clone(), role: Role::Deployer, app: self.app().cloned() };
-        (self.reach != Reach::Cluster).then_some(grant)
+    /// The grants from which another server derives the same scope for a deployer; none for the whole cluster.
+    pub fn to_grants(&self) -> Vec<Grant> {
+        let mut grants = self.reach.to_grants(&self.tenant, Role::Deployer);
+        if self.readable != self.reach {
+            grants.extend(self.readable.to_grants(&self.tenant, Role::Viewer));
+        }
+        grants
     }
 
-    /// The app that the caller is limited to.
-    pub fn app(&self) -> Option<&AppName> {
+    /// The apps that the caller is limited to.
+    pub fn apps(&self) -> Option<&BTreeSet<AppName>> {
         match &self.reach {
-            Reach::App(app) => Some(app),
+            Reach::Apps(apps) => Some(apps),
             Reach::Cluster | Reach::Tenant => None,
         }
     }
 
     /// Whether the caller may manage the image, repository or app of this name.
     pub fn owns(&self, name: &str) -> bool {
-        self.app().is_none_or(|app| app.as_str() == last_part(name))
+        self.reach.covers(name)
     }
 
     pub fn check_owns(&self, name: &str) -> Result<(), Fault> {
-        match self.app().filter(|_| !self.owns(name)) {
-            Some(app) => Err(Fault::Denied(format!(
-                "your access is limited to app {app}, so it covers images such as {app}:TAG but not {name}"
-            ))),
-            None => Ok(()),
-        }
+        let Some(apps) = self.apps().filter(|_| !self.owns(name)) else { return Ok(()) };
+        let apps: Vec<&str> = apps.iter().map(AppName::as_str).collect();
+        Err(Fault::Denied(format!(
+            "your access is limited to app {}, so it covers images such as {}:TAG but not {name}",
+            apps.join(", "),
+            apps.first().unwrap_or(&"APP")
+        )))
     }
 
     /// Whether the caller may deploy the image of this name, or build on it.
     pub fn may_use(&self, state: &ClusterState, name: &str) -> bool {
-        let is_app = |app| state.app(&AppKey { tenant: self.tenant.clone(), app }).is_some();
-        self.owns(name)
+        // A database has no images of its own, but is often named like one.
+        let is_app = |app| {
+            let key = AppKey { tenant: self.tenant.clone(), app };
+            state.app(&key).is_some() && state.database(&key).is_none()
+        };
+        self.readable.covers(name)
             || !AppName::new(last_part(name)).is_ok_and(is_app)
             || self.is_lent_to_preview(state, name)
     }
 
     /// A preview may run its original's images, except those that were made from that app's config or files.
     fn is_lent_to_preview(&self, state: &ClusterState, name: &str) -> bool {
-        let Some(app) = self.app().cloned() else { return false };
-        let preview = Preview::of(state, &AppKey { tenant: self.tenant.clone(), app });
+        let is_preview_of_owner = |app: &AppName| {
+            let preview = Preview::of(state, &AppKey { tenant: self.tenant.clone(), app: app.clone() });
+            preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
+        };
         let is_built = name.ends_with(":nodectl-build") || name.ends_with(":nodectl-rebuild");
         let is_generated = is_built || name.starts_with("nodectl-files/");
-        !is_generated && preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
+        !is_generated && self.apps().is_some_and(|apps| apps.iter().any(is_preview_of_owner))
     }
 
     /// The name of a static site that is uploaded as `written`. That of a preview is named like its builds, because
@@ -159,17 +196,21 @@ impl ImageScope {
         )
     }
 
-    /// Starts the keys of the caller's build cache entries. With the time in it, a later tenant of
-    /// the same name inherits none. An app's namespace lies within that of its tenant.
-    pub fn cache_namespace(&self, state: &ClusterState) -> String {
+    /// Starts the keys of the caller's build cache entries for the repository `owner`. With the time in it, a later
+    /// tenant of the same name inherits none. An app's namespace lies within that of its tenant.
+    pub fn cache_namespace(&self, state: &ClusterState, owner: &str) -> String {
         let created_at_ms = state.tenant_created_at(&self.tenant).map_or(0, |time| time.unix_ms);
-        let app = self.app().map(|app| format!("{app}/")).unwrap_or_default();
+        let app = self.apps().map(|_| format!("{}/", last_part(owner))).unwrap_or_default();
         format!("{}.{created_at_ms}/{app}", self.tenant)
     }
 
-    /// Starts the keys of the build cache entries that the caller may delete.
-    pub fn prunable_namespace(&self, state: &ClusterState) -> String {
-        if self.reach == Reach::Cluster { String::new() } else { self.cache_namespace(state) }
+    /// The starts of the keys of the build cache entries that the caller may delete.
+    pub fn prunable_namespaces(&self, state: &ClusterState) -> Vec<String> {
+        match &self.reach {
+            Reach::Cluster => vec![String::new()],
+            Reach::Tenant => vec![self.cache_namespace(state, "")],
+            Reach::Apps(apps) => apps.iter().map(|app| self.cache_namespace(state, app.as_str())).collect(),
+        }
     }
 }
 
@@ -185,7 +226,27 @@ mod tests {
 
     fn member(tenant: &str, app: Option<&str>) -> ImageScope {
         let (tenant, app) = (TenantName::new(tenant).unwrap(), app.map(|app| AppName::new(app).unwrap()));
-        ImageScope::new(tenant.clone(), &Rights::Member(vec![Grant { tenant, role: Role::Owner, app }]))
+        let rights = Rights::Member(vec![Grant { tenant: tenant.clone(), role: Role::Owner, app }]);
+        ImageScope::new(tenant, &rights, Role::Deployer)
+    }
+
+    /// A viewer of the tenant who deploys `shop` and `blog`.
+    fn mixed(role: Role) -> ImageScope {
+        let tenant = TenantName::default_tenant();
+        let grant = |role, app: &str| Grant { tenant: tenant.clone(), role, app: AppName::new(app).ok() };
+        let grants =
+            vec![grant(Role::Viewer, ""), grant(Role::Deployer, "shop"), grant(Role::Deployer, "blog")];
+        ImageScope::new(tenant.clone(), &Rights::Member(grants), role)
+    }
+
+    #[test]
+    fn the_role_of_the_call_selects_the_apps() {
+        let names = ["shop:1", "blog:1", "wiki:1"];
+        assert_eq!(names.map(|name| mixed(Role::Viewer).owns(name)), [true, true, true]);
+        assert_eq!(names.map(|name| mixed(Role::Deployer).owns(name)), [true, true, false]);
+
+        let prunable = mixed(Role::Deployer).prunable_namespaces(&ClusterState::default());
+        assert_eq!(prunable, ["default.0/blog/", "default.0/shop/"]);
     }
 
     #[test]
@@ -235,16 +296,18 @@ mod tests {
 
     #[test]
     fn a_scope_survives_forwarding() {
-        let administrator =
-            |tenant| ImageScope::new(TenantName::new(tenant).unwrap(), &Rights::Administrator);
+        let administrator = |tenant| {
+            ImageScope::new(TenantName::new(tenant).unwrap(), &Rights::Administrator, Role::Deployer)
+        };
         for scope in [
             administrator("default"),
             administrator("billing"),
             member("default", None),
             member("billing", Some("shop")),
+            mixed(Role::Deployer),
         ] {
-            let rights = Rights::of_grant(scope.to_grant().as_ref());
-            assert_eq!(ImageScope::new(scope.tenant.clone(), &rights), scope);
+            let rights = Rights::of_grants(scope.to_grants());
+            assert_eq!(ImageScope::new(scope.tenant.clone(), &rights, Role::Deployer), scope);
         }
     }
 
@@ -252,6 +315,6 @@ mod tests {
     fn members_of_the_default_tenant_neither_reuse_nor_prune_everything() {
         let (state, scope) = (ClusterState::default(), member("default", None));
         assert_eq!(scope.reuse(&state), Reuse::LayersOf([].into()));
-        assert_eq!(scope.prunable_namespace(&state), "default.0/");
+        assert_eq!(scope.prunable_namespaces(&state), ["default.0/"]);
     }
 }

@@ -31,6 +31,7 @@ impl Api {
 
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, replaced_name(&request))?;
+        check_may_read_source(&state, &original)?;
         if let Some(active) = state.operation_on_app(&database.key).filter(|it| repeats(&it.plan, &request)) {
             return Ok(self.resume_operation(&state, active).await?);
         }
@@ -81,6 +82,14 @@ impl Api {
         });
         Ok(self.start_operation(Some(&tenant), plan, &[]).await?)
     }
+}
+
+/// The first backups of a fork have its original's data, before anyone could remove the private parts.
+fn check_may_read_source(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+    let Some(source) = state.database(key).and_then(|database| database.source()) else { return Ok(()) };
+    auth::check_app(&AppKey { tenant: key.tenant.clone(), app: source.database.clone() }).map_err(|fault| {
+        Fault::Denied(format!("database {key} began as a copy of {}, so {fault}", source.database))
+    })
 }
 
 /// The database that gets the restored data.

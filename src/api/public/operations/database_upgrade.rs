@@ -21,6 +21,9 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let source = find(&state, &tenant, &request.name)?;
+        if !request.keep_name {
+            crate::auth::check_whole_tenant(&tenant)?;
+        }
         if request.image.is_empty() {
             return Err(
                 Fault::Invalid("name the image of the new database, such as postgres:19".into()).into()

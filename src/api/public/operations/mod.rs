@@ -82,7 +82,7 @@ impl Api {
         let author = &operation.author;
         let suffice = |rights: Rights| match author.rights {
             Rights::Administrator => rights == Rights::Administrator,
-            Rights::Member(_) => operation.is_allowed_for(&rights),
+            Rights::Member(_) => operation.is_allowed_for(state, &rights),
         };
         match &author.credential {
             Credential::Login(_) | Credential::Token(_) => {

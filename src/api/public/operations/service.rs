@@ -82,7 +82,7 @@ impl Api {
         let scope = Scope::of(tenant)?;
         let state = self.view(false).await?.state;
         let operation = find(&state, &scope, id)?;
-        if !auth::current().is_some_and(|call| operation.is_allowed_for(&call.rights)) {
+        if !auth::current().is_some_and(|call| operation.is_allowed_for(&state, &call.rights)) {
             let role = match operation.plan {
                 Plan::VolumeMove(_) => "an administrator",
                 _ => "the role deployer for the whole tenant",
@@ -141,8 +141,9 @@ fn not_found(id: &str) -> Fault {
 }
 
 fn is_visible(scope: &Scope, operation: &Operation) -> bool {
-    match operation.tenant {
-        None => auth::is_administrator(),
-        Some(_) => operation.apps().iter().all(|app| scope.shows(app)),
+    match (&operation.tenant, operation.changed_database()) {
+        (None, _) => auth::is_administrator(),
+        (Some(_), Some(database)) => scope.shows(&database),
+        (Some(_), None) => operation.apps().iter().all(|app| scope.shows(app)),
     }
 }

@@ -31,7 +31,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, NodeId, TenantName};
 use nodectl_model::task::job::RunTask;
 use nodectl_model::task::{Kind, State, Task};
-use nodectl_model::tenant::rights::{Grant, Rights};
+use nodectl_model::tenant::rights::{self, Grant, Rights};
 use nodectl_pki::Role;
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::v1::tasks_client::TasksClient;
@@ -146,12 +146,14 @@ impl v1::tasks_server::Tasks for Api {
         request: Request<v1::PruneCacheRequest>,
     ) -> Result<Response<v1::PruneCacheReply>, Status> {
         let mut request = request.into_inner();
-        let scope = authorize_and_annotate(&mut request.tenant, &mut request.forwarded_grant)?;
+        let v1::PruneCacheRequest { tenant, forwarded_grant, more_forwarded_grants } = &mut request;
+        let scope = authorize_and_annotate(tenant, forwarded_grant, more_forwarded_grants)?;
         let state = self.store.view().state;
-        let namespace = scope.prunable_namespace(&state);
-        let freed_bytes =
-            self.task_runner()?.prune_cache(namespace).await.map_err(|error| Fault::Internal(error.0))?;
-        let mut reply = v1::PruneCacheReply { freed_bytes, missed: Vec::new() };
+        let mut reply = v1::PruneCacheReply::default();
+        for namespace in scope.prunable_namespaces(&state) {
+            let pruned = self.task_runner()?.prune_cache(namespace).await;
+            reply.freed_bytes += pruned.map_err(|error| Fault::Internal(error.0))?;
+        }
 
         let servers: Vec<_> =
             state.nodes.values().filter(|node| node.raft_id.is_some()).map(|node| node.id).collect();
@@ -238,17 +240,25 @@ fn is_within(task: &Task, scope: &ImageScope) -> bool {
     task.tenant == scope.tenant.as_str() && scope.owns(&task.owner)
 }
 
-/// Returns the scope of the original caller, and sets the two fields of its request for forwarding.
-fn authorize_and_annotate(name: &mut String, grant: &mut Option<v1::Grant>) -> Result<ImageScope, Fault> {
+/// Returns the scope of the original caller, and sets the fields of its request for forwarding.
+fn authorize_and_annotate(
+    name: &mut String,
+    grant: &mut Option<v1::Grant>,
+    more_grants: &mut Vec<v1::Grant>,
+) -> Result<ImageScope, Fault> {
     let scope = if is_forwarded() {
-        let grant = grant.take().map(Grant::try_from).transpose();
-        let grant = grant.map_err(|error| Fault::Invalid(error.to_string()))?;
-        ImageScope::new(tenant(name)?, &Rights::of_grant(grant.as_ref()))
+        let grants: Result<Vec<Grant>, _> =
+            grant.iter().chain(&*more_grants).cloned().map(Grant::try_from).collect();
+        let grants = grants.map_err(|error| Fault::Invalid(error.to_string()))?;
+        ImageScope::new(tenant(name)?, &Rights::of_grants(grants), rights::Role::Deployer)
     } else {
         ImageScope::of_request(name)?
     };
+
+    let mut grants = scope.to_grants().into_iter().map(|grant| v1::Grant::from(&grant));
     *name = scope.tenant.to_string();
-    *grant = scope.to_grant().as_ref().map(v1::Grant::from);
+    *grant = grants.next();
+    *more_grants = grants.collect();
     Ok(scope)
 }
 

@@ -5,6 +5,7 @@ use crate::public::stacks::build::StackJob;
 use crate::public::stacks::tracker::Tracker;
 use crate::public::workloads::configuration::build_secrets;
 use crate::public::workloads::rollout::environments;
+use crate::public::workloads::rollout::privileges;
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
@@ -217,7 +218,7 @@ impl Api {
             args: spec.args.clone(),
             no_cache: spec.no_cache,
             is_plan: spec.is_plan,
-            cache_namespace: scope.cache_namespace(state),
+            cache_namespace: scope.cache_namespace(state, &owner),
             cache_scope: owner.clone(),
             tenant: tenant.clone(),
             target: String::new(),
@@ -415,19 +416,24 @@ impl Api {
     }
 }
 
-/// A caller that is limited to an app may use only the secrets that the app has already.
+/// A caller that is limited to some apps may use only the secrets that one of them has already.
 fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretName) -> Result<(), Fault> {
-    let Some(app) = scope.app() else { return Ok(()) };
-    let key = AppKey { tenant: scope.tenant.clone(), app: app.clone() };
-    let mut secrets = state.releases_of(&key).flat_map(|release| release.spec.all_secrets());
-    if secrets.any(|secret| secret.name == *name)
-        || build_secrets::granted(state, &key).contains(name.as_str())
-    {
+    let Some(apps) = scope.apps() else { return Ok(()) };
+    let has_secret = |app: &AppName| {
+        let key = AppKey { tenant: scope.tenant.clone(), app: app.clone() };
+        let mut secrets = state.releases_of(&key).flat_map(|release| release.spec.all_secrets());
+        secrets.any(|secret| secret.name == *name) && !privileges::is_withdrawn_secret(state, &key, name)
+            || build_secrets::granted(state, &key).contains(name.as_str())
+    };
+    if apps.iter().any(has_secret) {
         return Ok(());
     }
+
+    let apps: Vec<&str> = apps.iter().map(AppName::as_str).collect();
     Err(Fault::Denied(format!(
-        "your access is limited to app {app}, which does not use the secret {name}: deploy its manifest once as \
-         a deployer of the tenant, or pass the value with --secret"
+        "your access is limited to app {}, which does not use the secret {name}: deploy its manifest once as \
+         a deployer of the tenant, or pass the value with --secret",
+        apps.join(", ")
     )))
 }
 

@@ -2,6 +2,7 @@
 
 use super::prepare::{Prepared, Work};
 use super::{authorize_and_annotate, is_forwarded, view};
+use crate::public::images::ImageScope;
 use crate::public::stacks::tracker::Tracker;
 use crate::stream::Reply;
 use crate::{Api, Fault, Progress, StoreError, auth};
@@ -13,9 +14,11 @@ use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_build::executor::Failure;
 use nodectl_images::Imported;
+use nodectl_model::ClusterState;
 use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::task::{Kind, State, Task};
+use nodectl_model::tenant::rights::Rights;
 use nodectl_proto::v1::{self, task_event::Event};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,11 +60,15 @@ impl Api {
         }
 
         let state = self.view(false).await?.state;
-        let scope = authorize_and_annotate(&mut start.tenant, &mut start.forwarded_grant)?;
+        let scope = authorize_and_annotate(
+            &mut start.tenant,
+            &mut start.forwarded_grant,
+            &mut start.more_forwarded_grants,
+        )?;
         state.refuse_commands_in_trial("builds and commands").map_err(Fault::from)?;
 
         let state = Box::pin(self.await_stopping_instances(state, &scope.tenant, &start)).await;
-        let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
+        let mut prepared = Box::pin(self.prepare_for_original_caller(&state, scope, start.clone())).await?;
         let mut worker = None;
         while !is_forwarded() {
             let node = match prepared.pinned_node() {
@@ -109,6 +116,20 @@ impl Api {
             None => background::spawn(auth::inherit(self.clone().start_here(prepared, input.boxed()))).await,
         };
         Ok(started.map_err(|error| Fault::Internal(error.to_string()))??)
+    }
+
+    /// A forwarded call has the rights of a server, with which a manifest could give the build any secret.
+    async fn prepare_for_original_caller(
+        &self,
+        state: &ClusterState,
+        scope: ImageScope,
+        start: v1::TaskStart,
+    ) -> Result<Prepared, Fault> {
+        let Some(call) = auth::current().filter(|_| is_forwarded() && scope.apps().is_some()) else {
+            return self.prepare_task(state, scope, start).await;
+        };
+        let call = auth::Call { rights: Rights::Member(scope.to_grants()), ..auth::Call::clone(&call) };
+        auth::scope(call.into(), Some(self.store.clone()), self.prepare_task(state, scope, start)).await
     }
 
     pub(super) fn relay(&self, node: NodeId, events: Streaming<v1::TaskEvent>) -> Reply<v1::TaskEvent> {

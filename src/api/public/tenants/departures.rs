@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Api {
-    /// Applies a change of `user`, after giving the caller the tokens in `keep`. Also returns the warnings.
+    /// Applies a change of `user`, after giving the caller the tokens in `keep`. Also returns the warnings, and
+    /// the state after it.
     pub(super) async fn depart(
         &self,
         state: &ClusterState,
@@ -24,19 +25,19 @@ impl Api {
         change: TenantChange,
         keep: &[String],
         is_forced: bool,
-    ) -> Result<(v1::UserDeparture, Vec<String>), Fault> {
+    ) -> Result<(v1::UserDeparture, Vec<String>, ClusterState), Fault> {
         let mut transaction = self.transaction(state);
         take_over(&mut transaction, user, &state.tokens_left_after(&change), keep)?;
         let left = transaction.state().tokens_left_after(&change);
         check_caller_stays(state, user, &left)?;
 
         let mut warnings = self.reduce_access(&mut transaction, change, is_forced)?;
-        let after = transaction.state();
-        warnings.extend(still_valid(after, &left, &user.label()));
-        let departure = report(state, after, user, &left, keep);
+        let after = transaction.state().clone();
+        warnings.extend(still_valid(&after, &left, &user.label()));
+        let departure = report(state, &after, user, &left, keep);
 
         self.commit(transaction).await?;
-        Ok((departure, warnings))
+        Ok((departure, warnings, after))
     }
 
     /// Revokes a token. Revoking an invitation removes its users, and so their tokens. The logins of another token
@@ -60,6 +61,9 @@ impl Api {
         for login in state.operators.values().filter(is_other_user) {
             let removal = TenantChange::RemoveUser { user: login.id, tenant: tenant.clone() };
             let made = state.tokens_left_after(&removal);
+            if login.token_for(tenant.as_ref()) != Some(id.as_str()) {
+                continue;
+            }
             if token.is_some_and(|token| token.is_invitation()) && !made.is_empty() {
                 check_caller_stays(state, login, &made)?;
                 warnings.extend(self.reduce_access(&mut transaction, removal, is_forced)?);

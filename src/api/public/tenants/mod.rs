@@ -15,6 +15,7 @@ use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Rights};
 use nodectl_proto::v1;
+use std::cmp::Reverse;
 use tonic::{Request, Response, Status};
 
 #[nodectl_macros::async_impl]
@@ -126,7 +127,10 @@ fn list_tenants(state: &ClusterState, rights: &Rights, name: &str) -> Result<Vec
         Rights::Administrator => state.tenant_names().into_iter().map(|tenant| (tenant, None)).collect(),
         Rights::Member(grants) => grants.iter().map(|grant| (grant.tenant.clone(), Some(grant))).collect(),
     };
-    visible.sort_by(|a, b| a.0.cmp(&b.0));
+    visible.sort_by_key(|(tenant, grant)| {
+        (tenant.clone(), Reverse(grant.map(|it| (it.app.is_none(), it.role))))
+    });
+    visible.dedup_by(|later, first| later.0 == first.0);
 
     if !name.is_empty() {
         let name = parse_name(name)?;

@@ -22,6 +22,8 @@ use tonic::{Request, Response, Status};
 const TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
 /// Metrics and push tokens live in the configuration of other systems, so they last a year.
 const HTTP_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
+/// Every check of a call looks through its caller's grants.
+const GRANTS_MAX: usize = 100;
 
 #[nodectl_macros::async_impl]
 impl v1::tokens_server::Tokens for Api {
@@ -77,6 +79,7 @@ impl Api {
         }
 
         let grant = resolve_grant(kind, message.grant)?;
+        let more_grants = self.resolve_more_grants(grant.as_ref(), message.more_grants)?;
         let login_lifetime = login_lifetime(kind, grant.as_ref(), message.login_lifetime_s)?;
 
         let of_kind = match kind {
@@ -108,6 +111,7 @@ impl Api {
             uses_left: message.uses,
             used: 0,
             grant,
+            more_grants,
             login_lifetime,
             sponsor: caller_account(&state),
             owners,
@@ -135,6 +139,33 @@ impl Api {
             addresses,
             link: link.unwrap_or_default(),
         })
+    }
+
+    /// The further grants of a new token, in the tenant of its `first`, which the caller owns.
+    fn resolve_more_grants(
+        &self,
+        first: Option<&Grant>,
+        requested: Vec<v1::Grant>,
+    ) -> Result<Vec<Grant>, Fault> {
+        if requested.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.store.view().state.require_level(LEVEL_8, "a token with several roles")?;
+        let first = first.ok_or_else(|| Fault::Invalid("more_grants needs a first role in grant".into()))?;
+        if requested.len() >= GRANTS_MAX {
+            return Err(Fault::TooLarge(format!("a token can have at most {GRANTS_MAX} roles")));
+        }
+
+        let mut grants = Vec::new();
+        for grant in requested {
+            let grant = Grant::try_from(v1::Grant { tenant: first.tenant.to_string(), ..grant });
+            let grant = grant.map_err(|error| Fault::Invalid(error.to_string()))?;
+            grant.validate()?;
+            if grant != *first && !grants.contains(&grant) {
+                grants.push(grant);
+            }
+        }
+        Ok(grants)
     }
 }
 

@@ -1,14 +1,17 @@
 //! Lists and removes users, changes their roles, and accepts invitations.
 
 use super::{addressed_tenant, caller_rights};
+use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::Operator;
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::tenant::change::TenantChange;
-use nodectl_model::tenant::rights::{Grant, Rights};
+use nodectl_model::tenant::rights::{Grant, Membership, Rights};
 use nodectl_pki::hash_of_secret;
 use nodectl_proto::{convert, v1};
+use std::collections::BTreeMap;
 
 /// The digits of an ID that `user ls` shows.
 const ID_DIGITS_MIN: usize = 8;
@@ -26,13 +29,13 @@ impl Api {
             )
         })?;
 
-        let grant =
-            state.tokens.get(&request.token_id).and_then(|token| token.grant.as_ref()).map(Into::into);
+        let grants = state.tokens.get(&request.token_id).map(|token| token.grants()).unwrap_or_default();
         let secret_hash = hash_of_secret(&request.secret);
         self.change_tenant(TenantChange::Join { user: user.id, token: request.token_id, secret_hash })
             .await?;
 
-        Ok(v1::JoinTenantReply { grant })
+        let mut grants = grants.iter().map(v1::Grant::from);
+        Ok(v1::JoinTenantReply { grant: grants.next(), more_grants: grants.collect() })
     }
 
     pub(super) async fn describe_users(
@@ -55,11 +58,21 @@ impl Api {
         let tenant = addressed_tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
-        let removed = user_view(user, tenant.as_ref());
-        let may_return =
-            tenant.as_ref().map_or(user.external.is_some(), |tenant| user.has_group_role_in(tenant));
-        let change = TenantChange::RemoveUser { user: user.id, tenant };
-        let (departure, mut warnings) =
+        let mut removed = user.clone();
+        let mut may_return = false;
+        let change = if request.app.is_empty() && !request.is_tenant_role {
+            may_return =
+                tenant.as_ref().map_or(user.external.is_some(), |tenant| user.has_group_role_in(tenant));
+            TenantChange::RemoveUser { user: user.id, tenant: tenant.clone() }
+        } else {
+            state.require_level(LEVEL_8, "the removal of one role")?;
+            let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
+            removed.memberships.iter_mut().for_each(|all| all.retain(|held| held.grant.app == app));
+            TenantChange::SetGrant { user: user.id, tenant, app, role: None }
+        };
+
+        let removed = user_view(&removed, tenant.as_ref());
+        let (departure, mut warnings, _) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
         if may_return {
             warnings.push(format!(
@@ -77,26 +90,18 @@ impl Api {
             convert::tenant::role(request.role, "role").map_err(|error| Fault::Invalid(error.to_string()))?;
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
-        let grant = match grants_of(user, tenant.as_ref())[..] {
-            [grant] => Grant { role, ..grant.clone() },
-            [] => {
-                return Err(Fault::Conflict(format!(
-                    "{} is an administrator and has no role in a tenant: remove the login and send an invitation",
-                    user.name
-                )));
-            }
-            _ => {
-                return Err(Fault::Invalid(format!(
-                    "{} is a member of several tenants: choose one with --tenant",
-                    user.label()
-                )));
-            }
-        };
-        let change = TenantChange::SetRole { user: user.id, tenant: grant.tenant.clone(), role };
-        let (departure, warnings) =
+        let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
+        let change =
+            if state.feature_level < LEVEL_8 && user.grant_in(&tenant).is_some_and(|it| it.app == app) {
+                TenantChange::SetRole { user: user.id, tenant: tenant.clone(), role }
+            } else {
+                state.require_level(LEVEL_8, "a second role in a tenant")?;
+                TenantChange::SetGrant { user: user.id, tenant: tenant.clone(), app, role: Some(role) }
+            };
+        let (departure, warnings, after) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
 
-        let changed = v1::UserView { grants: vec![(&grant).into()], ..user_view(user, tenant.as_ref()) };
+        let changed = user_view(after.operators.get(&user.id).map_or(user, |user| &**user), Some(&tenant));
         Ok(v1::SetRoleReply { user: Some(changed), warnings, departure: Some(departure) })
     }
 
@@ -132,23 +137,67 @@ fn users_of<'a>(state: &'a ClusterState, tenant: Option<&TenantName>) -> Vec<&'a
     all.filter(|user| tenant.is_none_or(|tenant| user.grant_in(tenant).is_some())).collect()
 }
 
-fn grants_of<'a>(user: &'a Operator, tenant: Option<&TenantName>) -> Vec<&'a Grant> {
-    let all = user.memberships.iter().flatten().map(|membership| &membership.grant);
-    all.filter(|grant| tenant.is_none_or(|tenant| grant.tenant == *tenant)).collect()
+/// The tenant and the app of the role that a request changes. A request that names no role never widens a user's
+/// access from an app to the tenant.
+fn choose_grant(
+    user: &Operator,
+    tenant: Option<&TenantName>,
+    app: &str,
+    is_tenant_role: bool,
+) -> Result<(TenantName, Option<AppName>), Fault> {
+    let label = user.label();
+    let grants: Vec<&Grant> = memberships_in(user, tenant).map(|held| &held.grant).collect();
+    let Some(first) = grants.first() else {
+        return Err(Fault::Conflict(format!(
+            "{} is an administrator and has no role in a tenant: remove the login and send an invitation",
+            user.name
+        )));
+    };
+    if grants.iter().any(|grant| grant.tenant != first.tenant) {
+        return Err(Fault::Invalid(format!(
+            "{label} is a member of several tenants: choose one with --tenant"
+        )));
+    }
+
+    let app = match (app, is_tenant_role) {
+        ("", true) => None,
+        ("", false) if grants.iter().any(|grant| grant.app.is_none()) => None,
+        ("", false) if grants.iter().all(|grant| grant.app == first.app) => first.app.clone(),
+        (app, false) if !app.is_empty() => Some(target::app_name(app)?),
+        _ => {
+            return Err(Fault::Invalid(format!(
+                "choose one of the roles of {label}, with either --app APP or --tenant-role"
+            )));
+        }
+    };
+    Ok((first.tenant.clone(), app))
 }
 
-/// Shows only the grant in `tenant`, if there is one: an owner must not learn of other tenants.
+fn memberships_in<'a>(
+    user: &'a Operator,
+    tenant: Option<&TenantName>,
+) -> impl Iterator<Item = &'a Membership> {
+    let all = user.memberships.iter().flatten();
+    all.filter(move |held| tenant.is_none_or(|tenant| held.grant.tenant == *tenant))
+}
+
+/// Shows only the grants in `tenant`, if there is one: an owner must not learn of other tenants.
 fn user_view(user: &Operator, tenant: Option<&TenantName>) -> v1::UserView {
-    let shown =
-        user.memberships.iter().flatten().filter(|held| tenant.is_none_or(|it| held.grant.tenant == *it));
-    let expiries = shown.filter_map(|held| Some((held.grant.tenant.to_string(), held.expires_at?.unix_ms)));
+    let mut last_expiries = BTreeMap::new();
+    for held in memberships_in(user, tenant) {
+        let last = last_expiries.entry(held.grant.tenant.to_string()).or_insert(0);
+        *last = held.expires_at.map_or(u64::MAX, |at| at.unix_ms).max(*last);
+    }
+
+    let expiry_ms = |held: &Membership| held.expires_at.map_or(0, |at| at.unix_ms);
     v1::UserView {
         id: format!("{:032x}", user.id),
         name: user.name.clone(),
         is_administrator: user.memberships.is_none(),
-        grants: grants_of(user, tenant).into_iter().map(Into::into).collect(),
+        grants: memberships_in(user, tenant).map(|held| v1::Grant::from(&held.grant)).collect(),
         created_at_ms: user.created_at.unix_ms,
-        expires_at_ms: expiries.collect(),
+        expires_at_ms: last_expiries.into_iter().filter(|(_, at_ms)| *at_ms != u64::MAX).collect(),
+        grant_expiries_ms: memberships_in(user, tenant).map(expiry_ms).collect(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! `nodectl user token`: creates, lists, revokes and rotates tokens.
 
 use crate::client::{Client, request};
+use crate::commands::teams::grants;
 use crate::commands::teams::user::RoleArgument;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -67,9 +68,12 @@ pub struct TokenCreateArguments {
     /// Limit an operator or push token to this role in the tenant [default: deployer in a tenant]
     #[arg(long, value_enum)]
     pub role: Option<RoleArgument>,
-    /// Limit an operator or push token to one app
+    /// Limit that role to an app (repeatable)
     #[arg(long, value_name = "APP")]
-    pub app: Option<String>,
+    pub app: Vec<String>,
+    /// Add a role for the tenant or for one app, such as deployer:shop-staging (repeatable)
+    #[arg(long, value_name = "ROLE[:APP]", value_parser = grants::parse)]
+    pub grant: Vec<v1::Grant>,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -96,15 +100,15 @@ pub async fn run(verb: TokenVerb, client: Client) -> anyhow::Result<()> {
 
 async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let role = args.role.map_or(v1::TenantRole::Unknown, Into::into).into();
-    let is_limited = args.role.is_some() || args.app.is_some();
+    let mut grants = grants::of_flags(args.role, args.app, args.grant).into_iter();
     let message = v1::CreateTokenRequest {
         kind: v1::TokenKind::from(args.kind).into(),
         lifetime_s: parse_lifetime(args.expires.as_deref())?,
         login_lifetime_s: parse_login_lifetime(args.login_expires.as_deref())?,
         uses: args.uses,
         is_personal: args.kind == TokenKind::Operator && args.uses.is_some(),
-        grant: is_limited.then_some(v1::Grant { tenant: String::new(), role, app: args.app }),
+        grant: grants.next(),
+        more_grants: grants.collect(),
     };
     show(&out, issue(&client, message).await?)
 }
@@ -135,6 +139,9 @@ pub fn parse_login_lifetime(expires: Option<&str>) -> Result<Option<u64>, Failur
 }
 
 pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::Result<v1::CreateTokenReply> {
+    if !message.more_grants.is_empty() {
+        grants::require_support(client).await?;
+    }
     Ok(client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner())
 }
 
@@ -175,6 +182,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
             expires_at: record.expires_at_ms.map(units::rfc3339),
             uses_left: record.uses_left,
             grant: record.grant.as_ref().map(views::Grant::new),
+            grants: record.grants().map(views::Grant::new).collect(),
             login_lifetime_ms: record.login_lifetime_s.map(|seconds| seconds.saturating_mul(1000)),
         });
     }
@@ -196,7 +204,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         Some(uses) => format!("{uses} uses"),
     };
     let scope = match (&record.grant, record.kind()) {
-        (Some(grant), _) => format!("{}, ", views::Grant::new(grant)),
+        (Some(_), _) => format!("{}, ", views::Grant::list(record.grants())),
         (None, v1::TokenKind::Operator | v1::TokenKind::Push) => {
             "administrator of the whole cluster, ".to_owned()
         }
@@ -249,7 +257,7 @@ async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         let role = token
             .grant
             .as_ref()
-            .map(|grant| format!("{}{}", views::Grant::new(grant), login_lifetime(&token)));
+            .map(|_| format!("{}{}", views::Grant::list(token.grants()), login_lifetime(&token)));
         table.row(vec![
             Cell::toned(token.id, Tone::Bold),
             views::token_kind(token.kind).into(),
@@ -299,7 +307,7 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
 
     let uses = old.uses_left.map(|left| left + old.used);
     // An owner's token is replaced by one that makes its holder an owner again.
-    let restores_owner = old.grant.as_ref().is_some_and(|grant| grant.role() == v1::TenantRole::Owner);
+    let restores_owner = old.grants().any(|grant| grant.role() == v1::TenantRole::Owner);
     let message = v1::CreateTokenRequest {
         kind: old.kind,
         lifetime_s: Some(lifetime_s),
@@ -307,6 +315,7 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
         uses,
         is_personal: old.is_personal,
         grant: old.grant,
+        more_grants: old.more_grants,
     };
     let made = issue(&client, message).await?;
 

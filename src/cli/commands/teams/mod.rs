@@ -4,6 +4,7 @@ pub(crate) mod audit;
 mod audit_export;
 mod audit_verify;
 pub(crate) mod dependency;
+pub(crate) mod grants;
 mod limits;
 pub(crate) mod oidc;
 pub(crate) mod priority;

@@ -6,6 +6,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, OutputOnly, Table, plain, units};
 use crate::{input, terminal};
 use anyhow::Context;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{self, sign_in_client::SignInClient};
@@ -84,6 +85,9 @@ pub struct GroupArguments {
     /// The group's members are administrators of the cluster
     #[arg(long, conflicts_with = "tenant_name")]
     admin: bool,
+    /// The role is for this app only
+    #[arg(long, value_name = "APP", conflicts_with = "admin", value_parser = NonEmptyStringValueParser::new())]
+    app: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -98,6 +102,12 @@ pub struct MapArguments {
 }
 
 pub async fn run(verb: OidcVerb, client: Client) -> anyhow::Result<()> {
+    if let OidcVerb::Map(MapArguments { target, .. }) | OidcVerb::Unmap(target) = &verb
+        && target.app.is_some()
+    {
+        super::grants::require_support(&client).await?;
+    }
+
     let mut service = SignInClient::new(client.channel().await?);
     let (output, reply) = match verb {
         OidcVerb::Show(args) => {
@@ -134,6 +144,7 @@ impl GroupArguments {
             is_administrator: self.admin,
             tenant: tenant.to_owned(),
             role: role.map_or(v1::TenantRole::Unknown, v1::TenantRole::from).into(),
+            app: self.app.clone().unwrap_or_default(),
         })
     }
 }
@@ -213,7 +224,12 @@ fn to_json(settings: &v1::SignInSettings) -> serde_json::Value {
         })
     });
     let mappings = settings.mappings.iter().map(|mapping| {
-        json!({"group": mapping.group, "tenant": unless_empty(&mapping.tenant), "role": role_name(mapping)})
+        json!({
+            "group": mapping.group,
+            "tenant": unless_empty(&mapping.tenant),
+            "app": unless_empty(&mapping.app),
+            "role": role_name(mapping),
+        })
     });
 
     let (redirect_uri, mappings) = (unless_empty(&settings.redirect_uri), mappings.collect::<Vec<_>>());
@@ -244,7 +260,11 @@ fn show(out: &Out, settings: &v1::SignInSettings) -> anyhow::Result<()> {
         let mut table = Table::new(&["GROUP", "TENANT", "ROLE"]);
         for mapping in &settings.mappings {
             let tenant = if mapping.is_administrator { "-" } else { mapping.tenant.as_str() };
-            table.row(vec![mapping.group.as_str().into(), tenant.into(), role_name(mapping).into()]);
+            let role = match mapping.app.as_str() {
+                "" => role_name(mapping).to_owned(),
+                app => format!("{} of {app}", role_name(mapping)),
+            };
+            table.row(vec![mapping.group.as_str().into(), tenant.into(), role.into()]);
         }
         out.line("")?;
         out.table(&table)?;

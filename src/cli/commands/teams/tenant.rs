@@ -1,5 +1,6 @@
 //! `nodectl tenant`: creates and removes tenants, sets quotas, and sends and accepts invitations.
 
+use super::grants;
 use super::limits::LimitArguments;
 use super::user::RoleArgument;
 use crate::client::{Client, request};
@@ -32,9 +33,10 @@ pub enum TenantVerb {
     #[command(after_help = "Example:\n  nodectl tenant self-service on --per-user 2 --memory 4GB")]
     SelfService(Box<super::self_service::SelfServiceArguments>),
     /// Create a single-use invitation to a tenant
-    #[command(after_help = "Example:\n  nodectl tenant invite billing --role deployer")]
+    #[command(after_help = "Examples:\n  nodectl tenant invite billing --role deployer\n  \
+        nodectl tenant invite billing --role viewer --grant deployer:shop-staging")]
     Invite(InviteArguments),
-    /// Add a tenant to your current login
+    /// Add the roles of an invitation to your current login
     Join(JoinTenantArguments),
 }
 
@@ -64,11 +66,14 @@ pub struct InviteArguments {
     /// Tenant name
     name: String,
     /// Role of the invited user
-    #[arg(long, value_enum)]
-    role: RoleArgument,
-    /// Limit the role to one app
-    #[arg(long, value_name = "APP")]
-    app: Option<String>,
+    #[arg(long, value_enum, required_unless_present = "grant")]
+    role: Option<RoleArgument>,
+    /// Limit that role to an app (repeatable)
+    #[arg(long, value_name = "APP", requires = "role")]
+    app: Vec<String>,
+    /// Add a role for the tenant or for one app, such as deployer:shop-staging (repeatable)
+    #[arg(long, value_name = "ROLE[:APP]", value_parser = grants::parse)]
+    grant: Vec<v1::Grant>,
     /// Time to accept the invitation: 5m, 24h, 7d or never [default: 24h]
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
@@ -190,13 +195,15 @@ async fn invite(args: InviteArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     // An empty name would mean the current tenant.
     let tenant = fetch_one(client, &args.name).await?.name;
+    let mut grants = grants::of_flags(args.role, args.app, args.grant).into_iter();
     let message = v1::CreateTokenRequest {
         kind: v1::TokenKind::Operator.into(),
         lifetime_s: token::parse_lifetime(args.expires.as_deref())?,
         login_lifetime_s: token::parse_login_lifetime(args.login_expires.as_deref())?,
         uses: Some(1),
         is_personal: false,
-        grant: Some(v1::Grant { tenant, role: v1::TenantRole::from(args.role).into(), app: args.app }),
+        grant: Some(v1::Grant { tenant, ..grants.next().unwrap_or_default() }),
+        more_grants: grants.collect(),
     };
     token::show(&out, token::issue(client, message).await?)?;
     if !out.is_json() {
@@ -215,12 +222,13 @@ async fn join(args: JoinTenantArguments, client: &Client) -> anyhow::Result<()> 
     };
     let reply =
         TenantsClient::new(client.channel().await?).join(request(message)).await.map_err(from_status)?;
-    let grant = views::Grant::new(&reply.into_inner().grant.unwrap_or_default());
+    let v1::JoinTenantReply { grant, more_grants } = reply.into_inner();
+    let grant = grant.unwrap_or_default();
     if out.is_json() {
-        return out.json(&grant);
+        return out.json(&views::Grant::new(&grant));
     }
 
-    out.line(format!("you are now {grant}"))?;
+    out.line(format!("you are now {}", views::Grant::list(std::iter::once(&grant).chain(&more_grants))))?;
     out.next(format!("nodectl --tenant {} status", grant.tenant));
     Ok(())
 }

@@ -5,6 +5,7 @@ use crate::confirm;
 use crate::failure::from_status;
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
 use crate::views;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{self, tenants_client::TenantsClient};
 use serde::Serialize;
@@ -16,8 +17,10 @@ pub enum UserVerb {
     Ls(OutputOnly),
     /// Remove a user from the tenant; for an administrator without --tenant, the whole login
     Rm(UserArguments),
-    /// Change a user's role in the tenant
-    #[command(after_help = "Example:\n  nodectl user set ann deployer")]
+    /// Change a user's role in the tenant, or add one for an app
+    #[command(
+        after_help = "Examples:\n  nodectl user set ann deployer\n  nodectl user set bob deployer --app shop-staging"
+    )]
     Set(SetRoleArguments),
     /// Show your name, roles and current tenant
     Whoami(OutputOnly),
@@ -53,6 +56,12 @@ impl From<RoleArgument> for v1::TenantRole {
 pub struct UserArguments {
     /// Name or ID from `user ls`
     user: String,
+    /// Remove only the role for this app
+    #[arg(long, value_name = "APP", value_parser = NonEmptyStringValueParser::new())]
+    app: Option<String>,
+    /// Remove only the role for the whole tenant
+    #[arg(long, conflicts_with = "app")]
+    tenant_role: bool,
     /// Proceed even if the tenant loses its last owner
     #[arg(long)]
     force: bool,
@@ -70,6 +79,12 @@ pub struct SetRoleArguments {
     /// New role
     #[arg(value_enum)]
     role: RoleArgument,
+    /// Add or change the role for this app
+    #[arg(long, value_name = "APP", value_parser = NonEmptyStringValueParser::new())]
+    app: Option<String>,
+    /// Add a role for the whole tenant, if the user has roles only for apps
+    #[arg(long, conflicts_with = "app")]
+    tenant_role: bool,
     /// Proceed even if the tenant loses its last owner
     #[arg(long)]
     force: bool,
@@ -129,7 +144,12 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
         user: args.user,
         force: args.force,
         keep_tokens: args.keep_token,
+        app: args.app.unwrap_or_default(),
+        is_tenant_role: args.tenant_role,
     };
+    if message.is_tenant_role || !message.app.is_empty() {
+        super::grants::require_support(client).await?;
+    }
     let reply = TenantsClient::new(client.channel().await?)
         .remove_user(request(message))
         .await
@@ -151,7 +171,12 @@ async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()>
         role,
         force: args.force,
         keep_tokens: args.keep_token,
+        app: args.app.unwrap_or_default(),
+        is_tenant_role: args.tenant_role,
     };
+    if message.is_tenant_role || !message.app.is_empty() {
+        super::grants::require_support(client).await?;
+    }
     let reply = TenantsClient::new(client.channel().await?)
         .set_role(request(message))
         .await

@@ -46,10 +46,10 @@ pub(in crate::pages) async fn summary(context: &Context) -> Markup {
     } }
 }
 
-/// The typed name, or else the one app that the viewer is limited to.
+/// The typed name, or else an app that the viewer has a role for.
 fn app_name(context: &Context) -> Result<AppName, String> {
     let name = match context.field("app").trim() {
-        "" => context.identity().grant().and_then(|grant| grant.app.as_deref()).unwrap_or(EXAMPLE_APP),
+        "" => context.identity().own_grants().find_map(|grant| grant.app.as_deref()).unwrap_or(EXAMPLE_APP),
         typed => typed,
     };
     AppName::new(name).map_err(|error| error.to_string())

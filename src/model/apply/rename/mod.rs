@@ -153,8 +153,10 @@ impl ClusterState {
         let is_of_app = |grant: &Grant| grant.tenant == old.tenant && grant.app.as_ref() == Some(&old.app);
 
         for (id, mut token) in self.tokens.clone() {
-            if token.grant.as_ref().is_some_and(is_of_app) {
-                Arc::make_mut(&mut token).grant.iter_mut().for_each(|it| it.app = Some(new.app.clone()));
+            if token.grants().iter().any(is_of_app) {
+                let renamed = Arc::make_mut(&mut token);
+                let grants = renamed.grant.iter_mut().chain(&mut renamed.more_grants);
+                grants.filter(|it| is_of_app(it)).for_each(|it| it.app = Some(new.app.clone()));
                 self.tokens.insert(id, token);
             }
         }

@@ -64,6 +64,8 @@ pub struct Token {
     pub used: u32,
     /// Limits an operator or push token to one tenant. `None` is the whole cluster.
     pub grant: Option<Grant>,
+    /// Further roles, in the tenant of `grant`.
+    pub more_grants: Vec<Grant>,
     /// How long each membership that the token gives lasts. `None`: no expiry.
     pub login_lifetime: Option<Duration>,
     /// The account of the member who created it. `None` for an administrator's token.
@@ -85,10 +87,17 @@ impl Token {
             && self.uses_left != Some(0)
     }
 
-    /// The membership of a user who redeems the token at `now`. `None` for a cluster-wide token.
-    pub(crate) fn membership(&self, now: Timestamp) -> Option<Membership> {
+    /// Empty for a cluster-wide token.
+    pub fn grants(&self) -> Vec<Grant> {
+        self.grant.iter().chain(&self.more_grants).cloned().collect()
+    }
+
+    /// The memberships of a user who redeems the token at `now`. `None` for a cluster-wide token.
+    pub(crate) fn memberships(&self, now: Timestamp) -> Option<Vec<Membership>> {
         let expires_at = self.login_lifetime.map(|lifetime| now.saturating_add(lifetime));
-        Some(Membership { grant: self.grant.clone()?, token: self.id.clone(), expires_at })
+        let membership =
+            |grant| Membership { grant, token: self.id.clone(), expires_at, adds_to_groups: false };
+        self.grant.is_some().then(|| self.grants().into_iter().map(membership).collect())
     }
 }
 
@@ -374,12 +383,11 @@ impl ClusterState {
             return Err(Rejection::Conflict("an operator with this id has logged in already".into()));
         }
 
-        let membership = self.tokens.get(token).and_then(|token| token.membership(self.now));
+        let memberships = self.tokens.get(token).and_then(|token| token.memberships(self.now));
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         self.end_expired_memberships();
 
         let created_at = fx.command.at;
-        let memberships = membership.map(|membership| vec![membership]);
         let made = Operator {
             id: operator,
             name: name.to_owned(),

@@ -38,6 +38,7 @@ impl World {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            more_grants: Vec::new(),
             used: 0,
             grant: None,
         };

@@ -132,6 +132,11 @@ impl ClusterState {
         })
     }
 
+    /// Whether an app of the same tenant must name `key` in its manifest to connect to it.
+    pub fn accepts_only_declared_callers(&self, key: &AppKey) -> bool {
+        self.caller_policy(key).declared_only
+    }
+
     /// The callers that an app accepts. During a deployment the stricter release decides.
     pub(crate) fn caller_policy(&self, key: &AppKey) -> CallerPolicy {
         let mut releases = self.app(key).into_iter().flat_map(|app| self.current_releases(app));

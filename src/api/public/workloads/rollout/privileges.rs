@@ -5,9 +5,10 @@
 
 use crate::public::workloads::target;
 use crate::{Fault, auth};
+use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
-use nodectl_model::ids::AppKey;
+use nodectl_model::ids::{AppKey, SecretName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::{ClusterState, Missing};
 use std::collections::BTreeMap;
@@ -18,9 +19,7 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
     if auth::has_role(&key.tenant, None, Role::Deployer) {
         return Ok(());
     }
-    check_routes(state, key, spec)?;
     check_databases(state, key, spec)?;
-    check_project(current_spec(state, key), key, spec)?;
 
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
@@ -34,20 +33,98 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
     }
 }
 
-/// Refuses a member's new or earlier release that has more access to the host than the current one.
+/// Refuses a member's new or earlier release that has more access to the host, or to other apps, than the current one.
 pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     nodectl_forge::grants::check_release(state, key, spec)?;
     if auth::is_administrator() {
         return Ok(());
     }
 
-    match added_privilege(current_spec(state, key), spec) {
-        Some(privilege) => Err(Fault::Denied(format!(
+    if let Some(privilege) = added_privilege(current_spec(state, key), spec) {
+        return Err(Fault::Denied(format!(
             "only a cluster administrator can grant {privilege}: ask one to deploy app {key} with it; \
              later deploys may keep it"
+        )));
+    }
+    if auth::current().is_none() || auth::has_role(&key.tenant, None, Role::Deployer) {
+        return Ok(());
+    }
+
+    check_routes(state, key, spec)?;
+    check_project(current_spec(state, key), key, spec)?;
+    check_dependencies(state, key, spec)?;
+    check_withdrawn(state, key, spec)
+}
+
+fn may_deploy(key: &AppKey) -> bool {
+    auth::has_role(&key.tenant, Some(&key.app), Role::Deployer)
+}
+
+/// Refuses a new dependency on somebody else's app, because it gives that app's published secrets and passes its limit
+/// on callers. An authenticator only passes that limit. Another tenant approves its callers itself.
+fn check_dependencies(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let called = |spec: &AppSpec| -> Vec<AppKey> {
+        let authenticators = spec.authenticators(&key.tenant).into_iter().map(|endpoint| endpoint.app);
+        let dependencies = spec.network.depends_on.iter().map(|dependency| dependency.key(&key.tenant));
+        dependencies.chain(authenticators.filter(|app| state.accepts_only_declared_callers(app))).collect()
+    };
+
+    let current = current_spec(state, key).map(called).unwrap_or_default();
+    let is_new = |app: &AppKey| app.tenant == key.tenant && !current.contains(app);
+    match called(spec)
+        .into_iter()
+        .find(|app| is_new(app) && state.database(app).is_none() && !may_deploy(app))
+    {
+        Some(app) => Err(Fault::Denied(format!(
+            "a token that is limited to app {key} cannot make it depend on {app}: deploy this manifest once as a \
+             deployer of the tenant, or of both apps"
         ))),
         None => Ok(()),
     }
+}
+
+/// Refuses a database, config set or secret that the app lacks now and somebody else's app uses. An earlier release
+/// may have shared it, so that a rollback would bring it back.
+fn check_withdrawn(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let current = current_spec(state, key);
+    let is_foreign = |users: &[AppKey]| !users.iter().all(may_deploy);
+
+    let mut databases = new_databases(state, key, spec).into_iter();
+    let database =
+        databases.find(|it| state.only_users_of_database(it).is_some_and(|apps| is_foreign(&apps)));
+    let used = current.map(AppSpec::config_sets).unwrap_or_default();
+    let mut sets = spec.config_sets().iter().filter(|set| !used.contains(set));
+    let set = sets.find(|set| is_foreign(&state.apps_with_set(&key.tenant, set)));
+    let given = spec.all_secrets().into_iter().map(|secret| &secret.name);
+    let mut secrets = given.chain(spec.network.published_secrets.values());
+    let secret = secrets.find(|name| is_withdrawn_secret(state, key, name));
+
+    let added = match (database, set, secret) {
+        (Some(database), ..) => return Err(database_refusal(key, &database)),
+        (_, Some(set), _) => Missing::Set(set.clone()),
+        (.., Some(secret)) => Missing::Secret(secret.clone()),
+        (None, None, None) => return Ok(()),
+    };
+    Err(Fault::Denied(format!(
+        "a token that is limited to app {key} cannot add the {added} to it, because another app uses that: ask a \
+         deployer of the tenant"
+    )))
+}
+
+/// Whether the app would not get the secret with its current manifest, and an app that the caller may not deploy has it.
+pub(crate) fn is_withdrawn_secret(state: &ClusterState, key: &AppKey, name: &SecretName) -> bool {
+    let has_it = |spec: &AppSpec| {
+        spec.all_secrets().iter().any(|secret| secret.name == *name)
+            || spec.network.published_secrets.values().any(|published| published == name)
+    };
+    let empty = AppSpec::default();
+    let current = current_spec(state, key).unwrap_or(&empty);
+    if has_it(current) || state.configure(key, current).is_ok_and(|configured| has_it(&configured.spec)) {
+        return false;
+    }
+
+    let id = SecretId { tenant: key.tenant.clone(), name: name.clone() };
+    state.apps_with_secret(&id).keys().any(|app| state.database(app).is_none() && !may_deploy(app))
 }
 
 /// Refuses a new route on another app's host, where a longer path would take that app's requests.
@@ -76,6 +153,12 @@ fn check_routes(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<()
 
 /// Refuses a database that the app does not use yet, because naming it reveals its password.
 fn check_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let foreign = new_databases(state, key, spec).into_iter().find(|database| !may_deploy(database));
+    foreign.map_or(Ok(()), |database| Err(database_refusal(key, &database)))
+}
+
+/// The databases that `spec` names, and that the app neither names now nor is attached to.
+fn new_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Vec<AppKey> {
     let named = |spec: &AppSpec| -> Vec<AppKey> {
         let network = &spec.network;
         let databases = network
@@ -90,13 +173,14 @@ fn check_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result
         let database = state.database(name).filter(|_| name.tenant == key.tenant && !current.contains(name));
         database.is_some_and(|database| !database.attachments.contains_key(&key.app))
     };
-    match named(spec).into_iter().find(is_new) {
-        Some(database) => Err(Fault::Denied(format!(
-            "a token that is limited to app {key} cannot add database {database} to it: a deployer of the tenant \
-             can run `nodectl db attach {database} -a {key}`"
-        ))),
-        None => Ok(()),
-    }
+    named(spec).into_iter().filter(is_new).collect()
+}
+
+fn database_refusal(key: &AppKey, database: &AppKey) -> Fault {
+    Fault::Denied(format!(
+        "a token that is limited to app {key} cannot add database {database} to it: a deployer of the tenant can \
+         run `nodectl db attach {database} -a {key}`"
+    ))
 }
 
 /// A name in a project takes requests from other apps, and a shared volume holds their data.

@@ -38,13 +38,13 @@ pub(super) fn keep_only(
     Ok(skipped)
 }
 
-/// The manifests' apps for which the caller has a role. Empty if it has one for the whole tenant.
+/// The manifests' apps that the caller may deploy. Empty if it may deploy the whole tenant.
 pub(super) async fn granted_apps(manifests: &[ManifestFile], client: &Client) -> anyhow::Result<Vec<String>> {
     let mut tenants = v1::tenants_client::TenantsClient::new(client.channel().await?);
     let caller = tenants.who_am_i(request(v1::WhoAmIRequest {})).await.map_err(from_status)?.into_inner();
     let tenant = client.tenant()?.unwrap_or(caller.tenant);
     let mut user = caller.user.unwrap_or_default();
-    user.grants.retain(|grant| grant.tenant == tenant);
+    user.grants.retain(|grant| grant.tenant == tenant && grant.role() >= v1::TenantRole::Deployer);
     if user.is_administrator || user.grants.iter().any(|grant| grant.app.is_none()) {
         return Ok(Vec::new());
     }
