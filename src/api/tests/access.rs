@@ -23,58 +23,25 @@ use tonic::transport::Channel;
 const CLUSTER: u128 = 7;
 
 /// The allowed callers of each service, listed independently of the options in `proto/`.
-/// `roles/` covers the members of tenants.
+/// `roles/table.txt` has the public methods, and the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
-    let operators = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
+    use CallerKind::{Expired, Local, Operator, Server, Stranger, Worker};
+
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
-        "Apps" | "Instances" | "Images" | "Nodes" | "Cluster" | "Events" | "Tokens" | "Volumes"
-        | "Config" | "Secrets" | "Ingress" | "SshKeys" | "Registry" => operators,
-        "Access" if method == "Renew" => {
-            [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
-        }
-        "VolumeLifecycle" | "SelfService" => operators,
-        "Keys" => operators,
-        "LoginKeys" => [CallerKind::Stranger].into(),
-        "NodeKeys" => [CallerKind::Server].into(),
-        "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
-        "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
-        "GitDeploys" | "Repositories" | "Previews" => operators,
-        "DatabaseRoles" | "JobControl" => operators,
-        "ProjectBackupLifecycle"
-        | "ProjectBackups"
-        | "ProjectPasswords"
-        | "ProjectRecords"
-        | "Projects"
-        | "Templates" => operators,
-        "Stacks" | "Subnets" | "UnreadableRecords" => operators,
-        "Tasks" if ["List", "FindBuild"].contains(&method) => operators,
-        "Tasks" | "Upgrades" | "Reboots" => {
-            [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into()
-        }
-        "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
-        "DryRuns" | "Priorities" | "Waits" => operators,
-        "Raft" | "Machine" => [CallerKind::Server].into(),
-        "BackupJobs" => [CallerKind::Server].into(),
-        "DatabaseAdmin" | "NodeMaintenance" | "Operations" | "ProjectRollouts" => operators,
-        "BackupSources" | "DataRollbacks" | "DatabaseArchives" => operators,
-        "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
-        "Databases" | "Dependencies" => operators,
-        "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),
-        "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
-        "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),
-        "Logs" | "History" => operators,
-        "ServerHistory" => [CallerKind::Server].into(),
-        "Disks" => operators,
-        "NodeDisks" if method == "Measure" || method == "CopyVolume" => [CallerKind::Server].into(),
-        "NodeDisks" => [CallerKind::Server, CallerKind::Worker].into(),
-        "Dns" => operators,
-        "Departures" | "Edges" | "Standbys" => [CallerKind::Server, CallerKind::Worker].into(),
-        "Addresses" | "Controls" | "Outside" => operators,
-        "NodeAddresses" => [CallerKind::Server].into(),
-        "Agents" if method == "Ages" => [CallerKind::Server].into(),
-        "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
-        "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),
-        "grpc.health.v1.Health" | "grpc.reflection.v1.ServerReflection" => operators,
+        "Tasks" if ["List", "FindBuild"].contains(&method) => [Local, Operator].into(),
+        "Tasks" | "Upgrades" | "Reboots" => [Local, Operator, Server].into(),
+        name if super::roles::table::has_row(&format!("{name}/{method}")) => [Local, Operator].into(),
+        "grpc.health.v1.Health" | "grpc.reflection.v1.ServerReflection" => [Local, Operator].into(),
+        "Access" if method == "Renew" => [Operator, Server, Worker, Expired].into(),
+        "Access" | "JoinPreview" | "LoginKeys" => [Stranger].into(),
+        "Raft" | "Machine" | "BackupJobs" | "NodeKeys" | "NodeAddresses" => [Server].into(),
+        "DatabaseMembers" | "NodeDrills" | "ServerHistory" => [Server].into(),
+        "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [Server].into(),
+        "NodeDisks" if matches!(method, "Measure" | "CopyVolume") => [Server].into(),
+        "Agents" if method == "Ages" => [Server].into(),
+        "Blobs" if matches!(method, "Keep" | "Collect") => [Server].into(),
+        "NodeLogs" | "NodeDisks" | "Agents" | "Blobs" => [Server, Worker].into(),
+        "Departures" | "Edges" | "Standbys" => [Server, Worker].into(),
         _ => BTreeSet::new(),
     }
 }

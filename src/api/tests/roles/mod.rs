@@ -10,7 +10,7 @@ mod revocation;
 mod scoping;
 mod self_service;
 mod sensitive;
-mod table;
+pub(super) mod table;
 
 use super::access::{World, world};
 use nodectl_base::clock;
@@ -89,6 +89,16 @@ impl World {
     }
 
     async fn user(&self, grant: Option<Grant>) -> User {
+        self.user_with(grant, Vec::new()).await
+    }
+
+    /// A viewer of `billing` who is a deployer of `apps`.
+    async fn viewer_who_deploys(&self, apps: &[&str]) -> User {
+        let more = apps.iter().filter_map(|app| grant("billing", Role::Deployer, Some(app))).collect();
+        self.user_with(grant("billing", Role::Viewer, None), more).await
+    }
+
+    async fn user_with(&self, grant: Option<Grant>, more_grants: Vec<Grant>) -> User {
         let role = if grant.is_some() { nodectl_pki::Role::User } else { nodectl_pki::Role::Operator };
         let certificate = self.authority.certificate();
         let token =
@@ -108,7 +118,7 @@ impl World {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
-            more_grants: Vec::new(),
+            more_grants,
             used: 0,
             grant,
         }));

@@ -1,4 +1,5 @@
-//! Every role against every public RPC. `tests/cluster/tenants/access.rs` adds the dashboard, the
+//! Each kind of grant against every public RPC, as `table.txt` lists them.
+//! `tests/cluster/tenants/access.rs` adds the dashboard, the
 //! registry and git, which need a real node.
 
 use super::*;
@@ -6,95 +7,39 @@ use crate::PUBLIC_SERVICES;
 use nodectl_proto::v1;
 use prost_reflect::MessageDescriptor;
 
-/// The callers that may use each method in the tenant `billing`, besides administrators: its viewer,
-/// its deployer, a deployer of one of its apps, its owner, and the owner of another tenant.
-const ALLOWED: &[(&str, &str)] = &[
-    ("viewer deployer app owner other", "Cluster/Status Tenants/List Tenants/Join Tenants/WhoAmI"),
-    (
-        "viewer deployer app owner",
-        "Apps/WatchDeployment Apps/Releases Apps/Compare Apps/List Apps/Status Apps/Why Instances/Logs \
-         Config/Show Config/History Secrets/List Volumes/List Volumes/Inspect Jobs/List Jobs/History \
-         Backups/List Backups/GetOperations \
-         Uptests/Get Drills/Get Events/Watch Tasks/List Tasks/Logs Images/List Images/Inspect Registry/Save \
-         Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
-         SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
-    ),
-    ("viewer deployer app owner", "Logs/Search Logs/GetRetention History/Requests History/Incidents"),
-    ("deployer app owner", "DryRuns/Show"),
-    ("viewer deployer owner", "Priorities/GetLimit"),
-    ("viewer deployer app owner", "Waits/ForDeployment Waits/ForRemoval"),
-    ("viewer deployer app owner other", "SelfService/Get SelfService/CreateTenant"),
-    ("owner", "SelfService/RemoveTenant SelfService/ListDestinations"),
-    ("owner", "Alerts/ListReceivers Alerts/SetReceiver Alerts/RemoveReceiver Alerts/TestReceiver"),
-    ("owner", "Logs/SetRetention"),
-    ("deployer app owner", "DatabaseRoles/Switchover"),
-    ("owner", "DatabaseRoles/Failover"),
-    ("viewer deployer app owner", "Dependencies/List"),
-    ("deployer app owner", "Dependencies/Request Dependencies/Withdraw"),
-    ("owner", "Dependencies/Approve Dependencies/SetValues Dependencies/Refuse Dependencies/Revoke"),
-    ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
-    (
-        "deployer app owner",
-        "Apps/Deploy Apps/Plan Apps/CancelDeployment Apps/Promote Apps/Pause Apps/Resume Apps/SetTraffic \
-         Apps/Rollback Apps/Scale Apps/Restart Apps/Stop Apps/Start Apps/Remove Instances/Exec \
-         Config/Change Volumes/Remove VolumeData/Export VolumeData/Import Jobs/Run Jobs/Stop Uptests/Run \
-         JobControl/Pause JobControl/Resume JobControl/Retry JobControl/Skip \
-         Backups/Run Backups/Verify Backups/Restore \
-         Drills/Run Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
-         Tasks/FindBuild \
-         Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
-         VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
-    ),
-    ("deployer app owner", "GitDeploys/Deploy Repositories/ConnectApp Repositories/DisconnectApp"),
-    ("viewer deployer app owner", "Repositories/List Previews/List"),
-    ("deployer owner", "Previews/Create Previews/Approve Previews/Remove"),
-    ("viewer deployer owner", "Projects/Inspect ProjectRecords/Get ProjectBackups/List"),
-    ("deployer owner", "Projects/Deploy ProjectBackups/Create ProjectBackups/Restore"),
-    ("viewer deployer app owner other", "Templates/List"),
-    ("deployer owner", "ProjectPasswords/Reveal ProjectPasswords/GetStored"),
-    ("viewer deployer app owner", "Stacks/List"),
-    ("deployer app owner", "Stacks/Rebuild"),
-    ("owner", "Stacks/Get Stacks/Set Stacks/Build Stacks/Remove"),
-    ("viewer deployer app owner", "Edits/ListDomains"),
-    ("deployer owner", "Edits/Rename"),
-    ("viewer deployer app owner", "Controls/ListBlocks"),
-    ("deployer app owner", "Controls/SetMaintenance Controls/AddBlocks Controls/RemoveBlocks"),
-    (
-        "deployer app owner",
-        "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",
-    ),
-    ("viewer deployer app owner", "Databases/List"),
-    ("viewer deployer app owner", "Operations/List Operations/Get Operations/Watch"),
-    ("deployer app owner", "Operations/Cancel Operations/Resume ProjectRollouts/Start"),
-    ("deployer owner", "DataRollbacks/Plan DataRollbacks/Start"),
-    ("deployer owner", "DatabaseAdmin/Upgrade DatabaseAdmin/Restore DatabaseAdmin/ChangePassword"),
-    ("deployer owner", "DatabaseAdmin/StartImport DatabaseAdmin/FinishImport"),
-    (
-        "deployer app owner",
-        "DatabaseAdmin/ListUsers DatabaseAdmin/AddUser DatabaseAdmin/ResetUser DatabaseAdmin/RemoveUser",
-    ),
-    ("deployer app owner", "Databases/GetLogin"),
-    ("deployer owner", "Databases/SetLogin Databases/Configure"),
-    (
-        "deployer owner",
-        "Databases/Create Databases/Update Databases/Attach Databases/Detach Databases/Remove",
-    ),
-    ("viewer deployer app owner", "DatabaseArchives/List"),
-    ("deployer owner", "DatabaseArchives/Restore DatabaseArchives/Fork"),
-    ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
-    (
-        "owner",
-        "Registry/Login Registry/Logout Ingress/AddCertificate Ingress/RemoveCertificate \
-         Ingress/RenewCertificate Tokens/Create Tokens/List Tokens/Revoke Tenants/ListUsers \
-         Tenants/RemoveUser Tenants/SetRole Audit/List Network/Allow Network/Revoke Network/SetOptions \
-         Network/SetGroup Network/RemoveGroup AuditChain/Verify",
-    ),
-];
+/// The cells of each line of `table.txt`, beginning with the headings.
+static TABLE: LazyLock<Vec<Vec<&str>>> = LazyLock::new(|| {
+    let lines = include_str!("table.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.map(|line| line.split_whitespace().collect()).collect()
+});
+
+pub(in crate::tests) fn has_row(method: &str) -> bool {
+    TABLE.iter().any(|row| row[0] == method)
+}
 
 pub(super) fn is_allowed(caller: &str, method: &str) -> bool {
-    let has = |list: &str, word: &str| list.split(' ').any(|known| known == word);
-    caller == "administrator"
-        || ALLOWED.iter().any(|(callers, methods)| has(callers, caller) && has(methods, method))
+    let row = TABLE.iter().find(|row| row[0] == method);
+    let row = row.unwrap_or_else(|| panic!("{method} needs a row in table.txt"));
+    match caller {
+        "administrator" => true,
+        "nobody" => false,
+        _ => row[TABLE[0].iter().position(|heading| *heading == caller).unwrap()] == "x",
+    }
+}
+
+#[test]
+fn every_public_method_has_one_complete_row() {
+    let mut methods = public_methods();
+    methods.sort();
+    let missing: Vec<&String> = methods.iter().filter(|method| !has_row(method)).collect();
+    assert!(missing.is_empty(), "add rows to table.txt for {missing:?}");
+
+    let mut listed: Vec<&str> = TABLE[1..].iter().map(|row| row[0]).collect();
+    listed.sort();
+    assert_eq!(listed, methods);
+    for row in &TABLE[1..] {
+        assert!(row.len() == TABLE[0].len() && row[1..].iter().all(|it| ["x", "-"].contains(it)), "{row:?}");
+    }
 }
 
 pub(super) fn public_methods() -> Vec<String> {
@@ -119,7 +64,9 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
     let callers = [
         ("viewer", world.user(grant("billing", Role::Viewer, None)).await),
         ("deployer", world.user(grant("billing", Role::Deployer, None)).await),
-        ("app", world.user(grant("billing", Role::Deployer, Some("shop"))).await),
+        ("app-viewer", world.user(grant("billing", Role::Viewer, Some("shop"))).await),
+        ("app-deployer", world.user(grant("billing", Role::Deployer, Some("shop"))).await),
+        ("viewer+app", world.viewer_who_deploys(&["shop", "blog"]).await),
         ("owner", world.user(grant("billing", Role::Owner, None)).await),
         ("other", world.user(grant("search", Role::Owner, None)).await),
         ("nobody", User { token: String::new(), channel: anonymous.clone(), ..administrator.clone() }),
@@ -187,6 +134,7 @@ async fn no_request_field_reaches_another_tenant_or_app() {
 
     let other_tenant = world.user(grant("search", Role::Owner, None)).await;
     let other_app = world.user(grant("billing", Role::Deployer, Some("blog"))).await;
+    let viewer = world.viewer_who_deploys(&["blog", "wiki"]).await;
     let mut wrong = Vec::new();
     for method in public_methods() {
         let mut request = about_shop(&descriptor(&method).input());
@@ -198,7 +146,11 @@ async fn no_request_field_reaches_another_tenant_or_app() {
 
         let text = request.to_string();
         let names_app = ["\"app\"", "\"target\"", "\"volume\""].iter().any(|field| text.contains(field));
-        let cases = [("tenant", &other_tenant, text.contains("billing")), ("app", &other_app, names_app)];
+        let cases = [
+            ("tenant", &other_tenant, text.contains("billing")),
+            ("app", &other_app, names_app),
+            ("viewed app", &viewer, names_app && !is_allowed("viewer", &method)),
+        ];
         for (kind, user, _) in cases.into_iter().filter(|case| case.2) {
             let result = user.call(&method, request.clone()).await;
             let is_safe = match &result {
