@@ -2,9 +2,12 @@
 
 use crate::{Error, kinds, node_leave};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::ids::TenantName;
-use nodectl_model::operation::{Author, Operation, Plan, RECORD_BYTES_MAX, START_KEY};
+use nodectl_model::operation::{
+    Author, Operation, Plan, RECORD_BYTES_MAX, SPLIT_RECORD_BYTES_MAX, START_KEY,
+};
 use nodectl_model::time::Timestamp;
 
 /// The author of the work that the leader starts by itself.
@@ -12,8 +15,8 @@ pub const CONTROLLER: &str = "controller";
 
 /// For each tenant, and for the cluster.
 const ACTIVE_MAX: usize = 32;
-/// The plan's share of a record. Notes and errors take the rest.
-const PLAN_BYTES_MAX: usize = RECORD_BYTES_MAX - 25_000;
+/// The share of a record that its notes and errors may take.
+const NOTES_BYTES_MAX: usize = 25_000;
 /// A record grows by up to two rollouts for each app.
 const BYTES_PER_APP: usize = 250;
 
@@ -29,10 +32,21 @@ pub fn new_operation(
     Operation::new(id, tenant, plan, steps, author, state.incarnation, now)
 }
 
-/// Whether the record of a plan with this many apps stays within the size of a setting.
-pub fn fits_record(plan: &Plan, apps: usize) -> bool {
-    let bytes = serde_json::to_vec(plan).expect("a plan has a JSON form").len();
-    bytes + apps * BYTES_PER_APP <= PLAN_BYTES_MAX
+/// Refuses a plan whose record, with this many apps, could outgrow the settings that the cluster's level gives it.
+pub fn check_size(state: &ClusterState, plan: &Plan, apps: usize) -> Result<(), Error> {
+    let plan_bytes = serde_json::to_vec(plan).expect("a plan has a JSON form").len();
+    let record_bytes = plan_bytes + apps * BYTES_PER_APP + NOTES_BYTES_MAX;
+    if record_bytes > SPLIT_RECORD_BYTES_MAX {
+        return Err(Error::TooLarge(format!(
+            "the {} of {} has too many apps or nodes for one operation: divide it",
+            plan.kind(),
+            plan.subject()
+        )));
+    }
+    if record_bytes > RECORD_BYTES_MAX {
+        state.require_level(LEVEL_8, "an operation on this many apps or nodes")?;
+    }
+    Ok(())
 }
 
 /// The active operation that `new` repeats. Refuses a conflicting one.

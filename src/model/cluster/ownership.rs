@@ -81,6 +81,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("operation/active/", Owner::Tenant),
     ("operation/data/", Owner::Tenant),
     (operation::FINISHED, Owner::Tenant),
+    (operation::PARTS, Owner::Tenant),
     (backup::project::INDEX, Owner::Tenant),
     (backup::project::CONTENT, Owner::Tenant),
     ("registry/tenant-login/", Owner::Tenant),

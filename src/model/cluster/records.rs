@@ -70,7 +70,7 @@ records! {
         pub(crate) MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
-        pub OPERATION: crate::operation::Operation = crate::operation::ACTIVE;
+        pub OPERATION: crate::operation::Stored = crate::operation::ACTIVE;
         pub OUTSIDE_SERVICE: crate::outside::OutsideService = crate::outside::RECORDS;
         pub PRIORITY_LIMIT: u32 = priority::LIMITS;
         pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX;
@@ -214,9 +214,13 @@ impl ClusterState {
     pub fn unreadable_records(&self, kept: &[&Keys], prefix: &str) -> Vec<Unreadable> {
         let from_prefix = self.settings.range(prefix.to_owned()..);
         let settings = from_prefix.take_while(|(key, _)| key.starts_with(prefix));
-        settings
-            .filter_map(|(key, setting)| kept.iter().find_map(|keys| keys.problem(key, setting)))
-            .collect()
+        let problem = |key: &str, setting: &Setting| {
+            let of_parts = || Some(Unreadable::new(key, &self.problem_of_parts(key, setting)?));
+            kept.iter()
+                .filter(|keys| keys.contains(key))
+                .find_map(|keys| keys.problem(key, setting).or_else(of_parts))
+        };
+        settings.filter_map(|(key, setting)| problem(key, setting)).collect()
     }
 
     /// Call before a decision that needs every record of a type whose key starts with `prefix`.

@@ -12,6 +12,7 @@
 
 mod data_rollback;
 mod holds;
+mod parts;
 mod plan;
 pub mod project_rollout;
 mod records;
@@ -26,6 +27,7 @@ mod volume_swap;
 
 pub use data_rollback::DataRollback;
 pub use holds::Actor;
+pub use parts::{PARTS, Stored};
 pub use plan::{
     CopyProgress, DatabaseImport, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave,
     NodeRestart, Plan, ProjectData,
@@ -46,6 +48,8 @@ use std::fmt;
 
 /// Twice the limit of other settings, because a record lists all services of a project.
 pub const RECORD_BYTES_MAX: usize = 128 << 10;
+/// The limit of a record in several parts, which are written with one log entry. Since level 8.
+pub const SPLIT_RECORD_BYTES_MAX: usize = 1 << 20;
 
 // These keep a record within that limit.
 const NOTES_MAX: usize = 40;

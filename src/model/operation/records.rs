@@ -21,6 +21,8 @@ pub const START_KEY: &str = "operation/start";
 const KEPT_FOR: Duration = Duration::from_hours(7 * 24);
 /// For each tenant, and for the cluster.
 const KEPT_MAX: usize = 50;
+/// A large input is stored before its operation, with a few commands.
+const STAGING_TIME: Duration = Duration::from_mins(5);
 
 static CANCELLATION: Record<Cancellation> = Record::new(DATA);
 
@@ -46,15 +48,18 @@ impl Operation {
 
     /// The changes that store it, unless another writer has changed it since it was read.
     pub fn write<S>(&self, state: &ClusterState) -> Vec<SettingChange<S>> {
+        let (value, parts) = self.split(state);
         if self.finished_at.is_none() {
-            return vec![SettingChange::json(self.key(ACTIVE), self).if_version(self.version)];
+            let record = SettingChange::set(self.key(ACTIVE), value).if_version(self.version);
+            return std::iter::once(record).chain(parts).collect();
         }
 
         let mut changes = vec![
             SettingChange::remove(self.key(ACTIVE)).if_version(self.version),
             SettingChange::remove(self.cancellation_key()),
-            SettingChange::json(self.key(FINISHED), self),
+            SettingChange::set(self.key(FINISHED), value),
         ];
+        changes.extend(parts);
         let data = format!("{}/", self.key(DATA));
         changes.extend(
             state.settings_under(&data).map(|(part, _)| SettingChange::remove(format!("{data}{part}"))),
@@ -78,8 +83,8 @@ impl ClusterState {
 
     pub fn operation(&self, id: &str) -> Option<Operation> {
         let mut all = self.settings_under(ACTIVE).chain(self.settings_under(FINISHED));
-        let (_, setting) = all.find(|(key, _)| key.rsplit('/').next() == Some(id))?;
-        Some(Operation { version: setting.version, ..setting.readable(&OPERATION)? })
+        let (name, setting) = all.find(|(key, _)| key.rsplit('/').next() == Some(id))?;
+        self.read_operation(name, setting)
     }
 
     /// # Errors
@@ -136,15 +141,18 @@ impl ClusterState {
             }
         }
 
-        let is_orphan = |key: &&str| !self.settings_under(ACTIVE).any(|(active, _)| key.starts_with(active));
-        let orphans = self.settings_under(DATA).map(|(key, _)| key).filter(is_orphan);
-        expired.extend(orphans.map(|key| format!("{DATA}{key}")));
+        for (key, setting) in self.settings_under(DATA) {
+            let has_operation = self.settings_under(ACTIVE).any(|(active, _)| key.starts_with(active));
+            let may_be_staged = key.contains("/input/") && now.since(setting.updated_at) < STAGING_TIME;
+            if !has_operation && !may_be_staged {
+                expired.push(format!("{DATA}{key}"));
+            }
+        }
+        expired.extend(self.orphaned_parts());
         expired.into_iter().map(SettingChange::remove).collect()
     }
 
     fn operations_under(&self, prefix: &'static str) -> impl Iterator<Item = Operation> {
-        self.settings_under(prefix).filter_map(|(_, setting)| {
-            Some(Operation { version: setting.version, ..setting.readable(&OPERATION)? })
-        })
+        self.settings_under(prefix).filter_map(|(name, setting)| self.read_operation(name, setting))
     }
 }

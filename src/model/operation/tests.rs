@@ -55,3 +55,66 @@ fn input_ends_with_the_operation_and_its_record_a_week_later() {
     let expired_on = |day: u64| state.expired_operations(Timestamp::from_unix_ms(day * 86_400_000)).len();
     assert_eq!([6, 8].map(expired_on), [0, 1]);
 }
+
+fn at_level(level: u32) -> ClusterState {
+    let mut state = ClusterState::default();
+    state.feature_level = level;
+    state
+}
+
+fn with_attachments(count: usize) -> Operation {
+    let mut operation = upgrade_at_last_step();
+    let Plan::DatabaseReplacement(plan) = &mut operation.plan else { unreachable!() };
+    let attachment = |index| (AppName::new(&format!("app-{index:05}")).unwrap(), "é".repeat(43));
+    plan.attachments = (0..count).map(attachment).collect();
+    operation
+}
+
+#[test]
+fn large_operation_is_stored_in_parts_that_end_with_it() {
+    let mut state = at_level(7);
+    let large = with_attachments(2000);
+    assert!(state.change_settings(&large.write(&state)).is_err());
+
+    state.feature_level = 8;
+    state.change_settings(&large.write(&state)).unwrap();
+    assert_eq!(state.setting("operation/active/default/ab").unwrap().value, "4");
+    let mut stored = state.operation("ab").unwrap();
+    assert_eq!(stored.plan, large.plan);
+    assert_eq!(stored.author, large.author);
+    assert!(state.change_settings(&large.write(&state)).is_err());
+
+    stored.plan = with_attachments(1500).plan;
+    stored.advance(NOW);
+    state.change_settings(&stored.write(&state)).unwrap();
+    assert_eq!(state.settings_under("operation/part/default/ab/").count(), 3);
+    assert_eq!(state.operations()[0].plan, stored.plan);
+    assert!(state.expired_operations(NOW).is_empty());
+
+    for _ in 0..2 {
+        state.change_settings(&state.expired_operations(Timestamp::from_unix_ms(8 * 86_400_000))).unwrap();
+    }
+    assert!(state.settings.is_empty());
+}
+
+#[test]
+fn operation_without_one_of_its_parts_is_unreadable() {
+    let mut state = at_level(8);
+    state.change_settings(&with_attachments(2000).write(&state)).unwrap();
+    let tenant = TenantName::default_tenant();
+    assert!(state.require_readable_operations(Some(&tenant)).is_ok());
+
+    state.change_settings(&[SettingChange::remove("operation/part/default/ab/0003")]).unwrap();
+    assert_eq!(
+        state.require_readable_operations(Some(&tenant)).unwrap_err().key,
+        "operation/active/default/ab"
+    );
+}
+
+#[test]
+fn input_without_an_operation_stays_for_five_minutes() {
+    let mut state = ClusterState::default();
+    state.change_settings(&[SettingChange::set("operation/data/default/ab/input/0000", "")]).unwrap();
+    let expired_at = |minute: u64| state.expired_operations(Timestamp::from_unix_ms(minute * 60_000)).len();
+    assert_eq!([4, 6].map(expired_at), [0, 1]);
+}

@@ -167,9 +167,7 @@ fn close(attempt: &mut Attempt, mut plan: DatabaseReplacement) -> Result<Progres
         plan_moves(attempt, &mut plan)?;
         plan.databases = attempt.select(&source, Sql::ListDatabases)?;
         let stored = Plan::DatabaseReplacement(plan.clone());
-        if !start::fits_record(&stored, plan.attachments.len()) {
-            return Err(Error::TooLarge(format!("{} has too many databases and apps to copy", plan.source)));
-        }
+        start::check_size(&attempt.state, &stored, plan.attachments.len())?;
         attempt.operation.note(format!("closing {} to its apps", plan.source));
         attempt.save_plan(stored)?;
     }
