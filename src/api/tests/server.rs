@@ -86,6 +86,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Priorities",
                     "nodectl.v1.ProjectBackupLifecycle",
                     "nodectl.v1.ProjectBackups",
+                    "nodectl.v1.ProjectLifecycle",
                     "nodectl.v1.ProjectPasswords",
                     "nodectl.v1.ProjectRecords",
                     "nodectl.v1.ProjectRollouts",

@@ -30,6 +30,14 @@ impl ClusterState {
         marks.map(|mark| mark.app).collect()
     }
 
+    /// Whether a present or removed app of the project has data, for which its secrets stay.
+    pub fn project_has_data(&self, project: &AppKey) -> bool {
+        let is_member = |key: &AppKey| self.project_of(key).as_ref() == Some(&project.app);
+        let is_own = |mark: &Mark| mark.app.tenant == project.tenant && mark.project == project.app;
+        self.apps_of(&project.tenant).any(|app| is_member(&app.key) && self.has_data(&app.key))
+            || self.project_marks().iter().any(is_own)
+    }
+
     /// Call for an app of `project` that was just deleted.
     pub(super) fn keep_project_secrets(&mut self, app: &AppKey, project: &AppName) {
         if self.has_data(app) {

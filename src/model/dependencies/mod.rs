@@ -211,7 +211,7 @@ impl ClusterState {
     }
 
     /// The apps of the same tenant whose current releases depend on `app`.
-    pub(crate) fn dependents_of(&self, app: &AppKey) -> Vec<AppKey> {
+    pub fn dependents_of(&self, app: &AppKey) -> Vec<AppKey> {
         self.apps_where(&app.tenant, |spec| {
             spec.network.depends_on.iter().any(|dependency| dependency.key(&app.tenant) == *app)
         })

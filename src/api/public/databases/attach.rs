@@ -15,6 +15,7 @@ use nodectl_model::command::Reply;
 use nodectl_model::database::{Change, Database};
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_proto::v1;
+use std::sync::Arc;
 
 impl Api {
     pub(super) fn change_attachment(
@@ -37,6 +38,12 @@ impl Api {
                 false => Change::Detach { app: app.app.clone() },
             };
             let action = change.of(&database.key, Vec::new());
+            let has_variable = |other: &&Arc<Database>| {
+                other.key != database.key && other.attachments.get(&app.app) == Some(&variable)
+            };
+            let replaced =
+                state.databases_of(&app.tenant).find(has_variable).filter(|_| attaches && request.replace);
+            let detach = replaced.map(|old| Change::Detach { app: app.app.clone() }.of(&old.key, Vec::new()));
 
             let requested = request.roll.unwrap_or_default();
             check_can_roll(&state, &app, &requested)?;
@@ -44,16 +51,19 @@ impl Api {
             let roll = Roll::new(Some(requested), &format!("database {}", database.key), &touched)?;
 
             let mut transaction = self.transaction(&state);
-            let reply = transaction.add(action.clone())?;
-            let change = |again: &mut Transaction| again.add(action.clone()).map(drop).map_err(Fault::from);
+            let add = |transaction: &mut Transaction| -> Result<Reply, Fault> {
+                if let Some(detach) = &detach {
+                    transaction.add(detach.clone())?;
+                }
+                Ok(transaction.add(action.clone())?)
+            };
+            let reply = add(&mut transaction)?;
+            let change = |again: &mut Transaction| add(again).map(drop);
             let apps = self.commit_and_roll(transaction, &change, &roll, &touched).await?;
 
-            Ok(v1::AttachDatabaseReply {
-                changed: reply != Reply::Unchanged,
-                variable,
-                apps,
-                notes: config::mistyped(&state, &ConfigKey::of_app(&app)).into_iter().collect(),
-            })
+            let mut notes = Vec::from_iter(config::mistyped(&state, &ConfigKey::of_app(&app)));
+            notes.extend(replaced.map(|old| format!("it replaces database {}, which is detached", old.key)));
+            Ok(v1::AttachDatabaseReply { changed: reply != Reply::Unchanged, variable, apps, notes })
         })
     }
 }

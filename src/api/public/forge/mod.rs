@@ -2,11 +2,13 @@
 
 mod ci;
 mod connect;
+mod disconnection;
 mod options;
 mod platform;
 mod previews;
 pub(crate) mod webhook;
 
+pub(crate) use disconnection::Disconnection;
 pub(crate) use platform::{check_controls_previews, check_removable, confinement};
 
 use crate::public::scope::Scope;

@@ -8,6 +8,7 @@ use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
 use nodectl_model::tenant::rights::Role;
+use nodectl_project::compose::is_secret_of;
 use nodectl_project::compose::template::{self, Record, Template};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -245,6 +246,13 @@ pub(crate) fn exists(state: &ClusterState, project: &AppKey) -> bool {
 fn projects<'a>(state: &'a ClusterState, tenant: &'a TenantName) -> impl Iterator<Item = AppName> + 'a {
     let owners = state.apps.keys().chain(state.volumes.keys().map(|volume| &volume.app));
     owners.filter(move |key| key.tenant == *tenant).filter_map(move |key| state.project_of(key))
+}
+
+/// Whether the secret is one that the project's deploys set.
+pub(crate) fn is_own_secret(state: &ClusterState, project: &AppKey, id: &SecretId) -> bool {
+    is_secret_of(project.app.as_str(), id.name.as_str())
+        && !id.name.is_dependency_value()
+        && state.owner_of_secret(id).is_none()
 }
 
 pub(crate) fn record_id(project: &AppKey) -> Result<SecretId, Fault> {

@@ -18,6 +18,9 @@ pub struct AttachArguments {
     /// The variable's name [default: DATABASE_URL or REDIS_URL]
     #[arg(long = "as", value_name = "VARIABLE")]
     variable: Option<String>,
+    /// Detach the database that has this variable now, in the same rollout
+    #[arg(long)]
+    replace: bool,
 }
 
 #[derive(Args, Debug)]
@@ -52,17 +55,18 @@ struct AttachmentView<'a> {
 }
 
 pub async fn attach(args: AttachArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    change(args.common, Some(args.variable.unwrap_or_default()), client).await
+    change(args.common, Some(args.variable.unwrap_or_default()), args.replace, client).await
 }
 
 pub async fn detach(args: DetachArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    change(args, None, client).await
+    change(args, None, false, client).await
 }
 
 /// Detaches if `variable` is `None`.
 async fn change(
     args: DetachArguments,
     variable: Option<String>,
+    replace: bool,
     client: &Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
@@ -82,6 +86,7 @@ async fn change(
         app: app.clone(),
         variable: variable.unwrap_or_default(),
         roll: Some(roll.request()),
+        replace,
     });
     let mut databases = service(client).await?;
     let reply = if attaches { databases.attach(message).await } else { databases.detach(message).await };

@@ -1,13 +1,11 @@
-//! `nodectl project ls`, `show` and `rm`. A project is the set of apps that name it.
+//! `nodectl project ls` and `show`. A project is the set of apps that name it.
 
-use super::{backups, record, secrets};
+use super::{backups, record, removal};
 use crate::client::{Client, request};
 use crate::commands::apps::status::{ready_text, release_text};
-use crate::commands::apps::{app, volume};
-use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
-use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, say, states};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, states};
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_project::compose::Options;
@@ -72,12 +70,12 @@ pub struct RmArguments {
     project: String,
     /// Also delete its volumes; otherwise the next deploy of the project reuses them
     #[arg(long)]
-    volumes: bool,
+    pub(super) volumes: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
-    yes: bool,
+    pub(super) yes: bool,
     #[command(flatten)]
-    output: OutputArguments,
+    pub(super) output: OutputArguments,
 }
 
 #[derive(Serialize)]
@@ -134,15 +132,7 @@ async fn run_deployed(verb: DeployedVerb, client: Client) -> anyhow::Result<Exit
         DeployedVerb::Restore(args) => Box::pin(backups::restore(args, &client)).await?,
         DeployedVerb::Rm(args) => {
             let (name, apps) = find(&projects, &args.project)?;
-            if apps.iter().any(|status| status.has_hidden_project_apps) {
-                return Err(Failure::new(format!(
-                    "project {name} has apps that you may not remove, so nothing was removed"
-                ))
-                .hint("ask a deployer of the whole tenant, or remove your app with `nodectl app rm`")
-                .into());
-            }
-            let apps: Vec<String> = apps.iter().map(|status| app_of(status).to_owned()).collect();
-            return remove(name, &apps, &args, &client).await;
+            return Box::pin(removal::run(name, apps, &args, &client)).await;
         }
     }
 
@@ -288,109 +278,4 @@ fn project_state(apps: &[&v1::AppStatus]) -> (&'static str, Tone) {
     } else {
         ("degraded", Tone::Warn)
     }
-}
-
-async fn remove(
-    name: &str,
-    apps: &[String],
-    args: &RmArguments,
-    client: &Client,
-) -> anyhow::Result<ExitCode> {
-    let out = Out::new(args.output);
-    if !args.yes && confirm::is_interactive(&out) {
-        let volumes = if args.volumes { "delete" } else { "keep" };
-        confirm::require(&format!(
-            "remove project {name} ({}), and {volumes} its volumes?",
-            apps.join(", ")
-        ))?;
-    }
-
-    disconnect(name, client, &out).await?;
-    let code = remove_apps(apps, args.volumes, client, &out).await?;
-    if code != ExitCode::SUCCESS {
-        return Ok(code);
-    }
-    secrets::remove_unused(name, |_| false, client).await;
-    if args.volumes {
-        warn_of_older_volumes(name, client).await?;
-    }
-    let record = nodectl_project::compose::template::record_name(name);
-    if secrets::list(client).await.is_ok_and(|all| all.iter().any(|secret| secret.name == record)) {
-        out.note(format!("its generated passwords are kept for its volumes and backups; `nodectl secret rm {record}` deletes them"));
-    }
-
-    if out.is_json() {
-        out.json(&json!({ "project": name, "removed": apps }))?;
-    } else {
-        out.line(format!("removed project {name}"))?;
-    }
-    Ok(code)
-}
-
-/// Keeps the next commit from bringing the project back. An app of the same name keeps its connection.
-async fn disconnect(project: &str, client: &Client, out: &Out) -> anyhow::Result<()> {
-    if list_apps(client).await?.apps.iter().any(|status| app_of(status) == project) {
-        return Ok(());
-    }
-
-    let mut repositories = v1::repositories_client::RepositoriesClient::new(client.channel().await?);
-    let message = request(v1::DisconnectRepositoryRequest { tenant: String::new(), app: project.to_owned() });
-    match repositories.disconnect_app(message).await {
-        Ok(reply) => out.note(format!("disconnected from {}", plain(&reply.into_inner().url))),
-        Err(status) if matches!(status.code(), tonic::Code::NotFound | tonic::Code::PermissionDenied) => {}
-        Err(status) => return Err(from_status(status)),
-    }
-    Ok(())
-}
-
-/// The volumes of services that were removed earlier no longer have an app that names the project.
-async fn warn_of_older_volumes(project: &str, client: &Client) -> anyhow::Result<()> {
-    let apps = list_apps(client).await?.apps;
-    let prefix = format!("{project}-");
-    for record in list_volumes(client).await?.into_iter().filter_map(|view| view.record) {
-        let owner = record.app.unwrap_or_default().app;
-        if owner.starts_with(&prefix) && apps.iter().all(|status| app_of(status) != owner) {
-            let volume = format!("{owner}/{}.{}", record.name, record.slot);
-            confirm::warn(&[format!(
-                "volume {volume} of a removed app is kept; `nodectl volume rm` deletes it"
-            )]);
-        }
-    }
-    Ok(())
-}
-
-/// Removes the apps together, waits until they are gone, and names the volumes that stay.
-pub(super) async fn remove_apps(
-    apps: &[String],
-    volumes: bool,
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<ExitCode> {
-    for name in apps {
-        let message = request(v1::AppRequest { app: name.clone(), volumes, ..Default::default() });
-        confirm::warn(&client.apps().await?.remove(message).await.map_err(from_status)?.into_inner().notes);
-    }
-
-    let mut kept = Vec::new();
-    for name in apps {
-        let bar = app::progress(out);
-        let gone = tokio::select! {
-            gone = app::until_gone(name, client, &bar) => Some(gone),
-            _ = tokio::signal::ctrl_c() => None,
-        };
-        bar.finish_and_clear();
-        let Some(gone) = gone else {
-            say(Tone::Warn, "\nthe removal continues in the background");
-            return Ok(ExitCode::from(INTERRUPTED));
-        };
-
-        gone?;
-        out.note(format!("removed {name}"));
-        kept.extend(volume::names_of(name, client).await);
-    }
-
-    if !kept.is_empty() && !volumes {
-        say(Tone::Dim, &format!("volumes kept: {}", kept.join(", ")));
-    }
-    Ok(ExitCode::SUCCESS)
 }
