@@ -23,6 +23,10 @@ pub const TENANT_KEY: &str = "nodectl-tenant";
 pub const SERVERS_KEY: &str = "nodectl-servers";
 /// Request metadata that lets a client repeat a write, and get the first result.
 pub const REQUEST_ID_KEY: &str = "nodectl-request-id";
+/// Request metadata with the fingerprint of a dry run. The call is refused unless that is still its plan.
+pub const PLAN_KEY: &str = "nodectl-plan";
+/// Metadata of that refusal, with the fingerprint of the present plan.
+pub const PLAN_CHANGED_KEY: &str = "nodectl-plan-changed";
 
 type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
 
@@ -54,6 +58,23 @@ impl RawClient {
                 return Box::pin(async { Err(Status::invalid_argument("invalid tenant name")) });
             };
             request.headers_mut().insert(TENANT_KEY, tenant);
+            (inner.0)(request)
+        })
+    }
+
+    /// A client whose calls are refused unless their plan has this fingerprint. An empty one confirms nothing.
+    pub fn with_plan(&self, fingerprint: &str) -> Self {
+        if fingerprint.is_empty() {
+            return self.clone();
+        }
+
+        let inner = self.clone();
+        let fingerprint = http::HeaderValue::from_str(fingerprint).ok();
+        Self::new(move |mut request| {
+            let Some(fingerprint) = fingerprint.clone() else {
+                return Box::pin(async { Err(Status::invalid_argument("invalid fingerprint of a plan")) });
+            };
+            request.headers_mut().insert(PLAN_KEY, fingerprint);
             (inner.0)(request)
         })
     }

@@ -9,6 +9,7 @@ use crate::auth::authorizer::{Authorizer, Principal};
 use crate::auth::table::{self, CallerKind, allowed};
 use crate::auth::{self, Call, Requirement, Rule};
 use crate::listen::Origin;
+use crate::public::dry_runs::confirmation;
 use crate::{CALLER, Store, sensitive};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -16,7 +17,7 @@ use http::{Request, Response};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::UNAUTHENTICATED_KEY;
 use nodectl_proto::policy;
-use nodectl_proto::raw::{SERVERS_KEY, STALE_KEY, TENANT_KEY};
+use nodectl_proto::raw::{PLAN_KEY, SERVERS_KEY, STALE_KEY, TENANT_KEY};
 use nodectl_proto::server;
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -323,9 +324,21 @@ async fn dispatch_as(
     let is_stale =
         call.rule.is_read_only && request.headers().get(STALE_KEY).is_some_and(|value| value == "true");
     let caller = call.caller;
-    let handler = sensitive::hide_from_viewers(call.clone(), dispatch(routes, request));
+    let handler = sensitive::hide_from_viewers(call.clone(), dispatch_if_confirmed(routes, request));
     let handler = auth::scope(call, store, ALLOWS_STALE.scope(is_stale, handler));
     CALLER.scope(caller, handler).await
+}
+
+fn dispatch_if_confirmed(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+    if !request.headers().contains_key(PLAN_KEY) {
+        return dispatch(routes, request);
+    }
+    Box::pin(async move {
+        match confirmation::check(routes.clone(), request).await {
+            Ok(request) => dispatch(routes, request).await,
+            Err(refusal) => refusal.into_http(),
+        }
+    })
 }
 
 fn dispatch(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {

@@ -11,7 +11,7 @@ pub(super) mod dependencies;
 pub(super) mod distribution;
 pub(super) mod dns;
 pub(super) mod drills;
-mod dry_runs;
+pub(super) mod dry_runs;
 pub(super) mod edits;
 pub(super) mod failover;
 pub(super) mod forge;

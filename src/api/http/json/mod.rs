@@ -13,7 +13,7 @@ use crate::{Api, PUBLIC_SERVICES};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
 use nodectl_pki::mesh::Caller;
-use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
+use nodectl_proto::raw::{PLAN_KEY, STALE_KEY, TENANT_KEY};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MethodDescriptor, ServiceDescriptor};
 use response::{Error, Framing};
@@ -76,6 +76,8 @@ impl Api {
         let is_stale = request.headers.get(STALE_KEY).is_some_and(|value| value == "true");
         let encoded = messages.iter().map(|message| message.encode_to_vec().into()).collect();
         let client = self.client_for(principal, &request).with_tenant(&tenant_of(&request, &messages[0]));
+        let client = client
+            .with_plan(header_text(&request, header::HeaderName::from_static(PLAN_KEY)).unwrap_or_default());
         let mut replies = client.with_request_id_of(&request.headers).call(&name, encoded, is_stale).await?;
         if method.is_server_streaming() {
             return Ok(response::stream(method.output(), replies, framing));

@@ -96,7 +96,8 @@ impl v1::backups_server::Backups for Api {
     }
 
     async fn restore(&self, request: Request<v1::RestoreBackupRequest>) -> Reply<v1::BackupOperations> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        request.dry_run |= self.is_dry_run;
         let selector = Selector::read(&request.tenant, &request.volume, true)?;
         moment::check_not_future(request.at_ms, self.store.now())?;
         self.await_catalogues().await?;

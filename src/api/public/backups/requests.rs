@@ -3,6 +3,7 @@
 use super::select::Selector;
 use super::show;
 use crate::public::cluster::nodes;
+use crate::public::dry_runs::{forecast, stored_work};
 use crate::public::workloads::storage::volumes::shared_by;
 use crate::{Api, Fault, StoreError, auth};
 use nodectl_base::clock;
@@ -52,6 +53,12 @@ impl Api {
         loop {
             let state = self.view(false).await?.state;
             let Plan { tasks, notes } = plan(&state)?;
+            if self.is_dry_run {
+                forecast::add_effects(
+                    tasks.iter().flat_map(|task| stored_work::of_backup_task(&state, task)),
+                );
+                forecast::depend_on(tasks.iter().flat_map(Task::subjects).filter_map(|it| it.app().cloned()));
+            }
             let new_id = || if is_dry_run { String::new() } else { format!("{:016x}", clock::random_u64()) };
             let (operations, changes) = enqueue(&state, tasks, new_id, self.store.now().unix_ms)?;
 

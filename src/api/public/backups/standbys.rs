@@ -3,6 +3,7 @@
 use super::requests;
 use super::select::Selector;
 use crate::public::cluster::nodes;
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, Store, StoreError, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::copies::{Kind, VolumeCopy};
@@ -58,6 +59,9 @@ impl Api {
 
         let covered: Vec<VolumeKey> =
             chosen.iter().flat_map(|it| it.originals(&state)).map(|it| it.key).collect();
+        forecast::add_effects(
+            covered.iter().map(|key| format!("The standby of volume {key} replaces its data.")),
+        );
         if selected.iter().all(|record| covered.contains(&record.key)) {
             return Ok(Some(reply));
         }

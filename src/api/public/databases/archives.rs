@@ -3,6 +3,7 @@
 
 use super::{NewDatabase, database_name, find, newer};
 use crate::public::backups::moment::check_not_future;
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -250,6 +251,7 @@ impl Api {
             )));
         }
 
+        forecast::add_effects([format!("Database {key} gets its data from the backups of {original}.")]);
         let (new, mut reply) = self.plan_restore(&state, &original, key, &request).await?;
         reply.notes = [self.create_database(new).await?.notes, reply.notes].concat();
         Ok(reply)
@@ -333,7 +335,8 @@ impl Api {
             return Err(no_backups(&key));
         }
         let access = self.open_backup_store(&state)?;
-        for survey in &surveys {
+        forecast::add_effects([format!("Deletes all backups of database {key} for good.")]);
+        for survey in surveys.iter().filter(|_| !self.is_dry_run) {
             self.run_job(None, survey.deletion(&access)).await.map_err(store_fault)?;
         }
         Ok(v1::DeleteDatabaseArchivesReply {

@@ -83,7 +83,8 @@ struct Changes(watch::Receiver<Arc<View>>);
 #[tonic::async_trait]
 impl Watch for Changes {
     async fn changed(&mut self) -> Option<View> {
-        self.0.changed().await.ok()?;
-        Some(View::clone(&self.0.borrow_and_update()))
+        // Only the handler changes the copy, so it must not wait for anybody else.
+        let has_changed = self.0.has_changed().ok()?;
+        has_changed.then(|| View::clone(&self.0.borrow_and_update()))
     }
 }

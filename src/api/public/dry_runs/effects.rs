@@ -10,7 +10,7 @@ use nodectl_model::app::{App, Deployment, Release, Stage};
 use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::common::differing;
-use nodectl_model::tenant::rights::Role;
+use nodectl_model::tenant::{self, rights::Role};
 use nodectl_proto::v1;
 use nodectl_scheduler::simulate::settled;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +64,21 @@ impl States {
         dry_run
     }
 
+    /// The release and the data of each affected app, which a deploy or a restore changes even if no sentence does.
+    pub fn basis(&self, mut apps: BTreeSet<AppKey>) -> String {
+        let before = &self.immediate.before;
+        let of_app = |key: &AppKey| {
+            let release = before.app(key).and_then(|app| app.target);
+            let volumes: Vec<_> = before.volumes_of(key).map(|record| record.created_at).collect();
+            format!("{} {release:?} {volumes:?};", key.qualified())
+        };
+
+        apps.extend(self.apps());
+        let Change { before: old, after: new } = &self.immediate;
+        apps.extend(differing(&old.volumes, &new.volumes).map(|(volume, _)| volume.app.clone()));
+        apps.iter().filter(|key| auth::sees_app(key)).map(of_app).collect()
+    }
+
     fn apps(&self) -> BTreeSet<AppKey> {
         let Self { immediate: Change { before, after }, settled } = self;
         let mut apps: BTreeSet<AppKey> = keys(differing(&before.apps, &after.apps));
@@ -75,10 +90,16 @@ impl States {
 
 impl Change {
     fn of_app(&self, key: &AppKey) -> Vec<String> {
-        let Some((before, after)) = self.before.app(key).zip(self.after.app(key)) else { return Vec::new() };
+        let Some(after) = self.after.app(key) else { return Vec::new() };
+        let Some(before) = self.before.app(key) else {
+            let noun = if self.after.database(key).is_some() { "database" } else { "app" };
+            return vec![format!("Creates the {noun} {key}.")];
+        };
         let mut effects = Vec::new();
         if after.removing && !before.removing {
             effects.push(format!("{key} is removed, with its releases and routes."));
+            let kept = self.before.volumes_of(key).filter(|_| !after.discard);
+            effects.extend(kept.map(|record| format!("Volume {} is kept.", record.key)));
         } else if after.stopped && !before.stopped {
             effects.push(format!("{key} serves no requests and runs no jobs until it is started."));
         } else if before.stopped && !after.stopped {
@@ -234,7 +255,18 @@ impl Change {
             };
             format!("Node {} {effect}.", node.name)
         };
-        nodes.filter(|_| auth::is_administrator()).map(describe).collect()
+        let mut effects: Vec<String> = nodes.map(describe).collect();
+
+        let removed = changed.iter().filter(|id| !self.after.nodes.contains_key(*id));
+        for node in removed.filter_map(|id| self.before.nodes.get(id)) {
+            effects.push(format!("Node {} is removed from the cluster.", node.name));
+            let volumes = self.before.volumes_on(node.id);
+            effects.extend(
+                volumes.map(|record| format!("The data of volume {} stays on its disk.", record.key)),
+            );
+        }
+        effects.retain(|_| auth::is_administrator());
+        effects
     }
 
     /// Only owners and administrators can make these changes, and the methods' replies name the same users and tokens.
@@ -243,6 +275,12 @@ impl Change {
         let tokens = keys(differing(&before.tokens, &after.tokens));
         let revoked = tokens.iter().filter(|id| !after.tokens.contains_key(*id));
         let mut effects: Vec<String> = revoked.map(|id| format!("Token {id} is revoked.")).collect();
+
+        for (name, _) in before.settings_under(tenant::PREFIX) {
+            if after.setting(&format!("{}{name}", tenant::PREFIX)).is_none() {
+                effects.push(format!("Tenant {name} is removed."));
+            }
+        }
 
         for id in keys(differing(&before.operators, &after.operators)) {
             match (before.operators.get(&id), after.operators.get(&id)) {
@@ -261,7 +299,7 @@ fn keys<'a, K: Ord + Clone + 'a, V: 'a>(entries: impl Iterator<Item = (&'a K, &'
     entries.map(|(key, _)| key.clone()).collect()
 }
 
-fn listed(names: impl Iterator<Item = impl ToString>) -> Option<String> {
+pub(super) fn listed(names: impl Iterator<Item = impl ToString>) -> Option<String> {
     let names: Vec<String> = names.map(|name| name.to_string()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }

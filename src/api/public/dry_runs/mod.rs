@@ -2,10 +2,14 @@
 //!
 //! ```text
 //!   request ─► the method's handler ─► `copy` of the store ─► the scheduler ─► `effects`
+//!                      └─► `forecast`: the effects of work that it only stores, such as an operation
 //! ```
 
+pub(crate) mod confirmation;
 mod copy;
 mod effects;
+pub(crate) mod forecast;
+pub(crate) mod stored_work;
 
 use crate::auth::{self, Call, table};
 use crate::{Api, Fault, Store, middleware, registration};
@@ -14,13 +18,15 @@ use copy::StoreCopy;
 use nodectl_proto::raw::{RawClient, TENANT_KEY};
 use nodectl_proto::{rpc, v1};
 use prost::Message;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
 /// The methods that change only replicated state, or that skip their other effects if `Api::is_dry_run` is set.
-const METHODS: [&str; 27] = [
+pub(crate) const METHODS: &[&str] = &[
     rpc::apps::CANCEL_DEPLOYMENT.name,
+    rpc::apps::DEPLOY.name,
     rpc::apps::PAUSE.name,
     rpc::apps::PROMOTE.name,
     rpc::apps::REMOVE.name,
@@ -30,10 +36,18 @@ const METHODS: [&str; 27] = [
     rpc::apps::SCALE.name,
     rpc::apps::START.name,
     rpc::apps::STOP.name,
+    rpc::backups::REMOVE.name,
+    rpc::backups::RESTORE.name,
     rpc::config::CHANGE.name,
     rpc::controls::ADD_BLOCKS.name,
     rpc::controls::REMOVE_BLOCKS.name,
     rpc::controls::SET_MAINTENANCE.name,
+    rpc::data_rollbacks::START.name,
+    rpc::database_admin::CHANGE_PASSWORD.name,
+    rpc::database_admin::RESTORE.name,
+    rpc::database_admin::UPGRADE.name,
+    rpc::database_archives::DELETE.name,
+    rpc::database_archives::RESTORE.name,
     rpc::databases::ATTACH.name,
     rpc::databases::DETACH.name,
     rpc::databases::REMOVE.name,
@@ -41,12 +55,31 @@ const METHODS: [&str; 27] = [
     rpc::edits::REMOVE_DOMAIN.name,
     rpc::edits::SET.name,
     rpc::edits::SET_SECRET.name,
+    rpc::node_maintenance::LEAVE.name,
+    rpc::node_maintenance::MOVE_VOLUME.name,
+    rpc::node_maintenance::REBOOT.name,
+    rpc::nodes::REMOVE.name,
     rpc::nodes::SET_MODE.name,
+    rpc::operations::CANCEL.name,
+    rpc::operations::RESUME.name,
+    rpc::project_backup_lifecycle::REMOVE.name,
+    rpc::project_backups::CREATE.name,
+    rpc::project_backups::RESTORE.name,
+    rpc::project_lifecycle::REMOVE.name,
+    rpc::project_rollouts::START.name,
+    rpc::projects::DEPLOY.name,
+    rpc::secrets::REMOVE.name,
     rpc::secrets::SET.name,
+    rpc::self_service::REMOVE_TENANT.name,
+    rpc::tenants::REMOVE.name,
     rpc::tenants::REMOVE_USER.name,
     rpc::tenants::SET_ROLE.name,
     rpc::tokens::REVOKE.name,
+    rpc::volume_lifecycle::PURGE.name,
+    rpc::volume_lifecycle::PURGE_APP.name,
+    rpc::volume_lifecycle::RESET.name,
     rpc::volume_lifecycle::UNDELETE.name,
+    rpc::volumes::REMOVE.name,
 ];
 
 #[nodectl_macros::async_impl]
@@ -55,27 +88,24 @@ impl v1::dry_runs_server::DryRuns for Api {
         let (metadata, extensions, request) = request.into_parts();
         let call = Arc::new(authorize(&request.method, metadata.contains_key(TENANT_KEY))?);
 
-        let view = self.view(false).await?;
-        let before = view.state.clone();
-        let copy = Arc::new(StoreCopy::new(self.store.clone(), view));
-        let api = Api { store: copy.clone(), is_dry_run: true, ..self.clone() };
-        let reply = Box::pin(api.call_itself(&request.method, request.request, extensions));
-        let reply = auth::scope(call, Some(self.store.clone()), reply).await?;
-
-        let after = copy.view().state;
-        let states = tokio::task::spawn_blocking(move || effects::States::settle(before, after));
-        let mut dry_run = states.await.map_err(|error| Fault::Internal(error.to_string()))?.describe();
-        dry_run.fingerprint = blake3::hash(&dry_run.encode_to_vec()).to_hex().to_string();
-        dry_run.reply = reply;
-        Ok(Response::new(dry_run))
+        let dry_run = match request.method == rpc::projects::DEPLOY.name {
+            true => {
+                auth::scope(call, Some(self.store.clone()), Box::pin(self.try_project(request.request))).await
+            }
+            false => Box::pin(self.try_on_copy(call, request, extensions)).await,
+        };
+        dry_run.map(Response::new)
     }
 }
 
 /// The current call as one of `method`, after the checks that the access layer would make.
-fn authorize(method: &str, names_tenant: bool) -> Result<Call, Fault> {
+fn authorize(method: &str, names_tenant: bool) -> Result<Call, Status> {
     let rule = method.split_once('/').and_then(|(service, name)| table::rule(service, name));
     let rule = rule.filter(|_| METHODS.contains(&method)).ok_or_else(|| {
-        Fault::Invalid(format!("{method:?} has no dry run; these methods have one: {}", METHODS.join(", ")))
+        Status::unimplemented(format!(
+            "{method:?} has no dry run; these methods have one: {}",
+            METHODS.join(", ")
+        ))
     })?;
     let current =
         auth::current().ok_or_else(|| Fault::Internal("the caller of this request is unknown".into()))?;
@@ -90,22 +120,57 @@ fn authorize(method: &str, names_tenant: bool) -> Result<Call, Fault> {
 }
 
 impl Api {
-    async fn call_itself(
+    async fn try_on_copy(
         &self,
-        method: &str,
-        request: Bytes,
+        call: Arc<Call>,
+        request: v1::DryRunRequest,
         extensions: http::Extensions,
-    ) -> Result<Bytes, Status> {
-        let routes = registration::server_services(self, self.host.clone());
-        let client = RawClient::new(move |mut request| {
-            request.extensions_mut().extend(extensions.clone());
-            let response = routes.clone().oneshot(middleware::lists::limit(request));
-            Box::pin(async move {
-                let Ok(response) = response.await;
-                Ok(response)
-            })
-        });
-        let reply = client.call(method, vec![request], false).await?.message().await?;
-        reply.ok_or_else(|| Status::internal("the reply is missing"))
+    ) -> Result<v1::DryRun, Status> {
+        let view = self.view(false).await?;
+        let before = view.state.clone();
+        let copy = Arc::new(StoreCopy::new(self.store.clone(), view));
+        let api = Api { store: copy.clone(), is_dry_run: true, ..self.clone() };
+        let client = client_of(registration::server_services(&api, api.host.clone()), extensions);
+        let handler = Box::pin(call_once(&client, &request.method, request.request));
+        let (reply, forecast) = forecast::collect(auth::scope(call, Some(self.store.clone()), handler)).await;
+        let reply = reply?;
+
+        let after = forecast.state.unwrap_or_else(|| copy.view().state);
+        let states = tokio::task::spawn_blocking(move || effects::States::settle(before, after));
+        let states = states.await.map_err(|error| Fault::Internal(error.to_string()))?;
+        let mut dry_run = states.describe();
+        dry_run.effects.splice(0..0, forecast.effects);
+
+        let hashed = [dry_run.encode_to_vec(), states.basis(forecast.apps).into_bytes()].concat();
+        dry_run.fingerprint = blake3::hash(&hashed).to_hex().to_string();
+        dry_run.effects.extend(forecast.warnings);
+        dry_run.reply = reply;
+        Ok(dry_run)
     }
+
+    /// The handler of a project's deploy runs the CLI, which cannot work on a copy.
+    async fn try_project(&self, request: Bytes) -> Result<v1::DryRun, Status> {
+        let request =
+            v1::DeployProjectRequest::decode(request).map_err(|error| Fault::Invalid(error.to_string()))?;
+        let gate = self.push_gate.get().and_then(Weak::upgrade);
+        let gate = gate.ok_or_else(|| Status::unimplemented("this server deploys no projects"))?;
+        Ok(gate.dry_run(&request).await?)
+    }
+}
+
+/// A client of `routes` that bypasses the access layer, so its calls are those of the current caller.
+fn client_of(routes: Routes, extensions: http::Extensions) -> RawClient {
+    RawClient::new(move |mut request| {
+        request.extensions_mut().extend(extensions.clone());
+        let response = routes.clone().oneshot(middleware::lists::limit(request));
+        Box::pin(async move {
+            let Ok(response) = response.await;
+            Ok(response)
+        })
+    })
+}
+
+async fn call_once(client: &RawClient, method: &str, request: Bytes) -> Result<Bytes, Status> {
+    let reply = client.call(method, vec![request], false).await?.message().await?;
+    reply.ok_or_else(|| Status::internal("the reply is missing"))
 }

@@ -314,7 +314,8 @@ impl Api {
             // Only a person ends these.
             let is_promoted_by_hand =
                 state.release(key, deployment.release).is_some_and(|it| !it.spec.deploy.auto_promote);
-            if deployment.paused_at.is_some() || (is_promoted_by_hand && !deployment.promoted) {
+            let is_held = deployment.paused_at.is_some() || (is_promoted_by_hand && !deployment.promoted);
+            if is_held || self.is_dry_run {
                 return Err(busy);
             }
             let view = tokio::select! {

@@ -55,7 +55,7 @@ impl Api {
         }
 
         self.check_login_change(&state, database).await?;
-        check_size(&plan, apps_with_login(&state, database).len())?;
+        check_size(&state, &plan, apps_with_login(&state, database).len())?;
         Session::await_primary(self, database).await?;
 
         let v1::DatabaseLogin { user, password } = self.database_login(&state, database)?;

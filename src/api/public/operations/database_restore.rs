@@ -2,6 +2,7 @@
 
 use crate::public::databases::archives::{new_fork, with_choices};
 use crate::public::databases::{database_name, find};
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
@@ -62,6 +63,7 @@ impl Api {
             && backup.store.is_empty()
             && reply.notes.is_empty()
             && state.primary_volume(database).is_some();
+        forecast::add_warnings(reply.notes.clone());
         let restore = DatabaseRestore {
             backup,
             as_of_ms: reply.as_of_ms,

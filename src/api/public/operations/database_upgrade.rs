@@ -58,7 +58,7 @@ impl Api {
             swap::check(&state, source).map_err(Fault::from)?;
         } else {
             check_movable(&state, source).map_err(Fault::from)?;
-            check_size(&plan, state.users_of_database(source).len())?;
+            check_size(&state, &plan, state.users_of_database(source).len())?;
         }
         let target = AppKey { tenant: tenant.clone(), app: target };
         state.check_new_database(&target, &Origin::Empty).map_err(Fault::from)?;

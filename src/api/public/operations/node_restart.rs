@@ -3,6 +3,7 @@
 use super::start::check_size;
 use super::volume_move;
 use crate::public::cluster::nodes;
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use nodectl_base::background;
 use nodectl_controller::replicas;
@@ -65,6 +66,14 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
         let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.node)?;
         let plan = Plan::NodeLeave(node_leave::plan(&state, node, request.force));
+        if self.is_dry_run {
+            let mut warnings = self.drain_notes(&state, node.id).await;
+            if !warnings.is_empty() {
+                warnings
+                    .push(format!("the trash of {} leaves with it, so copy those files first", node.name));
+            }
+            forecast::add_warnings(warnings);
+        }
         Ok(Response::new(self.start_operation(None, plan, &[]).await?))
     }
 }
@@ -104,7 +113,7 @@ async fn start(
         return Ok(active);
     }
 
-    check_size(&plan, 0)?;
+    check_size(&state, &plan, 0)?;
     if is_reboot {
         for name in &names {
             let status = reboot_status(api, name.as_str()).await;

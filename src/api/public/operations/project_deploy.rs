@@ -1,7 +1,7 @@
 //! Checks the steps that surround a project's rollouts, and performs those on its secrets and its record.
 
 use super::project_data::latest_rollout;
-use crate::public::projects::record;
+use crate::public::projects::record::{self, is_own_secret};
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
@@ -11,7 +11,6 @@ use nodectl_model::ids::AppKey;
 use nodectl_model::operation::project_rollout::{Backup, Deploy, ProjectRollout, Seen, Service, State};
 use nodectl_model::operation::{Plan, Status};
 use nodectl_model::tenant::rights::Role;
-use nodectl_project::compose::is_secret_of;
 use nodectl_project::compose::template::{Origin, Record};
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
@@ -211,12 +210,6 @@ async fn store_secrets(
     }
     // The copy of the state has accepted it, so only a concurrent change can refuse it.
     api.commit(transaction).await.map_err(|error| Fault::Unavailable(error.to_string()))
-}
-
-fn is_own_secret(state: &ClusterState, project: &AppKey, id: &SecretId) -> bool {
-    is_secret_of(project.app.as_str(), id.name.as_str())
-        && !id.name.is_dependency_value()
-        && state.owner_of_secret(id).is_none()
 }
 
 fn read_record(given: &v1::ProjectDeploy) -> Result<Record, Fault> {

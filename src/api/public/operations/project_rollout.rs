@@ -2,6 +2,7 @@
 
 use super::project_deploy;
 use super::start::check_size;
+use crate::public::dry_runs::forecast;
 use crate::public::workloads::rollout::deploy;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
@@ -19,8 +20,6 @@ use zeroize::Zeroizing;
 
 /// The audit entries for single apps have the method that started the operation.
 const METHOD: &str = "ProjectRollouts/Start";
-/// The input must fit into one log entry.
-const INPUT_BYTES_MAX: usize = 512 << 10;
 
 #[nodectl_macros::async_impl]
 impl v1::project_rollouts_server::ProjectRollouts for Api {
@@ -44,17 +43,76 @@ impl v1::project_rollouts_server::ProjectRollouts for Api {
             )?;
         }
 
-        let plan = Plan::ProjectRollout(plan);
-        check_size(&plan, request.services.len())?;
-        let input = Zeroizing::new(request.encode_to_vec());
-        if input.len() > INPUT_BYTES_MAX {
-            return Err(Status::unimplemented("the manifests are too large for one operation"));
+        if self.is_dry_run {
+            Box::pin(rehearse(self, &project, &request)).await?;
         }
+        if let Some(given) = request.deploy.as_ref().filter(|_| is_unchanged(&request, &plan)) {
+            return Ok(Response::new(store_unchanged(self, &project, &plan, given).await?));
+        }
+
+        let plan = Plan::ProjectRollout(plan);
+        check_size(&state, &plan, request.services.len())?;
+        let input = Zeroizing::new(request.encode_to_vec());
         if !request.is_from_record && request.deploy.is_none() {
             self.drop_project_text(&project).await?;
         }
         Ok(Response::new(self.start_operation(Some(&tenant), plan, &input).await?))
     }
+}
+
+/// Whether the deploy has no step that takes time.
+fn is_unchanged(request: &v1::ProjectRolloutRequest, plan: &ProjectRollout) -> bool {
+    request.services.iter().all(|service| service.deploy.is_none())
+        && plan.deploy.as_ref().is_some_and(|deploy| deploy.orphans.is_empty() && deploy.backup.is_none())
+}
+
+/// It needs no operation, which would displace the latest real deploy from the list of operations.
+async fn store_unchanged(
+    api: &Api,
+    project: &AppKey,
+    plan: &ProjectRollout,
+    given: &v1::ProjectDeploy,
+) -> Result<v1::Operation, Fault> {
+    project_deploy::stage_secrets(api, project, given.clone()).await?;
+    if plan.deploy.as_ref().is_some_and(|deploy| deploy.has_record) && !api.is_dry_run {
+        project_deploy::commit_record(api, project, given.clone()).await?;
+    }
+    Ok(v1::Operation {
+        tenant: project.tenant.to_string(),
+        kind: "project-rollout".into(),
+        subject: plan.name.clone(),
+        state: "done".into(),
+        ..Default::default()
+    })
+}
+
+/// Performs the operation's effects on a dry run's copy of the state, without the waits between them.
+async fn rehearse(api: &Api, project: &AppKey, request: &v1::ProjectRolloutRequest) -> Result<(), Fault> {
+    let given = request.deploy.clone().unwrap_or_default();
+    project_deploy::stage_secrets(api, project, given.clone()).await?;
+
+    for service in request.services.iter().filter(|service| service.deployment.is_none()) {
+        let Some(deploy) = service.deploy.clone() else { continue };
+        let deploy = v1::DeployRequest { tenant: project.tenant.to_string(), ..deploy };
+        match Box::pin(api.deploy_app(deploy)).await {
+            Ok(reply) => {
+                forecast::add_warnings(reply.notes.into_iter().filter(|it| it.starts_with("warning: ")))
+            }
+            Err(fault) => {
+                // The operation may still succeed, once the services before this one run.
+                forecast::add_effects([format!("{} is deployed, unless it is refused then.", service.app)]);
+                forecast::add_warnings([format!("{} would be refused now: {fault}", service.app)]);
+            }
+        }
+    }
+
+    for app in &given.orphans {
+        let app = AppKey { tenant: project.tenant.clone(), app: target::app_name(app)? };
+        if let Err(error) = api.store.propose(&api.by(), Action::RemoveApp { app, volumes: false }).await {
+            forecast::add_warnings([error.to_string()]);
+        }
+    }
+    Ok(())
 }
 
 fn read_plan(tenant: &TenantName, request: &v1::ProjectRolloutRequest) -> Result<ProjectRollout, Fault> {

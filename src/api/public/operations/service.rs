@@ -1,6 +1,7 @@
 //! The Operations service.
 
 use super::show;
+use crate::public::dry_runs::forecast;
 use crate::public::scope::Scope;
 use crate::stream::{Reply, stopped};
 use crate::{Api, Fault, Watch, auth};
@@ -58,6 +59,13 @@ impl v1::operations_server::Operations for Api {
         let cancellation = Cancellation { by: self.by(), abandons: request.abandon };
         let changes = transitions::cancel(&state, &mut operation, cancellation, self.store.now())
             .map_err(Fault::from)?;
+
+        let Operation { id, plan, .. } = &operation;
+        let effect = match request.abandon {
+            true => "ends as it is, and nothing is undone",
+            false => "is undone; rollouts and restarts that have started still finish",
+        };
+        forecast::add_effects([format!("Operation {id} ({} of {}) {effect}.", plan.kind(), plan.subject())]);
 
         self.store.propose(&self.by(), Action::ChangeSettings(changes)).await.map_err(Fault::from)?;
         Ok(Response::new(self.operation_to_wire(&state, &operation)))

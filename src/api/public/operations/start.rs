@@ -1,27 +1,30 @@
 //! Stores a new operation and its encrypted input.
 
+use crate::public::dry_runs::{forecast, stored_work};
 use crate::{Api, Fault, auth};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretValue, VALUE_BYTES_MAX};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
 use nodectl_model::operation::{Author, Operation, Plan};
 use nodectl_operations::start;
 use nodectl_proto::v1;
-use tonic::Status;
 use zeroize::Zeroizing;
 
 /// Other operations may start at the same moment.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// Refuses a plan whose record could outgrow a setting. With this code, the CLI takes the steps itself.
-pub(super) fn check_size(plan: &Plan, apps: usize) -> Result<(), Status> {
-    if !start::fits_record(plan, apps) {
-        return Err(Status::unimplemented("this change has too many apps or nodes for one operation"));
-    }
-    Ok(())
+/// The input that fits into one log entry beside the largest record. More is stored with commands of its own.
+const INPUT_BYTES_MAX: usize = 6 * VALUE_BYTES_MAX;
+/// Below level 8, a leader deletes an input that has no operation yet, but a record is smaller.
+const LEVEL_7_INPUT_BYTES_MAX: usize = 1280 << 10;
+
+/// Refuses a plan whose record could become too large.
+pub(super) fn check_size(state: &ClusterState, plan: &Plan, apps: usize) -> Result<(), Fault> {
+    Ok(start::check_size(state, plan, apps)?)
 }
 
 impl Api {
@@ -32,7 +35,7 @@ impl Api {
         tenant: Option<&TenantName>,
         plan: &Plan,
     ) -> Result<Option<v1::Operation>, Fault> {
-        let new = self.new_operation(state, &caller()?, tenant, plan);
+        let new = self.new_operation(state, new_id(), &caller()?, tenant, plan);
         let Some(active) = start::repeated(state, &new)? else { return Ok(None) };
         self.resume_operation(state, active).await.map(Some)
     }
@@ -55,25 +58,54 @@ impl Api {
         plan: Plan,
         input: &[u8],
     ) -> Result<v1::Operation, Fault> {
+        let id = new_id();
+        let mut is_staged = false;
         let mut attempt = 1;
         loop {
             let state = self.view(false).await?.state;
-            let operation = self.new_operation(&state, author, tenant, &plan);
+            let operation = self.new_operation(&state, id.clone(), author, tenant, &plan);
             if let Some(active) = start::repeated(&state, &operation)? {
                 return self.resume_operation(&state, active).await;
             }
 
             let mut writes: Vec<SettingWrite> = start::admit(&state, &operation)?;
-            for (index, part) in input.chunks(VALUE_BYTES_MAX).enumerate() {
-                let key = format!("{}{index:04}", operation.input_prefix());
-                writes.push(SettingWrite::set(key, "").with_secret(SecretValue::new(part.to_vec())));
+            is_staged = is_staged || self.stage_large_input(&state, &operation, input).await?;
+            if !is_staged {
+                writes.extend(input_writes(&operation, input));
             }
 
             match self.write_settings(writes).await {
                 Err(Fault::Conflict(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
-                written => return written.map(|()| self.operation_to_wire(&state, &operation)),
+                Err(fault) => return Err(fault),
+                Ok(()) => {
+                    if self.is_dry_run {
+                        forecast::add_effects(stored_work::of_operation(&state, &operation));
+                        forecast::depend_on(operation.apps());
+                    }
+                    return Ok(self.operation_to_wire(&state, &operation));
+                }
             }
         }
+    }
+
+    /// Stores an input that does not fit into the operation's first command. Returns false for any other.
+    async fn stage_large_input(
+        &self,
+        state: &ClusterState,
+        operation: &Operation,
+        input: &[u8],
+    ) -> Result<bool, Fault> {
+        let bytes_max =
+            if state.feature_level >= LEVEL_8 { INPUT_BYTES_MAX } else { LEVEL_7_INPUT_BYTES_MAX };
+        if input.len() <= bytes_max {
+            return Ok(false);
+        }
+
+        state.require_level(LEVEL_8, "an operation with manifests and secrets of this size")?;
+        for batch in input_writes(operation, input).chunks(INPUT_BYTES_MAX / VALUE_BYTES_MAX) {
+            self.write_settings(batch.to_vec()).await?;
+        }
+        Ok(true)
     }
 
     pub(super) async fn resume_operation(
@@ -81,6 +113,8 @@ impl Api {
         state: &ClusterState,
         mut operation: Operation,
     ) -> Result<v1::Operation, Fault> {
+        let Operation { id, plan, .. } = &operation;
+        forecast::add_effects([format!("Operation {id} ({} of {}) continues.", plan.kind(), plan.subject())]);
         if operation.blocked.is_some() {
             operation.resume();
             self.store.propose(&self.by(), Action::ChangeSettings(operation.write(state))).await?;
@@ -105,13 +139,25 @@ impl Api {
     fn new_operation(
         &self,
         state: &ClusterState,
+        id: String,
         author: &Author,
         tenant: Option<&TenantName>,
         plan: &Plan,
     ) -> Operation {
-        let id = hex::encode(clock::random_bytes::<6>());
         start::new_operation(state, id, tenant.cloned(), plan.clone(), author.clone(), self.store.now())
     }
+}
+
+fn new_id() -> String {
+    hex::encode(clock::random_bytes::<6>())
+}
+
+fn input_writes(operation: &Operation, input: &[u8]) -> Vec<SettingWrite> {
+    let write = |(index, part): (usize, &[u8])| {
+        let key = format!("{}{index:04}", operation.input_prefix());
+        SettingWrite::set(key, "").with_secret(SecretValue::new(part.to_vec()))
+    };
+    input.chunks(VALUE_BYTES_MAX).enumerate().map(write).collect()
 }
 
 fn caller() -> Result<Author, Fault> {

@@ -5,6 +5,7 @@ mod compare;
 mod passwords;
 mod prepare;
 pub(crate) mod record;
+mod removal;
 mod run;
 
 use super::git::PushGate;
@@ -88,6 +89,15 @@ impl PushGate {
         let push = self.push_as_caller(&prepared.key)?;
         let (output, _) = mpsc::channel(1);
         self.api.deploy_project(prepared, push, &message, &output).await
+    }
+
+    /// Runs the deploy as far as its request to the leader, and returns the dry run of that.
+    pub(crate) async fn dry_run(&self, message: &v1::DeployProjectRequest) -> Result<v1::DryRun, Fault> {
+        let message = v1::DeployProjectRequest { dry_run: false, json: false, ..message.clone() };
+        let Prepared { key, mut request, .. } = self.prepare(&message).await?;
+        request.is_dry_run = true;
+        let _slot = run::Slot::take(&key)?;
+        run::dry_run(self.push_as_caller(&key)?, &run::arguments(&message), &to_json(&request)?).await
     }
 
     async fn prepare(&self, message: &v1::DeployProjectRequest) -> Result<Prepared, Fault> {

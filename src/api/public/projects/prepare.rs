@@ -74,6 +74,7 @@ impl Api {
             keeps_digests: !is_update && !message.pull,
             moves_all_tags: message.update,
             leaves_volumes: message.leave_volumes,
+            is_dry_run: false,
         };
 
         let is_running = !running.is_empty();

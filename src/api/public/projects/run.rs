@@ -6,6 +6,7 @@ use crate::git::Push;
 use futures_util::{StreamExt, TryStreamExt};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
+use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -98,6 +99,39 @@ pub async fn deploy(push: Push, arguments: &[&str], input: &[u8], output: &Outpu
         },
         () = revoked => Err(Fault::Denied("your access was revoked during the deploy".into())),
     }
+}
+
+/// As [`deploy`], for an `input` with `is_dry_run`. The command's last line is then the encoded dry run, in hex.
+pub async fn dry_run(push: Push, arguments: &[&str], input: &[u8]) -> Result<v1::DryRun, Fault> {
+    let (output, mut chunks): (Output, _) = mpsc::channel(16);
+    let command = async move { deploy(push, arguments, input, &output).await };
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let read = async {
+        while let Some(Ok(chunk)) = chunks.recv().await {
+            let stream = if chunk.is_diagnostic { &mut stderr } else { &mut stdout };
+            stream.extend_from_slice(&chunk.data);
+        }
+    };
+    let (result, ()) = tokio::join!(command, read);
+
+    let stderr = String::from_utf8_lossy(&stderr);
+    if let Err(fault) = result {
+        let cause = stderr.rsplit_once("error: ").map(|(_, cause)| Fault::Conflict(cause.trim().to_owned()));
+        return Err(cause.unwrap_or(fault));
+    }
+
+    let encoded = String::from_utf8_lossy(&stdout).lines().last().and_then(|line| hex::decode(line).ok());
+    let dry_run = encoded.and_then(|encoded| v1::DryRun::decode(encoded.as_slice()).ok());
+    let mut dry_run = dry_run.ok_or_else(|| Fault::Internal("the deploy printed no dry run".into()))?;
+    for warning in stderr.lines().filter(|line| line.starts_with("warning: ")) {
+        if dry_run.effects.iter().all(|effect| effect != warning) {
+            dry_run.effects.push(warning.to_owned());
+        }
+    }
+    // It is that of another method.
+    dry_run.reply.clear();
+    Ok(dry_run)
 }
 
 /// Returns whether the command succeeded. It goes on when nobody reads `output`.

@@ -152,6 +152,9 @@ pub struct Request {
     /// The caller has consented to a service that stops mounting a volume.
     #[serde(default)]
     pub leaves_volumes: bool,
+    /// The deploy changes nothing, and prints the dry run of its request to the leader.
+    #[serde(default)]
+    pub is_dry_run: bool,
 }
 
 pub struct Instance {

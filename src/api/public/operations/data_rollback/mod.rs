@@ -4,6 +4,7 @@ mod choice;
 mod describe;
 
 use super::start::check_size;
+use crate::public::dry_runs::forecast;
 use crate::public::workloads::target;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
@@ -14,6 +15,7 @@ use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber};
 use nodectl_model::operation::{DataRollback, Operation, Plan, ProjectData, SwapTarget, VolumeSwap};
 use nodectl_operations::{Reply, project_data};
+use nodectl_proto::raw::PLAN_KEY;
 use nodectl_proto::v1;
 use prost::Message;
 use std::collections::BTreeSet;
@@ -30,16 +32,18 @@ impl v1::data_rollbacks_server::DataRollbacks for Api {
     }
 
     async fn start(&self, request: Request<v1::RollbackRequest>) -> Result<Response<v1::Operation>, Status> {
+        // The access layer has compared the fingerprint, whose plan names the point.
+        let is_confirmed = self.is_dry_run || request.metadata().contains_key(PLAN_KEY);
         let request = request.into_inner();
         let (app, plan, _) = Box::pin(self.plan_data_rollback(&request)).await?;
-        if request.restore_point.is_empty() {
+        if request.restore_point.is_empty() && !is_confirmed {
             let message = "name the restore_point that DataRollbacks/Plan returns, to consent to that plan";
             return Err(Fault::Invalid(message.into()).into());
         }
 
         let apps = plan.sharers.len();
         let plan = Plan::DataRollback(Box::new(plan));
-        check_size(&plan, apps)?;
+        check_size(&self.store.view().state, &plan, apps)?;
         Ok(Response::new(self.start_operation(Some(&app.tenant), plan, &request.encode_to_vec()).await?))
     }
 }
@@ -93,6 +97,15 @@ impl Api {
         let mut description = describe::of_plan(&state, app, &plan, &point);
         if request.release.is_none() && request.restore_point.is_empty() {
             description.notes.extend(describe::same_image(&state, app, release));
+        }
+        if self.is_dry_run {
+            let mut after = stopped.state().clone();
+            self.apply_to_copy(&mut after, code.action.clone())?;
+            let resumption = after.suspension_action("rehearsal", key, false);
+            self.apply_to_copy(&mut after, resumption)?;
+            forecast::expect_state(&after);
+            forecast::add_effects(description.notes.clone());
+            forecast::add_warnings(code.notes.iter().filter(|note| note.starts_with("warning: ")).cloned());
         }
         description.notes.extend(code.notes);
         Ok((key.clone(), plan, description))

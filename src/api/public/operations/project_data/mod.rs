@@ -13,6 +13,7 @@ pub(super) use effects::perform;
 pub(super) use order::latest_rollout;
 
 use super::start::check_size;
+use crate::public::dry_runs::{forecast, stored_work};
 use crate::public::projects::record::{self, project_key};
 use crate::{Api, Fault, auth};
 use content::Content;
@@ -75,7 +76,9 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let name = if request.new_name.is_empty() { &request.project } else { &request.new_name };
         let target = project_key(&request.tenant, name)?;
         self.await_catalogues().await?;
-        self.await_undo(&target).await;
+        if !self.is_dry_run {
+            self.await_undo(&target).await;
+        }
         Box::pin(scheduled::record_if_due(self, &source)).await;
         let state = self.view(false).await?.state;
 
@@ -109,6 +112,14 @@ impl v1::project_backups_server::ProjectBackups for Api {
 
         let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
         let started = self.start_project_operation(&target, plan, &content).await?;
+        if self.is_dry_run {
+            for app in apps {
+                let key = AppKey { tenant: target.tenant.clone(), app };
+                forecast::add_warnings(self.replacement_notes(&state, &key, None, &|_| true).await);
+            }
+            return Ok(started);
+        }
+
         let detail = format!("project {name} operation {}", started.get_ref().id);
         for app in apps {
             self.audit.record_for_app(
@@ -134,6 +145,8 @@ impl v1::project_backup_lifecycle_server::ProjectBackupLifecycle for Api {
         let backup = index::find(&state, &project, request.id.trim())?;
 
         let tasks = plan_removal(&state, &project, &backup)?;
+        forecast::add_effects([format!("Deletes backup {} of project {} for good.", backup.id, project.app)]);
+        forecast::add_effects(tasks.iter().flat_map(|task| stored_work::of_backup_task(&state, task)));
         let new_id = || format!("{:016x}", clock::random_u64());
         let (jobs, mut changes) =
             enqueue(&state, tasks, new_id, self.store.now().unix_ms).map_err(Fault::from)?;
@@ -171,7 +184,7 @@ impl Api {
         content: &Content,
     ) -> Reply<v1::Operation> {
         let plan = Plan::ProjectData(Box::new(plan));
-        check_size(&plan, content.services.len())?;
+        check_size(&self.store.view().state, &plan, content.services.len())?;
         let input = content.encode()?;
         Ok(Response::new(self.start_operation(Some(&project.tenant), plan, &input).await?))
     }
@@ -208,6 +221,8 @@ impl Api {
         for app in project_data::apps_to_start(plan) {
             transaction.add(set_suspended(&app, false))?;
         }
+
+        forecast::expect_state(transaction.state());
 
         let members = record::members(transaction.state(), project);
         for volume in std::mem::take(&mut plan.backup.volumes) {

@@ -22,7 +22,7 @@ pub(crate) struct PreparedRollback {
     /// The release that it returns to, and the form in which that runs.
     number: ReleaseNumber,
     release: Arc<Release>,
-    action: Action,
+    pub action: Action,
     pub notes: Vec<String>,
     site: Option<ExtendedSite>,
     _pins: Vec<Pin>,

@@ -1,0 +1,211 @@
+//! Describes stored operations and queued restores from their records, which are all that the leader acts on.
+
+use crate::auth;
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::database::origin::Point;
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_model::operation::{
+    DatabasePassword, DatabaseReplacement, NodeLeave, NodeRestart, Operation, Plan, ProjectData, VolumeMove,
+};
+use nodectl_operations::backups::job::{Replacement, Task};
+use nodectl_operations::database::replacement::named_by;
+use nodectl_operations::project_data::undo_entry;
+use nodectl_scheduler::volume_drain::groups_on;
+use std::collections::BTreeSet;
+
+/// The effects of a new operation, apart from those on releases and instances, which its handler rehearses.
+pub(crate) fn of_operation(state: &ClusterState, operation: &Operation) -> Vec<String> {
+    match &operation.plan {
+        Plan::DatabaseReplacement(plan) => of_replacement(state, &operation.app_key(&plan.source), plan),
+        Plan::DatabasePassword(plan) => of_password(state, &operation.app_key(&plan.database), plan),
+        Plan::ProjectData(plan) if plan.is_restore => of_project_restore(state, plan),
+        Plan::ProjectData(plan) => {
+            let stopped = listed(&plan.stopped).map(|apps| format!("Stops {apps} during the backup."));
+            [format!("Backs up project {}.", plan.name)].into_iter().chain(stopped).collect()
+        }
+        Plan::ProjectRollout(plan) => {
+            let backup = plan.deploy.as_ref().and_then(|deploy| deploy.backup);
+            Vec::from_iter(backup.map(|_| format!("Backs up project {} first.", plan.name)))
+        }
+        Plan::NodeRestart(plan) => of_restart(state, plan),
+        Plan::NodeLeave(plan) => of_leave(state, plan),
+        Plan::VolumeMove(plan) => of_move(plan),
+        // `DataRollbacks/Plan` has its sentences.
+        Plan::DataRollback(_) => Vec::new(),
+    }
+}
+
+pub(crate) fn of_backup_task(state: &ClusterState, task: &Task) -> Vec<String> {
+    match task {
+        Task::Restore(replacements) => {
+            replacements.iter().flat_map(|it| of_volume_restore(state, it)).collect()
+        }
+        Task::Remove { subject, ids } => {
+            vec![format!("Deletes these backups of {subject} for good: {}.", ids.join(", "))]
+        }
+        Task::BackUp(_) | Task::Verify(_) | Task::VerifyDatabase(_) => Vec::new(),
+    }
+}
+
+fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<String> {
+    let Replacement { source, target, backup, .. } = replacement;
+    let mut effects = vec![match replacement.starts_empty() {
+        true => format!("Volume {target} starts empty."),
+        false => {
+            let time = format_time(backup.at_ms, "UTC");
+            format!("Volume {target} gets the data of {source} from {time} (backup {}).", backup.id)
+        }
+    }];
+
+    effects.push(match replacement.replaces {
+        0 if state.app(&target.app).is_none() => {
+            format!("Volume {target} is new, and there is no app {} to mount it.", target.app)
+        }
+        0 => format!("Volume {target} is new."),
+        _ if replacement.is_lost => lost_data(target),
+        _ => format!("The present data of volume {target} goes to the trash."),
+    });
+    let users = state.users_of(target).into_iter().map(|instance| instance.app.clone()).collect();
+    effects
+        .extend(visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {target}.")));
+    effects
+}
+
+fn of_project_restore(state: &ClusterState, plan: &ProjectData) -> Vec<String> {
+    let ProjectData { name, backup, .. } = plan;
+    let time = format_time(backup.at_ms, "UTC");
+    let mut effects =
+        vec![format!("Project {name} gets the data and releases from {time} (backup {}).", backup.id)];
+    effects.extend(listed(&plan.stopped).map(|apps| format!("Stops {apps} during the restore.")));
+
+    let Some(swap) = &plan.swap else { return effects };
+    for target in &swap.targets {
+        let key = &target.key;
+        let fate = match undo_entry(state, swap, key) {
+            _ if target.replaces == 0 => {
+                effects.push(format!("Volume {key} is new."));
+                continue;
+            }
+            _ if target.is_lost => {
+                effects.push(lost_data(key));
+                continue;
+            }
+            Some(_) if swap.is_in_place => "is backed up, and deleted before the restore",
+            Some(_) => "is backed up, and replaced",
+            None => "is not backed up, and goes to the trash",
+        };
+        effects.push(format!("The present data of volume {key} {fate}."));
+    }
+    for (key, _) in &swap.undeleted {
+        effects.push(format!("Volume {key} returns from the trash."));
+    }
+    let omitted = listed(&backup.omitted_volumes);
+    effects.extend(
+        omitted.map(|names| format!("The backup lacks these volumes, which keep their data: {names}.")),
+    );
+    effects
+}
+
+fn lost_data(volume: &VolumeKey) -> String {
+    format!("The present data of volume {volume} is out of reach, and is replaced.")
+}
+
+fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement) -> Vec<String> {
+    let DatabaseReplacement { source, target, image, .. } = plan;
+    let mut effects = vec![match &plan.restore {
+        Some(restore) => {
+            // The end of the backups moves with each commit.
+            let time = match restore.backup.point {
+                Point::Archive { at_us: Some(at_us), .. } => format_time(at_us / 1000, "UTC"),
+                _ => "the end of its backups".to_owned(),
+            };
+            format!("Database {source} gets the data of {} as of {time}.", restore.backup.database)
+        }
+        None if plan.keeps_name => format!("The data of database {source} is copied to {image}."),
+        None => format!("The data of database {source} is copied to the new database {target}, on {image}."),
+    }];
+
+    effects.push(match plan.keeps_name {
+        true => format!("Its present data stays as database {target}."),
+        false => {
+            format!("Its apps are attached to {target} and rolled out. {source} then admits only superusers.")
+        }
+    });
+    effects.extend(users_of(state, key).map(|apps| format!("{apps} cannot connect meanwhile.")));
+    effects
+}
+
+fn of_password(state: &ClusterState, key: &AppKey, plan: &DatabasePassword) -> Vec<String> {
+    let rollouts = users_of(state, key).map(|apps| match plan.revokes_first {
+        true => format!("Rolls out {apps}, which cannot open connections until then."),
+        false => format!("Rolls out {apps} twice, which can connect throughout."),
+    });
+    [format!("Database {} gets a new password.", plan.database)].into_iter().chain(rollouts).collect()
+}
+
+fn of_restart(state: &ClusterState, plan: &NodeRestart) -> Vec<String> {
+    let mut effects = Vec::new();
+    for node in plan.nodes.iter().filter_map(|name| state.nodes.values().find(|node| node.name == *name)) {
+        let jobs =
+            if plan.job_timeout.is_some() { "once its jobs have ended" } else { "which ends its jobs" };
+        effects.push(format!("Node {} reboots, {jobs}.", node.name));
+        let apps = apps_on(state, node.id);
+        effects.extend(apps.map(|apps| format!("That stops or moves its instances of {apps}.")));
+    }
+    effects
+}
+
+fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
+    let name = &plan.name;
+    let mut effects = vec![format!("Node {name} is drained, and removed from the cluster.")];
+    effects.extend(
+        apps_on(state, plan.node)
+            .map(|apps| format!("Its instances of {apps} stop, and start on other nodes if they can.")),
+    );
+
+    for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
+        let fate = match group.obstacle() {
+            None => "moves to another node".to_owned(),
+            Some(_) if plan.strands_volumes => format!("cannot move, and is stranded on the disk of {name}"),
+            Some(_) => "cannot move now".to_owned(),
+        };
+        effects.extend(group.volumes.iter().map(|record| format!("Volume {} {fate}.", record.key)));
+    }
+    effects
+}
+
+fn of_move(plan: &VolumeMove) -> Vec<String> {
+    let destination = &plan.destination_name;
+    let moves = plan.volumes.iter().map(|it| format!("Volume {} moves to node {destination}.", it.key));
+    let stops =
+        listed(&plan.apps).map(|apps| format!("The instances of {apps} that mount the data restart there."));
+    moves.chain(stops).collect()
+}
+
+fn apps_on(state: &ClusterState, node: NodeId) -> Option<String> {
+    visible(state.instances_on(node).map(|instance| instance.app.clone()).collect())
+}
+
+fn users_of(state: &ClusterState, database: &AppKey) -> Option<String> {
+    let mut users: BTreeSet<AppKey> = named_by(state, database).into_iter().collect();
+    let attached =
+        state.database(database).into_iter().flat_map(|it| state.users_of_database(it).into_keys());
+    users.extend(attached.map(|app| AppKey { tenant: database.tenant.clone(), app }));
+    visible(users)
+}
+
+/// The names of the apps, as the caller may know them.
+fn visible(apps: BTreeSet<AppKey>) -> Option<String> {
+    let mut names: Vec<String> =
+        apps.iter().filter(|key| auth::sees_app(key)).map(AppKey::to_string).collect();
+    if names.len() < apps.len() {
+        names.push("apps that you cannot see".to_owned());
+    }
+    listed(&names)
+}
+
+fn listed(names: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+    super::effects::listed(names.into_iter())
+}
