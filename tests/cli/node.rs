@@ -149,6 +149,9 @@ pub struct Scripts {
     pub events: Script<WatchEventsRequest, EventBatch>,
     pub volumes: Script<ListVolumesRequest, ListVolumesReply>,
     pub inspect_volume: Script<VolumeRequest, InspectVolumesReply>,
+    pub dry_run: Script<DryRunRequest, DryRun>,
+    /// The `nodectl-plan` of each removal of a volume.
+    pub confirmed_plans: Mutex<Vec<Option<String>>>,
     pub remove_volume: Script<VolumeRequest, ChangeReply>,
     pub set_secret: Script<SetSecretRequest, SetSecretReply>,
     pub secrets: Script<ListSecretsRequest, ListSecretsReply>,
@@ -314,6 +317,13 @@ impl nodes_server::Nodes for Service {
 }
 
 #[tonic::async_trait]
+impl dry_runs_server::DryRuns for Service {
+    async fn show(&self, request: Request<DryRunRequest>) -> Reply<DryRun> {
+        self.0.dry_run.unary(request.into_inner())
+    }
+}
+
+#[tonic::async_trait]
 impl volumes_server::Volumes for Service {
     async fn list(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesReply> {
         self.0.volumes.unary(request.into_inner())
@@ -322,6 +332,8 @@ impl volumes_server::Volumes for Service {
         self.0.inspect_volume.unary(request.into_inner())
     }
     async fn remove(&self, request: Request<VolumeRequest>) -> Reply<ChangeReply> {
+        let plan = request.metadata().get("nodectl-plan").map(|it| it.to_str().unwrap().to_owned());
+        self.0.confirmed_plans.lock().unwrap().push(plan);
         self.0.remove_volume.unary(request.into_inner())
     }
 }
@@ -458,6 +470,7 @@ impl Node {
                 .add_service(secrets_server::SecretsServer::new(service.clone()))
                 .add_service(config_server::ConfigServer::new(service.clone()))
                 .add_service(volumes_server::VolumesServer::new(service.clone()))
+                .add_service(dry_runs_server::DryRunsServer::new(service.clone()))
                 .add_service(upgrades_server::UpgradesServer::new(service.clone()))
                 // The trash is empty, no operation runs, DNS is not managed, and there is no image to pull.
                 .add_service(SingleReply::<VOLUME_LIFECYCLE>::new(|()| ()))

@@ -105,9 +105,8 @@ fn app_rm_lists_retained_volumes() {
 #[test]
 fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
     let node = Node::start();
-    node.scripts.releases.answer(ReleasesReply::default());
-    node.scripts.volumes.answer(ListVolumesReply { volumes: vec![volume(1)], index: 9 });
-    node.scripts.inspect_volume.answer(InspectVolumesReply { volumes: vec![volume(1)] });
+    let effects = vec!["Volume shop/data.1 goes to the trash.".to_owned()];
+    node.scripts.dry_run.answer(DryRun { effects, fingerprint: "f00d".into(), ..Default::default() });
     node.scripts.remove.answer(change(true));
     node.scripts.remove_volume.answer(change(true));
     let removals = || node.scripts.remove.requests().len() + node.scripts.remove_volume.requests().len();
@@ -117,7 +116,7 @@ fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
         for (keys, code, removed) in [("\n", 1, 0), ("y\n", 0, 1)] {
             let mut session = Session::start(&node, command);
             let question = session.until("[y/N] ");
-            assert!(question.contains("delete volume shop/data.1"), "{question}");
+            assert!(question.contains("Volume shop/data.1 goes to the trash."), "{question}");
             session.press(keys.as_bytes());
             assert_eq!((session.end(), removals() - before), (Some(code), removed));
         }
@@ -125,6 +124,10 @@ fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
         let mut session = Session::start(&node, &[command, &["--yes"]].concat());
         assert_eq!((session.end(), removals() - before), (Some(0), 2));
     }
+
+    let methods: Vec<String> = node.scripts.dry_run.requests().into_iter().map(|it| it.method).collect();
+    assert_eq!(methods, ["Volumes/Remove", "Volumes/Remove", "Apps/Remove", "Apps/Remove"]);
+    assert_eq!(*node.scripts.confirmed_plans.lock().unwrap(), [Some("f00d".to_owned()), None]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use nodectl_proto::v1::operations_client::OperationsClient;
 use nodectl_proto::v1::{self, Operation};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use tonic::{Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// A server repeats the operation every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -20,15 +20,6 @@ const REPORT_AFTER: Duration = Duration::from_secs(4);
 
 pub async fn service(client: &Client) -> anyhow::Result<OperationsClient<Channel>> {
     Ok(OperationsClient::new(client.channel().await?))
-}
-
-/// The reply of a call that starts an operation; `None` if its plan is too large to be stored.
-pub fn unless_too_large<T>(reply: Result<Response<T>, Status>) -> anyhow::Result<Option<T>> {
-    match reply {
-        Ok(reply) => Ok(Some(reply.into_inner())),
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-        Err(status) => Err(from_status(status)),
-    }
 }
 
 /// The operations of one kind in the client's tenant or on nodes, the newest first.

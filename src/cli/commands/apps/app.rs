@@ -3,13 +3,14 @@
 use crate::client::follow::{self, Backoff};
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
 use crate::target::{TargetOnly, parse_app};
 use crate::views;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{AppRequest, ListAppsRequest, StatusRequest};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -134,17 +135,21 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
 pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let app = args.app.as_ref().or(args.app_flag.as_ref()).expect("clap requires one of them");
+    let message = AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() };
+    let mut consent = Consent::default();
     if !args.yes && confirm::is_interactive(&out) {
-        confirm::require(&removal_question(app, &args, &client).await?)?;
+        let method = if args.purge { rpc::volume_lifecycle::PURGE_APP } else { rpc::apps::REMOVE };
+        consent =
+            confirm::plan(&client, method, &message, &format!("remove app {app}?"), |it| it.notes).await?;
     }
 
-    let message = request(AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() });
+    let message = consent.attach(request(message));
     let reply = match args.purge {
         true => client.volume_lifecycle().await?.purge_app(message).await,
         false => client.apps().await?.remove(message).await,
     };
     let reply = reply.map_err(from_status)?.into_inner();
-    confirm::warn(&reply.notes);
+    consent.warn_of_others(&reply.notes);
     // Otherwise the kept volumes are named at the end.
     if !args.volumes && (args.detach || out.is_json()) {
         let kept = super::volume::names_of(app, &client).await;
@@ -188,22 +193,6 @@ pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<Exit
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Fails for an app that does not exist, so that nobody is asked about one.
-async fn removal_question(app: &str, args: &AppRmArguments, client: &Client) -> anyhow::Result<String> {
-    let message = AppRequest { app: app.to_owned(), ..Default::default() };
-    client.apps().await?.releases(request(message)).await.map_err(from_status)?;
-
-    let names = super::volume::names_of(app, client).await;
-    let volumes = super::volume_trash::volumes_phrase(&names);
-    Ok(match (names.is_empty(), args.volumes, args.purge) {
-        (true, false, _) => format!("remove app {app} and its releases?"),
-        (true, true, _) => format!("remove app {app}, its releases and any volumes?"),
-        (false, false, _) => format!("remove app {app} and its releases, and keep {volumes}?"),
-        (false, true, false) => format!("remove app {app} and its releases, and delete {volumes}?"),
-        (false, true, true) => format!("remove app {app} and its releases, and delete {volumes} for good?"),
-    })
 }
 
 pub(crate) fn progress(out: &Out) -> ProgressBar {

@@ -11,6 +11,7 @@ use crate::target::{choose_app, parse_app};
 use crate::{confirm, views};
 use clap::Args;
 use nodectl_proto::UNMOUNT_WARNING;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{AppRequest, EditOptions, EditReply, EditRequest};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -121,9 +122,10 @@ async fn change(
 ) -> anyhow::Result<ExitCode> {
     let (out, app) = args.begin()?;
     let mut message = EditRequest { app, set, unset, ..EditRequest::default() };
-    let mut leave_volumes = is_confirmed;
+    message.options = Some(EditOptions { leave_volumes: is_confirmed, ..args.options() });
     let mut edits = client.edits().await?;
 
+    let mut consent = confirm::Consent::default();
     if !is_confirmed && !args.dry_run && confirm::is_interactive(&out) {
         let options = Some(EditOptions { dry_run: true, ..args.options() });
         let preview =
@@ -132,13 +134,14 @@ async fn change(
         warnings.retain(|note| note.starts_with(UNMOUNT_WARNING));
         if !warnings.is_empty() {
             confirm::warn(&warnings);
-            confirm::require("change it anyway?")?;
-            leave_volumes = true;
+            message.options = Some(EditOptions { leave_volumes: true, ..args.options() });
+            consent =
+                confirm::plan(client, rpc::edits::SET, &message, "change it anyway?", confirm::no_warnings)
+                    .await?;
         }
     }
 
-    message.options = Some(EditOptions { leave_volumes, ..args.options() });
-    args.finish(&out, client, edits.set(request_within(message, DEPLOY_WITHIN))).await
+    args.finish(&out, client, edits.set(consent.attach(request_within(message, DEPLOY_WITHIN)))).await
 }
 
 impl EditArguments {

@@ -2,12 +2,13 @@
 
 use super::volume::{VolumeArguments, VolumeLsArguments};
 use crate::client::{Client, request, request_within};
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::from_status;
 use crate::output::{Cell, Out, Table, Tone, plain, units};
 use crate::views;
 use clap::Args;
 use nodectl_model::app::layer_files::is_trash_name;
+use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
@@ -46,16 +47,30 @@ pub struct VolumeUndeleteArguments {
 pub async fn remove(args: VolumeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.target.output);
     let volume = args.target.qualified();
-    if !args.yes && confirm::is_interactive(&out) {
-        confirm::require(&removal_question(&args, &client).await?)?;
-    }
+    let is_asked = !args.yes && confirm::is_interactive(&out);
+    let question = format!("delete volume {volume}?");
 
+    let mut consent = Consent::default();
     let reply = if args.purge {
         let message = v1::PurgeVolumeRequest { tenant: String::new(), volume: volume.clone(), id: args.id };
-        client.volume_lifecycle().await?.purge(request_within(message, CHANGE_WITHIN)).await
+        if is_asked {
+            consent = confirm::plan(
+                &client,
+                rpc::volume_lifecycle::PURGE,
+                &message,
+                &question,
+                confirm::no_warnings,
+            )
+            .await?;
+        }
+        client.volume_lifecycle().await?.purge(consent.attach(request_within(message, CHANGE_WITHIN))).await
     } else {
         let message = v1::VolumeRequest { volume: volume.clone(), ..Default::default() };
-        client.volumes().await?.remove(request_within(message, CHANGE_WITHIN)).await
+        if is_asked {
+            consent = confirm::plan(&client, rpc::volumes::REMOVE, &message, &question, confirm::no_warnings)
+                .await?;
+        }
+        client.volumes().await?.remove(consent.attach(request_within(message, CHANGE_WITHIN))).await
     };
     let reply = reply.map_err(from_status)?.into_inner();
 
@@ -64,28 +79,6 @@ pub async fn remove(args: VolumeRmArguments, client: Client) -> anyhow::Result<(
     report(&out, &volume, &reply, &format!("removed volume {volume}{fate}"))?;
     out.next("nodectl volume ls");
     Ok(())
-}
-
-/// Names the volumes that the arguments select, with their sizes.
-async fn removal_question(args: &VolumeRmArguments, client: &Client) -> anyhow::Result<String> {
-    let volume = args.target.qualified();
-    if let Some(id) = args.id {
-        return Ok(format!("delete volume {volume} with ID {id} from the trash for good?"));
-    }
-
-    let message = v1::VolumeRequest { volume: volume.clone(), ..Default::default() };
-    let views = match client.volumes().await?.inspect(request(message)).await {
-        Err(status) if args.purge && status.code() == Code::NotFound => {
-            return Ok(format!("delete every volume {volume} from the trash for good?"));
-        }
-        reply => reply.map_err(from_status)?.into_inner().volumes,
-    };
-    let describe = |view: &v1::VolumeView| {
-        let size = view.usage.as_ref().map(|usage| format!(" ({})", units::bytes(usage.bytes)));
-        format!("{}{}", views::Volume::new(view).volume, size.unwrap_or_default())
-    };
-    let names: Vec<String> = views.iter().map(describe).collect();
-    Ok(format!("delete {}{}?", volumes_phrase(&names), if args.purge { " for good" } else { "" }))
 }
 
 /// `volume a` or `volumes a, b`.

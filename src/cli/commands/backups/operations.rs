@@ -5,11 +5,12 @@ use super::list::{backup_json, short_id};
 use super::store::SourceArguments;
 use super::{Selection, connect};
 use crate::client::{Client, request};
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::{Failure, from_status, may_pass};
 use crate::output::{Out, Tone, plain, say, units};
 use crate::time::{At, Purpose};
 use clap::{ArgGroup, Args};
+use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -131,22 +132,15 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
         source: args.store.open(client).await?,
     };
 
-    let mut backups = connect(client).await?;
-    let is_asked = !args.yes && !args.dry_run && confirm::is_interactive(&out);
-    if is_asked {
-        let preview = request(v1::RestoreBackupRequest { dry_run: true, ..message.clone() });
-        let preview = backups.restore(preview).await.map_err(from_status)?.into_inner();
-        confirm::warn(&preview.notes);
-        preview.operations.iter().for_each(|operation| say(Tone::Plain, &summary(operation)));
-        confirm::require(
-            "restart the instances with this data? Their current data stays in the trash for a week.",
-        )?;
+    let mut consent = Consent::default();
+    if !args.yes && !args.dry_run && confirm::is_interactive(&out) {
+        consent = confirm::plan(client, rpc::backups::RESTORE, &message, "restore this data?", |it| it.notes)
+            .await?;
     }
 
-    let mut queued = backups.restore(request(message)).await.map_err(from_status)?.into_inner();
-    if is_asked {
-        queued.notes.clear();
-    }
+    let reply = connect(client).await?.restore(consent.attach(request(message))).await;
+    let mut queued = reply.map_err(from_status)?.into_inner();
+    queued.notes.retain(|note| !consent.has_shown(note));
     let is_queued_only = args.detach || args.dry_run;
     let code = follow(&out, client, queued, is_queued_only).await?;
     if code == ExitCode::SUCCESS && !is_queued_only {
@@ -159,14 +153,18 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
 pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.selection.output).surviving_reader();
     let volume = args.selection.qualified();
-    if !args.yes && confirm::is_interactive(&out) {
-        let which = args.id.as_ref().map_or_else(|| "all backups".to_owned(), |id| format!("backup {id}"));
-        confirm::require(&format!("delete {which} of {volume} for good?"))?;
-    }
-
+    let which = args.id.as_ref().map_or_else(|| "all backups".to_owned(), |id| format!("backup {id}"));
+    let question = format!("delete {which} of {volume}?");
     let backup_id = args.id.unwrap_or_default();
     let message = v1::RemoveBackupsRequest { tenant: String::new(), volume, backup_id, all: args.all };
-    let queued = connect(client).await?.remove(request(message)).await.map_err(from_status)?.into_inner();
+    let mut consent = Consent::default();
+    if !args.yes && confirm::is_interactive(&out) {
+        consent =
+            confirm::plan(client, rpc::backups::REMOVE, &message, &question, confirm::no_warnings).await?;
+    }
+
+    let reply = connect(client).await?.remove(consent.attach(request(message))).await;
+    let queued = reply.map_err(from_status)?.into_inner();
     follow(&out, client, queued, false).await
 }
 

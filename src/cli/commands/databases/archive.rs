@@ -6,12 +6,13 @@ use crate::client::{Channel, Client, request_within};
 use crate::commands::backups::store::SourceArguments;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, Table, plain, units};
 use crate::time::{At, Purpose};
 use clap::Args;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::database_archives_client::DatabaseArchivesClient;
 use nodectl_proto::v1::{
     CopyDatabaseReply, CopyDatabaseRequest, DeleteDatabaseArchivesRequest, ListDatabaseArchivesReply,
@@ -132,13 +133,16 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
 }
 
 async fn replace_data(out: &Out, client: &Client, message: CopyDatabaseRequest) -> anyhow::Result<ExitCode> {
+    let mut consent = Consent::default();
     if confirm::is_interactive(out) {
-        confirm::require(&format!(
-            "replace the data of {}? Its present data stays as a second database.",
-            if message.replaces_new { &message.new_name } else { &message.name }
-        ))?;
+        let name = if message.replaces_new { &message.new_name } else { &message.name };
+        let question = format!("replace the data of {name}?");
+        consent =
+            confirm::plan(client, rpc::database_admin::RESTORE, &message, &question, confirm::no_warnings)
+                .await?;
     }
-    let reply = operation::admin_service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
+    let message = consent.attach(request_within(message, DEPLOY_WITHIN));
+    let reply = operation::admin_service(client).await?.restore(message).await;
     operation::follow_swap(out, client, reply, "restored").await
 }
 
@@ -215,12 +219,16 @@ pub async fn backups(args: BackupsArguments, client: &Client) -> anyhow::Result<
 }
 
 async fn delete(out: &Out, client: &Client, name: String, is_confirmed: bool) -> anyhow::Result<()> {
+    let message = DeleteDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
+    let mut consent = Consent::default();
     if !is_confirmed && confirm::is_interactive(out) {
-        confirm::require(&format!("delete all backups of database {name} for good?"))?;
+        let question = format!("delete all backups of database {name}?");
+        consent =
+            confirm::plan(client, rpc::database_archives::DELETE, &message, &question, confirm::no_warnings)
+                .await?;
     }
 
-    let message = DeleteDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
-    let reply = service(client).await?.delete(request_within(message, DEPLOY_WITHIN)).await;
+    let reply = service(client).await?.delete(consent.attach(request_within(message, DEPLOY_WITHIN))).await;
     let count = reply.map_err(from_status)?.into_inner().base_backups;
     match out.is_json() {
         true => out.json(&json!({ "name": name, "deleted_base_backups": count })),

@@ -2,17 +2,18 @@
 
 use super::status::DatabaseView;
 use super::{parse_name, service, wait};
-use crate::client::{Client, request, request_within};
+use crate::client::{Client, request_within};
 use crate::commands::apps::app::until_gone;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain, units};
 use clap::{ArgGroup, Args, ValueEnum};
 use indicatif::ProgressBar;
 use nodectl_model::database::image::NEEDS_COPY;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{
     CreateDatabaseRequest, DatabaseChangeReply, DatabaseStatus, RemoveDatabaseRequest, UpdateDatabaseRequest,
 };
@@ -276,17 +277,15 @@ fn finish(out: &Out, reply: DatabaseChangeReply, status: DatabaseStatus) -> anyh
 pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let (out, name) = (Out::new(args.follow.output), &args.name);
     let message = RemoveDatabaseRequest { name: name.clone(), purge: args.purge, ..Default::default() };
-    let mut databases = service(client).await?;
+    let mut consent = Consent::default();
     if !args.yes && confirm::is_interactive(&out) {
-        let preview = RemoveDatabaseRequest { dry_run: true, ..message.clone() };
-        databases.remove(request(preview)).await.map_err(from_status)?;
-        let fate = if args.purge { "delete its data for good" } else { "move its data to the trash" };
-        confirm::require(&format!("remove database {name}, and {fate}?"))?;
+        let question = format!("remove database {name}?");
+        consent = confirm::plan(client, rpc::databases::REMOVE, &message, &question, |it| it.notes).await?;
     }
 
-    let reply =
-        databases.remove(request_within(message, DEPLOY_WITHIN)).await.map_err(from_status)?.into_inner();
-    confirm::warn(&reply.notes);
+    let reply = service(client).await?.remove(consent.attach(request_within(message, DEPLOY_WITHIN))).await;
+    let reply = reply.map_err(from_status)?.into_inner();
+    consent.warn_of_others(&reply.notes);
     if !args.follow.detach {
         until_gone(name, client, &ProgressBar::hidden()).await?;
     }

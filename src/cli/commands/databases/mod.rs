@@ -2,7 +2,6 @@
 
 mod archive;
 mod attach;
-mod before_level_5;
 pub(crate) mod change;
 mod dump_all;
 mod import;

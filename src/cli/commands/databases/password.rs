@@ -1,10 +1,10 @@
 //! `db password`: the leader replaces the password of the app's role, and rolls its apps out.
 
 use super::operation::{admin_service, follow};
-use super::{before_level_5, parse_name, users};
-use crate::client::operation::unless_too_large;
+use super::{parse_name, users};
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
+use crate::failure::from_status;
 use crate::output::{Out, OutputArguments};
 use clap::Args;
 use nodectl_model::database::users::{UserChange, parse_user};
@@ -35,12 +35,8 @@ pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<Exi
     }
 
     let message = ChangeDatabasePasswordRequest { tenant: String::new(), name: name.clone(), now: args.now };
-    match unless_too_large(
-        admin_service(client).await?.change_password(request_within(message, DEPLOY_WITHIN)).await,
-    )? {
-        Some(operation) => follow(&out, client, operation).await?,
-        None => before_level_5::password::run(&out, client, name, args.now).await?,
-    }
+    let reply = admin_service(client).await?.change_password(request_within(message, DEPLOY_WITHIN)).await;
+    follow(&out, client, reply.map_err(from_status)?.into_inner()).await?;
 
     match out.is_json() {
         true => out.json_line(&serde_json::json!({ "name": name, "changed": true }))?,

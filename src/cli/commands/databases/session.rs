@@ -97,7 +97,6 @@ pub(super) struct Primary {
     /// Such as `main/postgres.2`.
     target: String,
     pub host: String,
-    standby_targets: Vec<String>,
     is_disk_full: bool,
 }
 
@@ -242,12 +241,10 @@ impl Primary {
             {
                 let engine =
                     if status.engine == Engine::Valkey.as_str() { Engine::Valkey } else { Engine::Postgres };
-                let standbys = status.members.iter().filter(|it| it.role == "standby" && it.ready);
                 return Ok(Self {
                     engine,
                     target: member.name.clone(),
                     host: status.host.clone(),
-                    standby_targets: standbys.map(|standby| standby.name.clone()).collect(),
                     is_disk_full: member.disk_full,
                 });
             }
@@ -260,11 +257,6 @@ impl Primary {
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-    }
-
-    /// The standbys that serve, for scripts that do not write.
-    pub fn standbys(&self) -> Vec<Self> {
-        self.standby_targets.iter().map(|target| Self { target: target.clone(), ..self.clone() }).collect()
     }
 
     /// Runs `command` in the container and returns its exit status. Its input ends when `feed` has dropped the
@@ -296,28 +288,6 @@ impl Primary {
         let mut output = Vec::new();
         self.check(self.run(client, command, feed, &mut output).await?)?;
         Ok(String::from_utf8_lossy(&output).trim().to_owned())
-    }
-
-    /// Streams the output of `command` into `next_command` in another member. Both must succeed.
-    pub async fn pipe(
-        &self,
-        client: &Client,
-        command: Vec<String>,
-        next: &Primary,
-        next_command: Vec<String>,
-    ) -> anyhow::Result<()> {
-        let (sender, next_outputs) = next.start(client, next_command).await?;
-        let (_, outputs) = self.start(client, command).await?;
-
-        let send = async {
-            let forward = async move |data| {
-                exec::send(&sender, Input::Stdin(data)).await;
-                Ok(())
-            };
-            self.check(finish(outputs, forward).await?)
-        };
-        let receive = async { next.check(finish(next_outputs, async |_| Ok(())).await?) };
-        tokio::try_join!(send, receive).map(drop)
     }
 
     fn check(&self, status: i32) -> anyhow::Result<()> {

@@ -1,17 +1,18 @@
 //! `db upgrade` to an image that cannot read the data: the leader copies it into a new database, which takes the name or the apps.
 
+use super::fetch_one;
 use super::operation::{admin_service, follow, follow_swap};
-use super::{before_level_5, fetch_one};
-use crate::client::operation::unless_too_large;
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
-use crate::confirm;
-use crate::failure::Failure;
+use crate::confirm::{self, Consent};
+use crate::failure::{Failure, from_status};
 use crate::output::Out;
 use nodectl_model::database::Engine;
 use nodectl_model::database::admin::default_name;
-use nodectl_proto::v1::{DatabaseStatus, UpgradeDatabaseRequest};
+use nodectl_proto::rpc;
+use nodectl_proto::v1::{DatabaseStatus, Operation, UpgradeDatabaseRequest};
 use std::process::ExitCode;
+use tonic::{Response, Status};
 
 pub(super) async fn run(
     out: &Out,
@@ -26,11 +27,6 @@ pub(super) async fn run(
     }
     let new = into.unwrap_or_else(|| default_name(name, &old.version, image));
     check_movable(&old)?;
-    if confirm::is_interactive(out) {
-        confirm::require(&format!(
-            "copy {name} into a new database {new}? Its apps cannot connect meanwhile."
-        ))?;
-    }
 
     let message = UpgradeDatabaseRequest {
         tenant: String::new(),
@@ -39,12 +35,7 @@ pub(super) async fn run(
         new_name: new.clone(),
         keep_name: false,
     };
-    match unless_too_large(
-        admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await,
-    )? {
-        Some(operation) => follow(out, client, operation).await?,
-        None => before_level_5::upgrade::run(out, client, &old, &new, image).await?,
-    }
+    follow(out, client, start(out, client, message).await?.map_err(from_status)?.into_inner()).await?;
 
     match out.is_json() {
         true => out.json_line(&serde_json::json!({ "name": new, "changed": true, "previous": name }))?,
@@ -63,10 +54,6 @@ pub(super) async fn run_keeping_name(
     image: &str,
     previous: Option<String>,
 ) -> anyhow::Result<ExitCode> {
-    if confirm::is_interactive(out) {
-        confirm::require(&format!("copy the data of {name} to {image}? Its apps cannot connect meanwhile."))?;
-    }
-
     let message = UpgradeDatabaseRequest {
         tenant: String::new(),
         name: name.to_owned(),
@@ -74,8 +61,23 @@ pub(super) async fn run_keeping_name(
         new_name: previous.unwrap_or_default(),
         keep_name: true,
     };
-    let reply = admin_service(client).await?.upgrade(request_within(message, DEPLOY_WITHIN)).await;
-    follow_swap(out, client, reply, "upgraded").await
+    follow_swap(out, client, start(out, client, message).await?, "upgraded").await
+}
+
+/// Asks a person first, and returns the server's reply.
+async fn start(
+    out: &Out,
+    client: &Client,
+    message: UpgradeDatabaseRequest,
+) -> anyhow::Result<Result<Response<Operation>, Status>> {
+    let mut consent = Consent::default();
+    if confirm::is_interactive(out) {
+        let question = format!("upgrade database {}?", message.name);
+        consent =
+            confirm::plan(client, rpc::database_admin::UPGRADE, &message, &question, confirm::no_warnings)
+                .await?;
+    }
+    Ok(admin_service(client).await?.upgrade(consent.attach(request_within(message, DEPLOY_WITHIN))).await)
 }
 
 fn check_movable(old: &DatabaseStatus) -> Result<(), Failure> {

@@ -5,6 +5,7 @@ use crate::client::{Client, request};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, plain, say, units};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::data_rollbacks_client::DataRollbacksClient;
 use nodectl_proto::v1::{DataRollbackPlan, Operation, RollbackRequest};
 use std::process::ExitCode;
@@ -22,17 +23,31 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let mut service = DataRollbacksClient::new(client.channel().await?);
     let plan = service.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
-    for note in &plan.notes {
-        say(if note.starts_with("warning: ") { Tone::Warn } else { Tone::Plain }, &plain(note));
-    }
-    if !options.has_consent {
-        ask(out)?;
-    }
-
     // The operation does what the plan has shown, even if a deploy has come between.
-    let message =
-        RollbackRequest { release: Some(plan.release), restore_point: plan.restore_point.clone(), ..message };
-    let operation = service.start(request(message)).await.map_err(from_status)?.into_inner();
+    let pinned = RollbackRequest {
+        release: Some(plan.release),
+        restore_point: plan.restore_point.clone(),
+        ..message.clone()
+    };
+
+    let started = if !options.has_consent && confirm::is_interactive(out) {
+        let question = "set these writes aside, and roll back?";
+        let consent =
+            confirm::plan(client, rpc::data_rollbacks::START, &message, question, confirm::no_warnings)
+                .await?;
+        service.start(consent.attach(request(message))).await
+    } else {
+        for note in &plan.notes {
+            say(if note.starts_with("warning: ") { Tone::Warn } else { Tone::Plain }, &plain(note));
+        }
+        if !options.has_consent {
+            let refusal = Failure::new("not rolled back: this sets writes aside, which needs consent");
+            return Err(refusal.hint("nothing was changed; to go ahead, add --yes").into());
+        }
+        service.start(request(pinned)).await
+    };
+
+    let operation = started.map_err(from_status)?.into_inner();
     if options.detaches {
         report(out, &plan, &operation)?;
         return Ok(ExitCode::SUCCESS);
@@ -47,14 +62,6 @@ pub(super) async fn run(
     follower.check_done()?;
     report(out, &plan, &follower.operation)?;
     Ok(ExitCode::SUCCESS)
-}
-
-fn ask(out: &Out) -> anyhow::Result<()> {
-    if confirm::is_interactive(out) {
-        return confirm::require("set these writes aside, and roll back?");
-    }
-    let refusal = Failure::new("not rolled back: this sets writes aside, which needs consent");
-    Err(refusal.hint("nothing was changed; to go ahead, add --yes").into())
 }
 
 fn report(out: &Out, plan: &DataRollbackPlan, operation: &Operation) -> anyhow::Result<()> {

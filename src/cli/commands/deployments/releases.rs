@@ -3,11 +3,12 @@
 use super::data_rollback;
 use super::deploy::follow_started;
 use crate::client::{Client, request};
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{AppRequest, ReleaseView, RestorePointView, RollbackRequest};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -305,25 +306,30 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
         return Box::pin(data_rollback::run(&out, &client, message, options)).await;
     }
 
-    let confirmed = match !args.yes && confirm::is_interactive(&out) {
+    let consent = match !args.yes && confirm::is_interactive(&out) {
         true => confirm_unmounts(&message, &client).await?,
-        false => Vec::new(),
+        false => Consent::default(),
     };
 
-    let reply = client.apps().await?.rollback(request(message)).await.map_err(from_status)?.into_inner();
-    notes.extend(reply.notes.iter().filter(|note| !confirmed.contains(note)).cloned());
+    let reply = client.apps().await?.rollback(consent.attach(request(message))).await;
+    let reply = reply.map_err(from_status)?.into_inner();
+    notes.extend(reply.notes.iter().filter(|note| !consent.has_shown(note)).cloned());
     follow_started(&out, &client, reply, &notes, "rolling back", args.detach, true).await
 }
 
-/// Asks if the rollback would leave a volume behind, and returns the warnings that were shown.
-async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow::Result<Vec<String>> {
+/// Asks if the rollback would leave a volume behind.
+async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow::Result<Consent> {
     let reply = client.volume_lifecycle().await?.preview_rollback(request(message.clone())).await;
     let warnings = reply.map_err(from_status)?.into_inner().warnings;
-    if !warnings.is_empty() {
-        confirm::warn(&warnings);
-        confirm::require("roll back anyway?")?;
+    if warnings.is_empty() {
+        return Ok(Consent::default());
     }
-    Ok(warnings)
+
+    confirm::warn(&warnings);
+    let consent =
+        confirm::plan(client, rpc::apps::ROLLBACK, message, "roll back anyway?", confirm::no_warnings)
+            .await?;
+    Ok(consent.having_shown(warnings))
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 pub(crate) mod add;
 pub(crate) mod addresses;
 pub(crate) mod backup;
-mod before_level_5;
 mod bundle;
 pub(crate) mod chaos;
 pub(crate) mod cluster;

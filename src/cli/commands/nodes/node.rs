@@ -15,6 +15,7 @@ use clap::{Args, Subcommand};
 use nodectl_model::cluster::addresses::public_ips;
 use nodectl_model::cluster::disposable;
 use nodectl_model::operation::Step;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::{
     ClusterStatusRequest, LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, NodeView, Operation,
@@ -318,16 +319,20 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
 pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let volumes = NodeVolumes::fetch(&args.node, &client).await?.without_replicated();
+    let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
+    let mut consent = confirm::Consent::default();
     // The server refuses to remove a node that is up.
     if !volumes.is_empty() && !volumes.is_node_up() && !args.yes && confirm::is_interactive(&out) {
-        volumes.confirm(&format!("remove {} anyway?", args.node))?;
+        confirm::warn(&[volumes.summary()]);
+        let question = format!("remove {} anyway?", args.node);
+        consent =
+            confirm::plan(&client, rpc::nodes::REMOVE, &message, &question, confirm::no_warnings).await?;
     }
 
     let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
     let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
 
-    let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
-    client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
+    client.nodes().await?.remove(consent.attach(request(message))).await.map_err(from_status)?;
     volumes.warn_stranded();
     warn_of_remaining_voters(&args.node, &nodes);
     if out.is_json() {
@@ -374,16 +379,22 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     let may_keep_data = args.force && !all_volumes.is_empty();
     let volumes = all_volumes.without_movable();
     let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
-    if asks {
-        confirm::warn(&volumes.obstacles());
-        volumes.confirm("leave anyway, and strand the data on that machine?")?;
-    }
     let may_strand = asks || args.force;
     if !volumes.is_empty() && !may_strand {
         return Err(volumes.refusal());
     }
 
-    let message = request(LeaveNodeRequest { node: node.clone(), force: may_strand });
+    let message = LeaveNodeRequest { node: node.clone(), force: may_strand };
+    let mut consent = confirm::Consent::default();
+    if asks {
+        confirm::warn(&[volumes.obstacles(), vec![volumes.summary()]].concat());
+        let question = "leave anyway, and strand the data on that machine?";
+        consent =
+            confirm::plan(&client, rpc::node_maintenance::LEAVE, &message, question, confirm::no_warnings)
+                .await?;
+    }
+
+    let message = consent.attach(request(message));
     let reply = NodeMaintenanceClient::new(client.channel().await?).leave(message).await;
     if !follow_leave(&out, &client, reply.map_err(from_status)?.into_inner()).await? {
         return Ok(ExitCode::from(INTERRUPTED));

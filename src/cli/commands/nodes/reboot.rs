@@ -1,16 +1,16 @@
 //! `nodectl node reboot`: has the leader reboot machines one at a time. The command cannot watch the return of its own
 //! machine, which therefore comes last.
 
-use super::before_level_5;
 use super::restart::{self, WaitArguments};
 use super::stranding::NodeVolumes;
 use super::upgrade::{members, plan};
-use crate::client::operation::{Follower, unless_too_large};
+use crate::client::operation::Follower;
 use crate::client::{Client, request, request_within};
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, units};
 use nodectl_model::operation::Step;
+use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::reboots_client::RebootsClient;
@@ -29,9 +29,9 @@ pub struct RebootArguments {
     all: bool,
     /// How long to wait for a machine to return, and for its apps and databases to recover
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = units::read_duration)]
-    pub(super) timeout: Duration,
+    timeout: Duration,
     #[command(flatten)]
-    pub(super) wait: WaitArguments,
+    wait: WaitArguments,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -40,10 +40,10 @@ pub struct RebootArguments {
 }
 
 #[derive(Default, serde::Serialize)]
-pub(super) struct Report {
-    pub(super) rebooted: Vec<String>,
+struct Report {
+    rebooted: Vec<String>,
     /// This machine, whose return the command cannot see.
-    pub(super) rebooting: Option<String>,
+    rebooting: Option<String>,
 }
 
 pub async fn run(args: RebootArguments, client: Client) -> anyhow::Result<()> {
@@ -70,15 +70,19 @@ async fn start(args: &RebootArguments, client: &Client, out: &Out) -> anyhow::Re
     for node in &nodes {
         warn_of_downtime(node, client).await?;
     }
+
+    let message = args.wait.request(&nodes, args.timeout);
+    let mut consent = Consent::default();
     if !args.yes && confirm::is_interactive(out) {
-        confirm::require(&format!("reboot {}?", nodes.join(", then ")))?;
+        let question = format!("reboot {}?", nodes.join(", then "));
+        consent =
+            confirm::plan(client, rpc::node_maintenance::REBOOT, &message, &question, confirm::no_warnings)
+                .await?;
     }
 
-    let message = request(args.wait.request(&nodes, args.timeout));
-    match unless_too_large(NodeMaintenanceClient::new(client.channel().await?).reboot(message).await)? {
-        Some(operation) => follow(args, client, out, operation, local).await,
-        None => before_level_5::reboot::run(args, client, out, &nodes, local).await,
-    }
+    let reply =
+        NodeMaintenanceClient::new(client.channel().await?).reboot(consent.attach(request(message))).await;
+    follow(args, client, out, reply.map_err(from_status)?.into_inner(), local).await
 }
 
 async fn warn_of_downtime(node: &str, client: &Client) -> anyhow::Result<()> {
@@ -137,13 +141,13 @@ async fn select(args: &RebootArguments, client: &Client) -> anyhow::Result<(Vec<
     Ok((nodes, local))
 }
 
-pub(super) async fn status(client: &Client, node: &str) -> anyhow::Result<v1::RebootStatus> {
+async fn status(client: &Client, node: &str) -> anyhow::Result<v1::RebootStatus> {
     let message = v1::RebootRequest { node: node.into(), ..Default::default() };
     let mut service = RebootsClient::new(client.channel().await?);
     Ok(service.status(request_within(message, STATUS_TIMEOUT)).await.map_err(from_status)?.into_inner())
 }
 
-pub(super) async fn cluster(client: &Client) -> anyhow::Result<v1::ClusterStatusReply> {
+async fn cluster(client: &Client) -> anyhow::Result<v1::ClusterStatusReply> {
     let message = request(v1::ClusterStatusRequest::default());
     Ok(client.cluster().await?.status(message).await.map_err(from_status)?.into_inner())
 }

@@ -74,13 +74,6 @@ impl NodeVolumes {
         self.views.iter().any(|view| view.node_is_up)
     }
 
-    /// # Errors
-    /// The operator declined.
-    pub fn confirm(&self, prompt: &str) -> anyhow::Result<()> {
-        confirm::warn(&[self.summary()]);
-        confirm::require(prompt)
-    }
-
     /// Explains why each database cannot follow a leave.
     pub fn obstacles(&self) -> Vec<String> {
         let describe = |it: &v1::NodeDatabase| {

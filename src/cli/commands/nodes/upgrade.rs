@@ -1,8 +1,7 @@
 //! `nodectl cluster upgrade`: stages a binary on every node, then has the leader restart the nodes one at a time.
 
-use super::before_level_5;
 use super::restart::{self, WaitArguments};
-use crate::client::operation::{Follower, unless_too_large};
+use crate::client::operation::Follower;
 use crate::client::retry::{may_be_disconnected, retry};
 use crate::client::{Client, request, request_within};
 use crate::commands::projects::manage::list_apps;
@@ -22,9 +21,7 @@ use tonic::Code;
 const BINARY_BYTES_MAX: u64 = 512 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// The 60 s test run, and the restarts before and after it.
-pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(150);
-/// Also covers the node's checks of the binary, before and after its restart.
+/// The 60 s test run, the restarts before and after it, and the node's checks of the binary.
 const NODE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args, Debug)]
@@ -160,10 +157,7 @@ async fn restart_nodes(
             }
         }
 
-        let Some(operation) = unless_too_large(reply)? else {
-            before_level_5::upgrade::run(out, client, &nodes, sha256, wait).await?;
-            break;
-        };
+        let operation = reply.map_err(from_status)?.into_inner();
         // The request may have joined an operation that has further nodes.
         let upgraded = follow(out, client, operation).await?;
         nodes.retain(|node| upgraded.contains(node));
@@ -271,7 +265,7 @@ pub(super) fn plan(
     Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
 }
 
-pub(super) fn refused(node: &str, status: &tonic::Status) -> Failure {
+fn refused(node: &str, status: &tonic::Status) -> Failure {
     Failure::new(format!("cannot upgrade {node}: {}", status.message()))
 }
 

@@ -3,11 +3,12 @@
 use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::commands::backups::operations;
-use crate::confirm;
+use crate::confirm::{self, Consent};
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, Table, plain, units};
 use clap::Args;
 use nodectl_project::label::label_from;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::project_backup_lifecycle_client::ProjectBackupLifecycleClient;
 use nodectl_proto::v1::{self, project_backups_client::ProjectBackupsClient};
 use serde_json::json;
@@ -104,10 +105,15 @@ pub async fn list_or_remove(args: ListArguments, client: &Client) -> anyhow::Res
 
     let out = out.surviving_reader();
     let subject = format!("backup {id} of project {project}");
+    let message = v1::RemoveProjectBackupRequest { tenant: String::new(), project, id };
+    let mut consent = Consent::default();
     if !args.yes && confirm::is_interactive(&out) {
-        confirm::require(&format!("delete {subject} for good?"))?;
+        let method = rpc::project_backup_lifecycle::REMOVE;
+        consent =
+            confirm::plan(client, method, &message, &format!("delete {subject}?"), confirm::no_warnings)
+                .await?;
     }
-    let message = request(v1::RemoveProjectBackupRequest { tenant: String::new(), project, id });
+    let message = consent.attach(request(message));
     let queued = ProjectBackupLifecycleClient::new(client.channel().await?).remove(message).await;
     let code = operations::follow(&out, client, queued.map_err(from_status)?.into_inner(), false).await?;
     if code == ExitCode::SUCCESS && !out.is_json() {
@@ -147,33 +153,26 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
     let project = label(args.common.project);
     let target = args.to.map_or_else(|| project.clone(), label);
     let is_copy = target != project;
-    let mut id = args.id.unwrap_or_default();
-    if !is_copy && !args.yes && confirm::is_interactive(&out) {
-        let mut backups = fetch(&project, client).await?;
-        backups.retain(|it| if id.is_empty() { it.is_default } else { it.id.starts_with(&id) });
-        let mut moment = String::new();
-        if let [backup] = backups.as_slice() {
-            id.clone_from(&backup.id);
-            // The server completes the backup of an undo from the trash, or refuses it.
-            if backup.status == "partial" && (backup.kind != "undo" || args.partial) {
-                confirm::warn(&[format!("backup {id} lacks some volumes, which keep their present data")]);
-            }
-            moment = format!(" with those from {}", units::rfc3339(backup.at_ms));
-        }
-        confirm::require(&format!("stop project {project}, and replace its data and releases{moment}?"))?;
-    }
-
     let message = v1::RestoreProjectRequest {
         tenant: String::new(),
         project,
-        id,
+        id: args.id.unwrap_or_default(),
         in_place: args.in_place,
         skip_space_check: args.ignore_space,
         partial: args.partial,
         share_databases: args.share_databases,
         new_name: target.clone(),
     };
+    let mut consent = Consent::default();
+    if !is_copy && !args.yes && confirm::is_interactive(&out) {
+        let question = format!("restore project {target}?");
+        consent =
+            confirm::plan(client, rpc::project_backups::RESTORE, &message, &question, confirm::no_warnings)
+                .await?;
+    }
+
     // It has no deadline, since the server may have to pull images.
+    let message = consent.attach(tonic::Request::new(message));
     let started = ProjectBackupsClient::new(client.channel().await?).restore(message).await;
     let operation = follow(started.map_err(from_status)?.into_inner(), client, &out).await?;
 

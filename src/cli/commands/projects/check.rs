@@ -1,7 +1,7 @@
 //! Translates, builds and plans a project against the running releases. It changes none of them.
 
 use super::step::{self, Step};
-use super::{data, manage, operation, record, report, rollout, secrets, values};
+use super::{data, manage, operation, record, report, secrets, values};
 use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::images::build::SharedBuild;
@@ -128,7 +128,7 @@ pub async fn run(
     if let Some(latest) = &latest {
         operation::repeat_skipped(&mut steps, latest, apps);
     }
-    rollout::repeat_one_shots(&mut steps);
+    step::repeat_one_shots(&mut steps);
     if input.stored.is_some_and(|stored| stored.keeps_stopped) {
         steps.iter_mut().for_each(|step| step.skip_if_stopped(&project.name));
     }

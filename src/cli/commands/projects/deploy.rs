@@ -5,7 +5,7 @@
 
 use super::check::{self, Checked, Input, Removal};
 use super::step::{State, Step};
-use super::{fallback, manage, operation, record};
+use super::{manage, operation, record};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
@@ -15,7 +15,9 @@ use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
 use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Deployed, Project, Source, Target};
+use nodectl_proto::rpc;
 use nodectl_proto::v1;
+use prost::Message;
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -44,7 +46,10 @@ pub async fn run(
     client: Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    if !source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused) {
+    let is_dry_run = stored.as_ref().is_some_and(|stored| stored.is_dry_run);
+    let is_refused =
+        source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused);
+    if !is_refused && !is_dry_run {
         operation::await_earlier(&source.name, args.force, &client, &out).await?;
     }
     let removal = if args.remove_orphans {
@@ -68,6 +73,10 @@ pub async fn run(
             step.plan.left_volumes.clear();
         }
         args.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
+    }
+
+    if is_dry_run {
+        return print_dry_run(&to_request(&checked, stored.as_ref(), &args)?, &client, &out).await;
     }
 
     let tag_refusals: Vec<String> =
@@ -154,24 +163,36 @@ async fn execute(
         return Ok(exit);
     }
 
-    let services = checked.steps.iter().map(Step::to_wire).collect::<anyhow::Result<_>>()?;
-    let rollouts = v1::ProjectRolloutRequest {
+    let message = to_request(checked, stored, args)?;
+    operation::submit(message, &mut checked.steps, client, out).await
+}
+
+/// For the server that runs this command; see `DryRuns/Show`.
+async fn print_dry_run(
+    message: &v1::ProjectRolloutRequest,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    let dry_run =
+        confirm::dry_run(client, rpc::project_rollouts::START.name, message.encode_to_vec()).await?;
+    let dry_run = dry_run.ok_or_else(|| Failure::new("the server has no dry run of a project's deploy"))?;
+    out.verbatim().line(hex::encode(dry_run.encode_to_vec()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn to_request(
+    checked: &Checked,
+    stored: Option<&Request>,
+    args: &DeployArguments,
+) -> anyhow::Result<v1::ProjectRolloutRequest> {
+    Ok(v1::ProjectRolloutRequest {
+        tenant: String::new(),
         project: checked.project.name.clone(),
-        services,
+        services: checked.steps.iter().map(Step::to_wire).collect::<anyhow::Result<_>>()?,
         detach: args.detach,
         is_from_record: stored.is_some(),
-        ..Default::default()
-    };
-    let changes_apps =
-        !checked.removed.is_empty() || checked.steps.iter().any(|it| it.state != State::Unchanged);
-    if changes_apps {
-        let deploy = Some(surrounding_steps(checked, stored, args)?);
-        let whole = v1::ProjectRolloutRequest { deploy, ..rollouts.clone() };
-        if let Some(started) = operation::submit(whole, client).await? {
-            return Box::pin(operation::run(started, &mut checked.steps, client, out)).await;
-        }
-    }
-    Box::pin(fallback::run(checked, stored, rollouts, client, out)).await
+        deploy: Some(surrounding_steps(checked, stored, args)?),
+    })
 }
 
 fn surrounding_steps(

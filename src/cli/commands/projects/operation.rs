@@ -63,13 +63,7 @@ pub fn repeat_skipped(steps: &mut [Step], latest: &Operation, apps: &[v1::AppSta
     }
 }
 
-/// Follows the operation, and gives each step its result.
-pub async fn run(
-    started: Operation,
-    steps: &mut [Step],
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<ExitCode> {
+async fn run(started: Operation, steps: &mut [Step], client: &Client, out: &Out) -> anyhow::Result<ExitCode> {
     let mut follower = Follower::new(out, client, started).announced();
     let followed = tokio::select! {
         result = Box::pin(follow(&mut follower, steps, client, out)) => Some(result),
@@ -120,20 +114,26 @@ pub async fn copy_data(checked: &mut Checked, client: &Client, out: &Out) -> Res
     Err(exit)
 }
 
-pub fn skip_pending(steps: &mut [Step]) {
+fn skip_pending(steps: &mut [Step]) {
     for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
         step.state = State::Skipped;
     }
 }
 
-/// `None` if this process must take the steps, because the cluster cannot.
+/// Has the leader deploy the project, and gives each step its result.
 pub async fn submit(
     message: v1::ProjectRolloutRequest,
+    steps: &mut [Step],
     client: &Client,
-) -> anyhow::Result<Option<Operation>> {
-    operation::unless_too_large(
-        ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await,
-    )
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    let reply = ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await;
+    let started = reply.map_err(failure::from_status)?.into_inner();
+    // A deploy that changes no app has ended already.
+    if started.id.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    Box::pin(run(started, steps, client, out)).await
 }
 
 async fn follow(

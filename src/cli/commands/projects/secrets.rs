@@ -1,9 +1,8 @@
-//! Keeps a project's secrets in the cluster equal to their files.
+//! Compares a project's secrets in the cluster with their files.
 
 use crate::client::{Client, request};
-use crate::confirm;
 use crate::failure::from_status;
-use nodectl_project::compose::{App, Project, Secret, is_secret_of};
+use nodectl_project::compose::{App, Project, Secret};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,32 +31,6 @@ pub async fn compare(project: &Project, client: &Client) -> anyhow::Result<Chang
     }
 
     Ok(changes)
-}
-
-/// A release keeps the versions that it was made with, so this affects no running service.
-pub async fn store(project: &Project, names: &BTreeSet<String>, client: &Client) -> anyhow::Result<()> {
-    for secret in by_name(&project.apps).into_values().filter(|secret| names.contains(&secret.name)) {
-        set(secret, false, client).await?;
-    }
-    Ok(())
-}
-
-/// Removes the project's secrets that no release uses and that are not kept.
-/// A failure is only a warning.
-pub async fn remove_unused(project: &str, is_kept: impl Fn(&str) -> bool, client: &Client) {
-    let remove = async {
-        for view in list(client).await? {
-            if is_secret_of(project, &view.name) && view.used_by.is_empty() && !is_kept(&view.name) {
-                let message = request(v1::RemoveSecretRequest { name: view.name, ..Default::default() });
-                client.secrets().await?.remove(message).await.map_err(from_status)?;
-            }
-        }
-        anyhow::Ok(())
-    };
-
-    if let Err(error) = remove.await {
-        confirm::warn(&[format!("could not remove the project's unused secrets: {error:#}")]);
-    }
 }
 
 fn by_name(apps: &[App]) -> BTreeMap<&str, &Secret> {

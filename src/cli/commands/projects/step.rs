@@ -1,4 +1,4 @@
-//! One service of a project's deploy: its image, its plan, and the start of its rollout.
+//! One service of a project's deploy: its image, its plan, and its part of the request to the leader.
 
 pub use nodectl_model::operation::project_rollout::State;
 
@@ -7,15 +7,13 @@ use super::manage::app_of;
 use super::secrets::Changes;
 use crate::client::{Client, request, request_within};
 use crate::commands::deployments::apply::step::{Action, choose_action};
-use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
+use crate::commands::deployments::deploy::{DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of_manifest;
 use crate::commands::deployments::deploy_watch::Rollout;
 use crate::commands::images::build::SharedBuild;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
-use nodectl_model::ids::AppName;
-use nodectl_model::operation::project_rollout::Service;
 use nodectl_project::compose::App;
 use nodectl_project::compose::template::Patch;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, TagPolicy, deploy_request};
@@ -31,8 +29,6 @@ pub struct Step {
     pub state: State,
     /// It had a ready instance before the deploy.
     pub was_up: bool,
-    /// Its new instance runs, although it may not be ready.
-    pub is_running: bool,
     is_stopped: bool,
     /// The values of `project set` do not reach it.
     is_unaffected: bool,
@@ -100,6 +96,21 @@ pub async fn plan_all(
     Ok(())
 }
 
+/// An unchanged one-shot service runs again if a service on either side of it changes: a migration for a
+/// new database, or for the new code that waits for it.
+pub fn repeat_one_shots(steps: &mut [Step]) {
+    for index in 0..steps.len() {
+        let app = &steps[index].app;
+        let is_related = |other: &Step| {
+            app.waits_for.contains(&other.app.service) || other.app.waits_for.contains(&app.service)
+        };
+        let is_due = steps.iter().any(|other| other.action == Action::Deploy && is_related(other));
+        if app.is_one_shot && is_due && steps[index].action == Action::Keep {
+            steps[index].expect_change("a related service changes");
+        }
+    }
+}
+
 async fn plan_batch(
     steps: &[Step],
     new_secrets: &BTreeSet<String>,
@@ -158,7 +169,6 @@ impl Step {
             action: Action::Deploy,
             state: State::Pending,
             was_up: false,
-            is_running: false,
             is_stopped: false,
             is_unaffected: patch.is_some_and(Patch::is_empty),
             image_volumes: Vec::new(),
@@ -374,20 +384,6 @@ impl Step {
         deploy_plan::show(out, &PlanReply { differences: Vec::new(), ..self.plan.clone() }, &notes)
     }
 
-    /// Starts the rollout, or finds the one that an earlier run started.
-    pub async fn start(&self, client: &Client, out: &Out) -> anyhow::Result<Rollout> {
-        if let Action::Follow { deployment } = self.action {
-            let (app, release) = (self.app.name.clone(), self.plan.release);
-            out.note(format!("waiting for the rollout of {app} v{release}, which has already started"));
-            return Ok(Rollout { app, release, deployment, urls: Vec::new(), inside: Vec::new() });
-        }
-
-        let reply = self.send(&self.app, client).await?;
-        deploy::restart_exited(client, &reply).await?;
-        deploy::show_started(out, &reply, &[], if self.app.is_one_shot { "running" } else { "deploying" })?;
-        Ok(rollout_of(reply))
-    }
-
     /// Deploys a variant of the app with the same image and files.
     pub async fn send(&self, app: &App, client: &Client) -> anyhow::Result<v1::DeployReply> {
         let message = request_within(self.request_for(app)?, DEPLOY_WITHIN);
@@ -411,24 +407,6 @@ impl Step {
                 _ => None,
             },
         })
-    }
-
-    /// Its input to the rules that order a project's rollouts.
-    pub fn to_service(&self) -> Service {
-        Service {
-            app: AppName::new(&self.app.name).expect("the server has planned this app"),
-            name: self.app.service.clone(),
-            waits_for: self.app.waits_for.clone(),
-            waits_for_start: self.app.waits_for_start.clone(),
-            peers: self.app.peers.clone(),
-            is_one_shot: self.app.is_one_shot,
-            has_one_attempt: self.app.has_one_attempt,
-            was_up: self.was_up,
-            state: self.state,
-            is_running: self.is_running,
-            first_deployment: None,
-            error: String::new(),
-        }
     }
 
     fn request_for(&self, app: &App) -> anyhow::Result<DeployRequest> {

@@ -170,7 +170,7 @@ fn archive(path: &Path, files: &[(&str, String)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) async fn tenants(client: &Client) -> anyhow::Result<Vec<String>> {
+async fn tenants(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut service = TenantsClient::new(client.channel().await?);
     let reply = service.list(request(v1::ListTenantsRequest::default())).await.map_err(from_status)?;
     Ok(reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect())
