@@ -2,6 +2,7 @@
 
 use super::client::{Check, CheckState};
 use nodectl_project::label::some_of;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -58,9 +59,15 @@ impl Tracker {
 
 impl Verdict {
     fn of(checks: &[Check], required: &[String]) -> Self {
+        let is_required = |check: &&Check| required.is_empty() || required.contains(&check.name);
+        // No forge says why it skipped a job, so the job stands for all that may have come before it.
+        let skipped = checks.iter().filter(is_required).filter(|check| check.state == CheckState::Skipped);
+        let suites: BTreeSet<Option<u64>> = skipped.map(|check| check.suite).collect();
+
         let names = |state: CheckState| -> Vec<String> {
-            let counted = checks.iter().filter(|check| required.is_empty() || required.contains(&check.name));
-            counted.filter(|check| check.state == state).map(|check| check.name.clone()).collect()
+            let counted = checks.iter().filter(|check| is_required(check) || suites.contains(&check.suite));
+            let in_state = counted.filter(|check| check.state == state);
+            Vec::from_iter(in_state.map(|check| check.name.clone()).collect::<BTreeSet<_>>())
         };
         let failed = names(CheckState::Failed);
         let running = names(CheckState::Pending);
@@ -102,11 +109,14 @@ impl Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::CheckState::{Failed, Passed, Pending};
+    use super::CheckState::{Failed, Passed, Pending, Skipped};
     use super::*;
 
     fn checks(states: &[(&str, CheckState)]) -> Vec<Check> {
-        states.iter().map(|(name, state)| Check { name: (*name).to_owned(), state: *state }).collect()
+        states
+            .iter()
+            .map(|(name, state)| Check { name: (*name).to_owned(), state: *state, suite: None })
+            .collect()
     }
 
     fn names(text: &str) -> Vec<String> {
@@ -126,9 +136,21 @@ mod tests {
             (&[("test", Passed), ("test", Failed)], "test", Verdict::Failed(names("test"))),
             (&[("lint", Passed)], "lint test", pending("", "test")),
             (&[], "test", pending("", "test")),
+            (&[("build", Failed), ("test", Skipped)], "test", Verdict::Failed(names("build"))),
+            (&[("build", Pending), ("test", Skipped)], "test", pending("build", "")),
+            (&[("build", Passed), ("test", Skipped)], "test", Verdict::Passed),
+            (&[("docs", Skipped), ("lint", Failed), ("test", Passed)], "test", Verdict::Passed),
         ] {
             assert_eq!(Verdict::of(&checks(states), &names(required)), expected, "{states:?} {required}");
         }
+    }
+
+    #[test]
+    fn a_skipped_job_does_not_depend_on_another_workflow() {
+        let mut checks = checks(&[("fuzz", Failed), ("test", Skipped)]);
+        checks[0].suite = Some(1);
+        checks[1].suite = Some(2);
+        assert_eq!(Verdict::of(&checks, &names("test")), Verdict::Passed);
     }
 
     #[test]

@@ -120,7 +120,7 @@ impl Follower {
         let client = client.ok_or_else(|| Fault::Conflict("waiting for CI needs the forge's API".into()))?;
         let checks = Box::pin(client.checks(&head, &connection.branch)).await.map_err(unreadable)?;
 
-        let verdict = ci.update(&head, checks, &connection.required_checks, Instant::now());
+        let verdict = ci.update(&head, checks.all, &connection.required_checks, Instant::now());
         observation.send_modify(|observed| observed.ci = verdict.map(|verdict| (head, verdict)));
         Ok(())
     }

@@ -20,13 +20,25 @@ const TESTING_EVENTS: [&str; 3] = ["push", "pull_request", "merge_group"];
 pub struct Check {
     pub name: String,
     pub state: CheckState,
+    /// GitHub's check suite. A job cannot depend on one of another suite.
+    pub suite: Option<u64>,
+}
+
+/// The checks of a commit.
+#[derive(Debug)]
+pub struct Checks {
+    pub all: Vec<Check>,
+    /// The token reads GitHub's workflows, but not the check runs, with which other services report.
+    pub lacks_check_runs: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckState {
     Pending,
-    /// Also for one that was skipped, or that may fail.
+    /// Also for one that may fail.
     Passed,
+    /// By a condition, or because an earlier job failed.
+    Skipped,
     Failed,
 }
 
@@ -57,8 +69,8 @@ struct Suite {
 
 impl Client {
     /// The checks of a commit of `branch`, in order and without the statuses of clusters.
-    pub async fn checks(&self, commit: &str, branch: &str) -> Result<Vec<Check>, Error> {
-        let mut checks = match self.endpoint.kind {
+    pub async fn checks(&self, commit: &str, branch: &str) -> Result<Checks, Error> {
+        let mut all: Vec<Check> = match self.endpoint.kind {
             Kind::GitLab => {
                 let jobs = self.entries(&format!("/repository/commits/{commit}/statuses?"), None).await?;
                 gitlab_checks(&jobs, branch)
@@ -68,22 +80,26 @@ impl Client {
                 statuses.iter().filter(|status| !status.is_own()).map(Entry::status_check).collect()
             }
         };
+        let mut lacks_check_runs = false;
         if self.endpoint.kind == Kind::GitHub {
-            checks.extend(self.github_runs(commit, branch).await?);
+            let runs = self.github_runs(commit, branch).await?;
+            all.extend(runs.all);
+            lacks_check_runs = runs.lacks_check_runs;
         }
 
-        checks.sort();
-        checks.dedup();
-        Ok(checks)
+        all.sort();
+        all.dedup();
+        Ok(Checks { all, lacks_check_runs })
     }
 
     /// A fine-grained token cannot read the check runs of a private repository, and a server may have no Actions, so
     /// one of the two lists is enough.
-    async fn github_runs(&self, commit: &str, branch: &str) -> Result<Vec<Check>, Error> {
+    async fn github_runs(&self, commit: &str, branch: &str) -> Result<Checks, Error> {
         let jobs = self.entries(&format!("/commits/{commit}/check-runs?"), Some("check_runs")).await;
         let workflows =
             self.entries(&format!("/actions/runs?head_sha={commit}&"), Some("workflow_runs")).await;
-        match (jobs, workflows) {
+        let lacks_check_runs = jobs.is_err();
+        let all = match (jobs, workflows) {
             (Ok(jobs), Ok(workflows)) => Ok(github_checks(&jobs, &workflows, branch)),
             (Ok(jobs), Err(error)) if is_unreadable(&error) => Ok(github_checks(&jobs, &[], branch)),
             (Err(error), Ok(workflows)) if is_unreadable(&error) => {
@@ -93,7 +109,8 @@ impl Client {
                 Err(Error::Refused { status, message: format!("{message}; let the token read Actions") })
             }
             (Err(error), _) | (_, Err(error)) => Err(error),
-        }
+        }?;
+        Ok(Checks { all, lacks_check_runs })
     }
 
     /// All pages of a list, which is the response itself or its field `key`.
@@ -170,21 +187,24 @@ impl Entry {
     /// For a commit status, or a job of GitLab.
     fn status_check(&self) -> Check {
         let state = match self.state.as_deref().or(self.status.as_deref()).unwrap_or_default() {
-            "success" | "skipped" | "warning" => CheckState::Passed,
+            "success" | "warning" => CheckState::Passed,
+            "skipped" => CheckState::Skipped,
             "failed" | "canceled" | "manual" if self.allow_failure == Some(true) => CheckState::Passed,
             "failed" | "canceled" | "failure" | "error" => CheckState::Failed,
             _ => CheckState::Pending,
         };
-        Check { name: self.name(), state }
+        Check { name: self.name(), state, suite: None }
     }
 
     /// For a check run or a workflow run.
     fn run_check(&self) -> Check {
         let state = match self.conclusion.as_deref() {
             _ if self.status.as_deref() != Some("completed") => CheckState::Pending,
-            Some("success" | "neutral" | "skipped") => CheckState::Passed,
+            Some("success" | "neutral") => CheckState::Passed,
+            Some("skipped") => CheckState::Skipped,
             _ => CheckState::Failed,
         };
-        Check { name: self.name(), state }
+        let suite = self.check_suite.as_ref().and_then(|it| it.id).or(self.check_suite_id);
+        Check { name: self.name(), state, suite }
     }
 }

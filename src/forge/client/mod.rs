@@ -7,7 +7,7 @@ mod limits;
 mod status;
 mod transport;
 
-pub use checks::{Check, CheckState, NAME_CHARS_MAX as CHECK_NAME_CHARS_MAX, OWN_PREFIX};
+pub use checks::{Check, CheckState, Checks, NAME_CHARS_MAX as CHECK_NAME_CHARS_MAX, OWN_PREFIX};
 pub use status::{CommitState, CommitStatus};
 pub use transport::Cache;
 

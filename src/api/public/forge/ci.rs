@@ -62,7 +62,16 @@ pub(super) async fn check_support(
         }
     };
 
-    let reported: Vec<String> = checks.into_iter().map(|check| check.name).collect();
+    if checks.lacks_check_runs {
+        notes.push(
+            "warning: the token reads only Actions and commit statuses, so the checks of other services are not seen; \
+             to wait for those too, use a token that reads Checks"
+                .to_owned(),
+        );
+    }
+
+    let mut reported: Vec<String> = checks.all.into_iter().map(|check| check.name).collect();
+    reported.dedup();
     let mut missing = connection.required_checks.clone();
     missing.retain(|name| !reported.contains(name));
     if reported.is_empty() {

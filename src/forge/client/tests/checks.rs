@@ -10,7 +10,8 @@ async fn checks(kind: Kind, lists: Vec<(&'static str, Response)>) -> Result<Vec<
     })
     .await;
     let checks = mock.client.checks(COMMIT, "main").await?;
-    Ok(checks.iter().map(|check| format!("{} {:?}", check.name, check.state)).collect())
+    let names = checks.all.iter().map(|check| format!("{} {:?}", check.name, check.state));
+    Ok(names.chain(checks.lacks_check_runs.then(|| "no check runs".to_owned())).collect())
 }
 
 fn workflow_runs() -> Response {
@@ -42,7 +43,7 @@ async fn github_has_statuses_check_runs_and_workflow_runs() {
         vec![("/status?", success(statuses)), ("/check-runs?", success(jobs)), ("/runs?", workflow_runs())];
     assert_eq!(
         checks(Kind::GitHub, lists).await.unwrap(),
-        ["CI Pending", "ci/jenkins Failed", "docs Passed", "scan Failed", "test Passed"]
+        ["CI Pending", "ci/jenkins Failed", "docs Skipped", "scan Failed", "test Passed"]
     );
 }
 
@@ -53,7 +54,10 @@ async fn a_github_token_must_read_check_runs_or_workflow_runs() {
         vec![("/status?", success(json!({ "statuses": [] }))), ("/check-runs?", jobs), ("/runs?", workflows)]
     };
 
-    assert_eq!(checks(Kind::GitHub, lists(denied(), workflow_runs())).await.unwrap(), ["CI Pending"]);
+    assert_eq!(
+        checks(Kind::GitHub, lists(denied(), workflow_runs())).await.unwrap(),
+        ["CI Pending", "no check runs"]
+    );
     let error = checks(Kind::GitHub, lists(denied(), denied())).await.unwrap_err();
     assert!(error.to_string().ends_with("let the token read Actions"), "{error}");
     assert!(checks(Kind::GitHub, lists(refusal(502, "Bad Gateway"), workflow_runs())).await.is_err());
