@@ -1,8 +1,8 @@
 //! Writes the files of a commit, its submodules and its Git LFS content for the hook, within one limit.
 
+use super::Error;
 use super::hook::confine;
 use super::tree::Tree;
-use super::{Error, lfs};
 use nodectl_project::lfs::{Pointer, pointer_files};
 use rustix::fs::Mode;
 use std::fs;
@@ -42,11 +42,10 @@ impl<'a> Checkout<'a> {
     }
 
     /// Replaces the pointers whose content was downloaded.
-    pub fn add_lfs_content(&mut self) -> Result<(), Error> {
+    pub fn add_lfs_content(&mut self, directory: &Path) -> Result<(), Error> {
         for path in pointer_files(&self.root)? {
             let path = self.root.join(path);
-            let stored =
-                Pointer::parse(&fs::read(&path)?).map(|it| self.scratch.join(lfs::DIRECTORY).join(it.oid));
+            let stored = Pointer::parse(&fs::read(&path)?).map(|it| directory.join(it.oid));
             if let Some(content) = stored.filter(|file| file.exists()) {
                 self.count(content.metadata()?.len())?;
                 // Unlike `fs::copy`, this keeps the file's mode.

@@ -3,7 +3,7 @@
 use super::protocol::PUSHED_PREFIX;
 use super::receive::{PUSH_TIMEOUT, ProcessGroup, Repository, SCRATCH_DIR, SOCKET_FILE, bind_socket};
 use super::tree::Tree;
-use super::{Error, LinkPolicy, Push, Selection, Source, hook, linked};
+use super::{Error, LinkPolicy, Push, Selection, Source, hook, lfs, linked};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use std::io;
@@ -71,7 +71,9 @@ impl Fetched {
     pub async fn fetch_linked(&self, subdirectory: &str, policy: &LinkPolicy) -> Result<(), Error> {
         let scratch = self.scratch.path();
         let directory = Selection::of(subdirectory).directory();
-        let work = Box::pin(linked::fetch(&self.tree, &self.source, directory, policy, scratch));
+        let lfs_directory = self.repository.path.join(lfs::DIRECTORY);
+        let work =
+            Box::pin(linked::fetch(&self.tree, &self.source, directory, policy, scratch, lfs_directory));
         let linked = tokio::time::timeout(LINKED_TIMEOUT, work).await.map_err(|_| {
             Error::Refused("the submodules and Git LFS files took more than 30 minutes".into())
         })??;

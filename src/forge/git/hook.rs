@@ -152,20 +152,23 @@ fn check_out(commit: &str, directory: &str, scratch: &Path) -> Result<(PathBuf, 
     let (mut warnings, lfs_remedy) = match fs::read(scratch.join(LINKED_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (
             Vec::from_iter(submodule_warning(checkout.submodules.clone(), directory)),
-            "a push does not carry it, so run `nodectl deploy` in a full checkout instead".to_owned(),
+            Some("a push does not carry it, so run `nodectl deploy` in a full checkout instead".to_owned()),
         ),
         json => {
             let linked: Linked = serde_json::from_slice(&json?).map_err(io::Error::other)?;
             linked.submodules.iter().try_for_each(|tree| checkout.add_submodule(tree))?;
-            checkout.add_lfs_content()?;
-            (linked.warnings, linked.lfs_failure.unwrap_or_else(|| "check it and .gitattributes".to_owned()))
+            checkout.add_lfs_content(&linked.lfs_directory)?;
+            let other_cause = (!linked.has_lfs_exclusions).then(|| "check it and .gitattributes".to_owned());
+            (linked.warnings, linked.lfs_failure.or(other_cause))
         }
     };
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
 
     let root = source_directory(&checkout.root, directory)?;
-    warnings
-        .extend(nodectl_project::lfs::warning(&root, &lfs_remedy)?.inspect(|it| eprintln!("warning: {it}")));
+    if let Some(remedy) = lfs_remedy {
+        warnings
+            .extend(nodectl_project::lfs::warning(&root, &remedy)?.inspect(|it| eprintln!("warning: {it}")));
+    }
     Ok((root, warnings))
 }
 

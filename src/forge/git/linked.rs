@@ -18,7 +18,6 @@ const FILES_MAX: usize = 100_000;
 const WARNINGS_MAX: usize = 20;
 /// In the warning of version 0.6, which fetched no submodule and named only the first.
 const NEVER_FETCHED: &str = "is not part of a push";
-const NEVER_FETCHED_LFS: &str = "a push carries no Git LFS";
 const OPT_IN: &str = "if it is private, set `update = checkout` for it in .gitmodules";
 
 /// The rules for one deploy. A release is not replaced by one that has lost content, but an app that runs without some
@@ -48,6 +47,11 @@ impl LinkPolicy {
         self.trusted_branch.is_none() && self.warnings.as_ref().is_some_and(has_it)
     }
 
+    /// Whether the app runs with pointers in place of Git LFS files already.
+    fn lacks_lfs(&self) -> bool {
+        self.warnings.iter().flatten().any(|text| text.contains("Git LFS"))
+    }
+
     /// An app from version 0.6 must not begin to publish a private submodule by itself.
     fn withholds_credentials(&self) -> bool {
         self.warnings.iter().flatten().any(|text| text.contains(NEVER_FETCHED) || text.contains(OPT_IN))
@@ -62,18 +66,23 @@ pub(super) struct Linked {
     /// One for each submodule that stays empty.
     pub warnings: Vec<String>,
     pub lfs_failure: Option<String>,
+    /// Where the Git LFS files are.
+    pub lfs_directory: PathBuf,
+    /// The commit wants some files to stay pointers.
+    pub has_lfs_exclusions: bool,
 }
 
-/// Fetches the content that concerns `directory` into `scratch`.
+/// Fetches the content that concerns `directory` into `scratch`, and that of Git LFS into `lfs_directory`.
 pub(super) async fn fetch(
     top: &Tree,
     source: &Source,
     directory: &str,
     policy: &LinkPolicy,
     scratch: &Path,
+    lfs_directory: PathBuf,
 ) -> Result<Linked, Error> {
     let mut walk = Walk::new(scratch.join("submodules"), directory, policy);
-    walk.lfs_directory = Some(scratch.join(lfs::DIRECTORY));
+    walk.lfs_directory = Some(lfs_directory.clone());
     if let Some(branch) = &policy.trusted_branch
         && top.entries().await?.iter().any(|entry| entry.size_bytes.is_none())
     {
@@ -85,7 +94,8 @@ pub(super) async fn fetch(
     }
 
     walk.run(top, source).await?;
-    Ok(walk.linked)
+    lfs::prune(&lfs_directory, &walk.lfs_objects).await?;
+    Ok(Linked { lfs_directory, ..walk.linked })
 }
 
 /// A visit of a commit and all its nested submodules.
@@ -96,6 +106,7 @@ struct Walk<'a> {
     policy: &'a LinkPolicy,
     /// `None` skips Git LFS.
     lfs_directory: Option<PathBuf>,
+    lfs_objects: BTreeSet<String>,
     /// `None` allows any.
     allowed_urls: Option<BTreeSet<String>>,
     urls: BTreeSet<String>,
@@ -120,6 +131,7 @@ impl<'a> Walk<'a> {
             directory: Path::new(directory),
             policy,
             lfs_directory: None,
+            lfs_objects: BTreeSet::new(),
             allowed_urls: None,
             urls: BTreeSet::new(),
             count: 0,
@@ -220,23 +232,29 @@ impl<'a> Walk<'a> {
 
     async fn fetch_lfs(&mut self, tree: &Tree, source: &Source, entries: &[Entry]) -> Result<(), Error> {
         let Some(directory) = &self.lfs_directory else { return Ok(()) };
-        let pointers = lfs::pointers(tree, entries).await?;
+        let exclusions = lfs::exclusions(tree).await?;
+        let wanted: Vec<&Entry> = entries.iter().filter(|entry| !exclusions.excludes(&entry.path)).collect();
+        self.linked.has_lfs_exclusions |= wanted.len() < entries.len();
+        let pointers = lfs::pointers(tree, wanted).await?;
+        self.lfs_objects.extend(pointers.iter().map(|pointer| pointer.oid.clone()));
+
+        // An app that does without the files is not held up by a server that it may never reach.
+        let retries = if self.policy.lacks_lfs() { 1 } else { lfs::RETRIES_MAX };
         let bytes = pointers.iter().map(|pointer| pointer.size_bytes).fold(0, u64::saturating_add);
         let result = match self.bytes_left.checked_sub(bytes) {
             Some(left) => {
                 self.bytes_left = left;
-                lfs::download(source, &pointers, directory).await
+                lfs::download(source, &pointers, directory, retries).await
             }
             None => Err(too_large()),
         };
 
         let Err(error) = result else { return Ok(()) };
-        // A deploy key, or another server, is a lasting cause.
-        let can_work = source.remote.web_origin() == source.remote.origin
-            && tree.read(&["cat-file", "-e", &format!("{}:.lfsconfig", tree.commit)], "").await.is_err();
-        if can_work && self.policy.needs("Git LFS") && self.policy.needs(NEVER_FETCHED_LFS) {
+        if !self.policy.lacks_lfs() {
             return Err(Error::Refused(format!(
-                "could not fetch the Git LFS files of {}: {error}; check the token, or run `nodectl deploy` in a full checkout",
+                "could not fetch the Git LFS files of {}: {error}; a private repository needs a token for them. \
+                 If the app does not need the files, commit the result of \
+                 `git config -f .lfsconfig lfs.fetchexclude '*'`",
                 source.remote.url
             )));
         }
