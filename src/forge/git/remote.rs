@@ -110,7 +110,11 @@ impl Remote {
         } else if let Some(ssh) = Self::parse_ssh(url, commit)? {
             let path = &ssh.url[ssh.origin.len() + 1..];
             if ssh.host == self.host {
-                format!("{prefix}{path}")
+                // A forge may be served below a path, which its SSH URLs lack. It ends before the owner's name.
+                let owner = path.split('/').next().unwrap_or_default();
+                let base = own_path.split_once(&format!("/{owner}/")).filter(|_| !self.origin.contains('@'));
+                let base = base.filter(|_| !own_path.starts_with(&format!("{owner}/")));
+                format!("{prefix}{}{path}", base.map_or_else(String::new, |(base, _)| format!("{base}/")))
             } else {
                 format!("{}/{path}", ssh.web_origin())
             }
@@ -262,6 +266,12 @@ mod tests {
         for url in ["", "/srv/theme", "file:///srv/theme", "ext::a", "../../../other.test/a"] {
             assert!(parent.submodule(url, "abc").is_err(), "{url}");
         }
+
+        let parent = Remote::parse("https://a.test/git/team/shop.git", "", "").unwrap();
+        assert_eq!(
+            parent.submodule("git@a.test:team/theme", "abc").unwrap().url,
+            "https://a.test/git/team/theme"
+        );
 
         let parent = Remote::parse_ssh("git@git.test:team/shop.git", "").unwrap().unwrap();
         assert_eq!(parent.submodule("../theme", "abc").unwrap().url, "git@git.test:team/theme");
