@@ -2,7 +2,7 @@
 
 use super::client::{self, CommitState, CommitStatus};
 use super::leader::Follower;
-use super::paths::WatchedPaths;
+use super::paths::{self, WatchedPaths};
 use super::plan::Step;
 use super::previews::{lack_of_room, preview_key};
 use super::records::{ATTEMPT, Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
@@ -158,6 +158,7 @@ impl Follower {
             let before = self.state();
             let fetched = self.fetch(app, &attempt.commit).await?;
             if self.fingerprint_of(&fetched).await? == fingerprint {
+                let attempt = Attempt { warnings: self.watch_warnings(&fetched).await?, ..attempt };
                 return self
                     .record_result(Target::Branch, &before, &self.skipped(attempt, fingerprint))
                     .await;
@@ -175,6 +176,16 @@ impl Follower {
             return Ok(None);
         };
         Ok(Some(fetched.fingerprint(|path| watched.contains(path)).await?))
+    }
+
+    async fn watch_warnings(&self, fetched: &Fetched) -> Result<Vec<String>, Fault> {
+        let patterns = &self.access.connection.watch;
+        if patterns.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut warnings = paths::unmatched(patterns, &fetched.paths().await?)?;
+        warnings.truncate(WARNINGS_MAX);
+        Ok(warnings)
     }
 
     fn skipped(&self, attempt: Attempt, fingerprint: Option<String>) -> Attempt {
@@ -243,6 +254,7 @@ impl Follower {
         }
 
         let fetched = self.fetch(app, &attempt.commit).await?;
+        let attempt = Attempt { warnings: self.watch_warnings(&fetched).await?, ..attempt };
         let fingerprint = self.fingerprint_of(&fetched).await?;
         if fingerprint.is_some() && fingerprint == self.fingerprint(Target::Branch, attempt.request) {
             return Ok(self.skipped(attempt, fingerprint));
@@ -365,7 +377,8 @@ impl Follower {
         let (result, output, _) = tokio::join!(deploy, read_tail(output), self.report(target, &running));
 
         let Err(error) = result else {
-            let (url, warnings) = (self.url_of(app), warnings_of(&self.state(), app));
+            let url = self.url_of(app);
+            let warnings = [running.warnings.clone(), warnings_of(&self.state(), app)].concat();
             let deployments = deployments_after(&self.state(), app, last_deployment);
             return Ok(Attempt { status: Status::Deployed, url, warnings, deployments, ..running });
         };
@@ -484,6 +497,9 @@ fn deployed(app: &AppKey, target: Target, warnings: &[String]) -> String {
     let kinds: String = found.map(|(_, kind)| kind).collect();
 
     match target {
+        Target::Branch if warnings.iter().any(|warning| warning.contains("--watch")) => {
+            format!("Deployed with {count}{kinds}: see nodectl git repo ls -a {app}")
+        }
         Target::Branch => format!("Deployed with {count}{kinds}: see nodectl releases {app}"),
         Target::PullRequest(number) => {
             format!("Deployed with {count}{kinds}: see nodectl releases {app}-pr-{number}")

@@ -48,6 +48,26 @@ impl WatchedPaths {
     }
 }
 
+/// A warning for each pattern that matches none of a commit's `files`.
+pub fn unmatched(patterns: &[String], files: &[String]) -> Result<Vec<String>, Fault> {
+    let mut warnings = Vec::new();
+    for pattern in patterns {
+        let matcher = matcher(std::iter::once(pattern.trim().trim_start_matches('!')))?;
+        let matches = |file: &String| {
+            matcher.matched_path_or_any_parents(file.trim_start_matches('/'), false).is_ignore()
+        };
+        if !files.iter().any(matches) {
+            let advice = if pattern.contains([',', ' ']) {
+                "repeat --watch for each pattern"
+            } else {
+                "give a path from the repository's root"
+            };
+            warnings.push(format!("the --watch pattern {pattern:?} matches no file: {advice}"));
+        }
+    }
+    Ok(warnings)
+}
+
 /// As in `.gitignore`, except that only a pattern that starts with `*` matches at any depth.
 fn matcher<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<Gitignore, Fault> {
     let mut builder = GitignoreBuilder::new(".");
@@ -72,6 +92,19 @@ fn matcher<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<Gitignore, Fau
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_that_matches_no_file_is_named() {
+        let patterns = ["site/**,lib/**", "{site,lib}/**", "!*.md", "lbi"].map(str::to_owned);
+        let files = ["site/text", "lib/README.md"].map(str::to_owned);
+        assert_eq!(
+            unmatched(&patterns, &files).unwrap(),
+            [
+                "the --watch pattern \"site/**,lib/**\" matches no file: repeat --watch for each pattern",
+                "the --watch pattern \"lbi\" matches no file: give a path from the repository's root",
+            ]
+        );
+    }
 
     #[test]
     fn the_directory_and_the_patterns_are_watched_without_the_exclusions() {

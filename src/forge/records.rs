@@ -240,7 +240,7 @@ pub struct Attempt {
     pub request: u64,
     pub status: Status,
     pub message: String,
-    /// Those of the release that it deployed.
+    /// Those about the watched paths, and those of the release that it deployed.
     pub warnings: Vec<String>,
     pub url: String,
     /// Of the watched files that the app runs; `None` if that is not certain.

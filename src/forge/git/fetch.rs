@@ -82,6 +82,12 @@ impl Fetched {
         Ok(tokio::fs::write(scratch.join(hook::LINKED_FILE), json).await?)
     }
 
+    /// The paths of the commit's files and submodules.
+    pub async fn paths(&self) -> Result<Vec<String>, Error> {
+        let entries = self.tree.entries().await?;
+        Ok(entries.into_iter().map(|entry| entry.path.to_string_lossy().into_owned()).collect())
+    }
+
     /// A hash of the names, modes and contents of the files that `is_selected` accepts.
     pub async fn fingerprint(&self, is_selected: impl Fn(&str) -> bool) -> Result<String, Error> {
         let listing = self.tree.read(&["ls-tree", "-r", "-z", &self.tree.commit], "").await?;
