@@ -172,7 +172,13 @@ impl Follower {
     /// `None` if the connection watches every path.
     async fn fingerprint_of(&self, fetched: &Fetched) -> Result<Option<String>, Fault> {
         let connection = &self.access.connection;
-        let Some(watched) = WatchedPaths::new(&connection.directory, &connection.watch)? else {
+        // Without patterns that say otherwise, any file of the build context may matter.
+        let directory = if connection.watch.iter().all(|pattern| pattern.starts_with('!')) {
+            fetched.scope(&connection.directory).await
+        } else {
+            connection.directory.clone()
+        };
+        let Some(watched) = WatchedPaths::new(&directory, &connection.watch)? else {
             return Ok(None);
         };
         Ok(Some(fetched.fingerprint(|path| watched.contains(path)).await?))

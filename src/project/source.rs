@@ -11,6 +11,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+/// The top of a commit that a server has checked out. No repository around it belongs to the source.
+pub const ROOT_VARIABLE: &str = "NODECTL_SOURCE_ROOT";
 /// For a build context and for a static site.
 const UPLOAD_BYTES_MAX: u64 = 4 << 30;
 /// An image's paths have at most 256 components, and a static site lies in a directory of the image.
@@ -70,6 +72,20 @@ pub fn check_depth(path: &Path) -> io::Result<()> {
 /// Returns the name of the directory's Dockerfile.
 pub fn find_dockerfile(directory: &Path) -> Option<&'static str> {
     ["Dockerfile", "dockerfile", "Containerfile"].into_iter().find(|name| directory.join(name).is_file())
+}
+
+/// The top of the repository that a manifest's `directory` is in. Without version control, it is the working directory
+/// if the path leads down from there.
+pub fn repository_root(directory: &Path) -> io::Result<PathBuf> {
+    if let Some(root) = std::env::var_os(ROOT_VARIABLE) {
+        return Ok(root.into());
+    }
+
+    let absolute = directory.canonicalize().map_err(at(directory))?;
+    let is_top = |path: &&Path| path.join(".git").exists() || path.join(".hg").exists();
+    let is_below = directory.components().all(|it| matches!(it, Component::Normal(_) | Component::CurDir));
+    let otherwise = if is_below { Path::new(".") } else { directory };
+    Ok(absolute.ancestors().find(is_top).unwrap_or(otherwise).to_owned())
 }
 
 /// Joins a path that the source itself names. It may not lead outside `root`, even through a link.
@@ -296,6 +312,17 @@ mod tests {
         assert_eq!(confine(&root, "../link").unwrap(), root.join("web"));
         assert_eq!(confine(&root, ".").unwrap(), root);
         assert!(confine(&root, "..").is_err());
+    }
+
+    #[test]
+    fn the_nearest_repository_bounds_a_source() {
+        let parent = tempfile::tempdir().unwrap();
+        let parent = parent.path().canonicalize().unwrap();
+        let app = parent.join("shop/apps/api");
+        fs::create_dir_all(&app).unwrap();
+        fs::create_dir(parent.join(".git")).unwrap();
+        fs::write(parent.join("shop/.git"), "gitdir: elsewhere").unwrap();
+        assert_eq!(repository_root(&app).unwrap(), parent.join("shop"));
     }
 
     #[test]

@@ -28,12 +28,16 @@ impl<'a> Checkout<'a> {
     pub fn new(commit: &str, scratch: &'a Path) -> Result<Self, Error> {
         // The node's own umask would make the files unreadable for an image's non-root user.
         rustix::process::umask(Mode::from_raw_mode(0o022));
-        let root = scratch.canonicalize()?.join("source");
+        let root = Self::root_in(scratch)?;
         fs::create_dir(&root)?;
 
         let mut checkout = Self { root: root.clone(), submodules: Vec::new(), scratch, bytes: 0, entries: 0 };
         checkout.write(None, commit, &root)?;
         Ok(checkout)
+    }
+
+    pub fn root_in(scratch: &Path) -> io::Result<PathBuf> {
+        Ok(scratch.canonicalize()?.join("source"))
     }
 
     pub fn add_submodule(&mut self, tree: &Tree) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 use super::protocol::PUSHED_PREFIX;
 use super::receive::{PUSH_TIMEOUT, ProcessGroup, Repository, SCRATCH_DIR, SOCKET_FILE, bind_socket};
 use super::tree::Tree;
-use super::{Error, LinkPolicy, Push, Selection, Source, hook, lfs, linked};
+use super::{Error, LinkPolicy, Push, Selection, Source, hook, lfs, linked, scope};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use std::io;
@@ -70,7 +70,7 @@ impl Fetched {
     /// Fetches the submodules and Git LFS files that a deploy of `subdirectory` needs.
     pub async fn fetch_linked(&self, subdirectory: &str, policy: &LinkPolicy) -> Result<(), Error> {
         let scratch = self.scratch.path();
-        let directory = Selection::of(subdirectory).directory();
+        let directory = &self.scope(subdirectory).await;
         let lfs_directory = self.repository.path.join(lfs::DIRECTORY);
         let work =
             Box::pin(linked::fetch(&self.tree, &self.source, directory, policy, scratch, lfs_directory));
@@ -80,6 +80,18 @@ impl Fetched {
 
         let json = serde_json::to_vec(&linked).map_err(io::Error::other)?;
         Ok(tokio::fs::write(scratch.join(hook::LINKED_FILE), json).await?)
+    }
+
+    /// The directory that a deploy of `subdirectory` reads: that one, or the build context above it.
+    pub async fn scope(&self, subdirectory: &str) -> String {
+        let directory = Selection::of(subdirectory).directory();
+        if directory.is_empty() {
+            return String::new();
+        }
+        let object = format!("{}:{directory}/{}", self.tree.commit, hook::MANIFEST);
+        // Git fails if the directory has no manifest.
+        let manifest = self.tree.read(&["cat-file", "blob", &object], "").await.unwrap_or_default();
+        scope::of(directory, &String::from_utf8_lossy(&manifest))
     }
 
     /// The paths of the commit's files and submodules.

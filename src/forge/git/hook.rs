@@ -4,7 +4,7 @@
 use super::checkout::Checkout;
 use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
-use super::{Error, Selection, consent_argument};
+use super::{Error, Selection, consent_argument, scope};
 use nodectl_project::dockerfile::is_dockerfile;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
@@ -29,7 +29,7 @@ pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
 pub(super) const LINKED_FILE: &str = "linked.json";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
 
-const MANIFEST: &str = "nodectl.toml";
+pub(super) const MANIFEST: &str = "nodectl.toml";
 
 /// Whether git started this process as its hook.
 pub fn is_called(program: &OsStr) -> bool {
@@ -87,6 +87,7 @@ fn run() -> Result<bool, Error> {
     };
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
+    deploy.env(nodectl_project::source::ROOT_VARIABLE, Checkout::root_in(&scratch)?);
     deploy.args(warnings.iter().map(|warning| format!("--source-warning={warning}")));
 
     match std::env::var(ARGUMENTS_VARIABLE) {
@@ -149,9 +150,12 @@ fn subject_of(commit: &str) -> io::Result<String> {
 /// Returns the deployed `directory` in the checkout, and warnings about the content that it lacks.
 fn check_out(commit: &str, directory: &str, scratch: &Path) -> Result<(PathBuf, Vec<String>), Error> {
     let mut checkout = Checkout::new(commit, scratch)?;
+    let manifest = confine(&checkout.root, &Path::new(directory).join(MANIFEST).to_string_lossy())?;
+    // The deploy reports a manifest that cannot be read.
+    let scope = scope::of(directory, &nodectl_project::source::read_text(&manifest).unwrap_or_default());
     let (mut warnings, lfs_remedy) = match fs::read(scratch.join(LINKED_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (
-            Vec::from_iter(submodule_warning(checkout.submodules.clone(), directory)),
+            Vec::from_iter(submodule_warning(checkout.submodules.clone(), &scope)),
             Some("a push does not carry it, so run `nodectl deploy` in a full checkout instead".to_owned()),
         ),
         json => {
@@ -166,8 +170,10 @@ fn check_out(commit: &str, directory: &str, scratch: &Path) -> Result<(PathBuf, 
 
     let root = source_directory(&checkout.root, directory)?;
     if let Some(remedy) = lfs_remedy {
-        warnings
-            .extend(nodectl_project::lfs::warning(&root, &remedy)?.inspect(|it| eprintln!("warning: {it}")));
+        warnings.extend(
+            nodectl_project::lfs::warning(&source_directory(&checkout.root, &scope)?, &remedy)?
+                .inspect(|it| eprintln!("warning: {it}")),
+        );
     }
     Ok((root, warnings))
 }

@@ -20,6 +20,7 @@ mod protocol;
 mod receive;
 mod relay;
 mod remote;
+mod scope;
 mod source;
 pub mod ssh;
 mod tree;

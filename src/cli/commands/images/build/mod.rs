@@ -100,6 +100,9 @@ pub struct BuildOptions {
     /// The first line of that revision's message
     #[arg(long, hide = true)]
     pub commit_subject: Option<String>,
+    /// The clone of `repo`.
+    #[arg(skip)]
+    pub clone_root: Option<PathBuf>,
     /// Skips the build if the app runs the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,

@@ -81,7 +81,7 @@ impl Project {
 
     /// The build's context directory, and the parts of the deploy that the manifest and the build's flags decide.
     pub(crate) fn outline(&self, options: &BuildOptions) -> anyhow::Result<(PathBuf, unused::Deploy)> {
-        let root = self.context_directory()?;
+        let root = self.context_directory(options)?;
         let method = match self.dockerfile(&root, options) {
             Ok(None) => unused::Method::Buildpacks,
             // Only the build may read a pipe.
@@ -110,8 +110,18 @@ impl Project {
         Ok((root, deploy))
     }
 
-    fn context_directory(&self) -> std::io::Result<PathBuf> {
-        source::confine(&self.directory, self.settings.context.as_deref().unwrap_or("."))
+    fn context_directory(&self, options: &BuildOptions) -> std::io::Result<PathBuf> {
+        self.confine(Path::new(self.settings.context.as_deref().unwrap_or(".")), options)
+    }
+
+    /// Joins a path of the manifest. One that goes up may lead anywhere in the repository.
+    fn confine(&self, relative: &Path, options: &BuildOptions) -> std::io::Result<PathBuf> {
+        let inside = source::confine(&self.directory, relative);
+        if inside.is_ok() || relative.iter().all(|name| name != "..") {
+            return inside;
+        }
+        let root = options.clone_root.clone().map_or_else(|| source::repository_root(&self.directory), Ok)?;
+        source::confine(&root, self.directory.canonicalize()?.join(relative))
     }
 
     fn arguments(&self, options: &BuildOptions) -> BTreeMap<String, String> {
@@ -137,7 +147,7 @@ impl Project {
         options: &BuildOptions,
         tags: &[String],
     ) -> anyhow::Result<(v1::BuildSpec, Context)> {
-        let root = self.context_directory()?;
+        let root = self.context_directory(options)?;
         let (method, context) = match self.dockerfile(&root, options)? {
             Some(file) => (self.dockerfile_method(&file, options)?, Context::for_dockerfile(&root, &file)?),
             None => {
@@ -213,10 +223,8 @@ impl Project {
             return Ok(options.dockerfile.clone());
         }
         if let Some(file) = &settings.dockerfile {
-            return Ok(Some(source::confine(
-                &self.directory,
-                Path::new(settings.context.as_deref().unwrap_or(".")).join(file),
-            )?));
+            let path = Path::new(settings.context.as_deref().unwrap_or(".")).join(file);
+            return Ok(Some(self.confine(&path, options)?));
         }
 
         let has_target = options.target.is_some() || settings.target.is_some();
@@ -226,9 +234,13 @@ impl Project {
             || settings.run_image.is_some()
             || settings.workspace.is_some()
             || self.builds_site();
-        match source::find_dockerfile(root) {
+        // In a monorepo, the Dockerfile of the top belongs to another app.
+        let is_above = self.directory.canonicalize()?.starts_with(root.canonicalize()?);
+        let has_own = is_above && source::find_dockerfile(&self.directory).is_some();
+        let directory = if has_own { &self.directory } else { root };
+        match source::find_dockerfile(directory) {
             _ if wants_buildpack && !has_target => Ok(None),
-            Some(name) => Ok(Some(source::confine(root, name)?)),
+            Some(name) => Ok(Some(source::confine(directory, name)?)),
             None if (source::suits_buildpack(root) || is_unmarked(root)) && !has_target => Ok(None),
             None => Err(Failure::usage(format!("nothing to build: {} has no Dockerfile", root.display()))
                 .hint("name one with --dockerfile FILE, or add a Procfile to build with a buildpack")

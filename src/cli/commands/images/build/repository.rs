@@ -61,6 +61,7 @@ impl Checkout {
         let warning = if inside.is_dir() { nodectl_project::lfs::warning(&inside, remedy)? } else { None };
         crate::confirm::warn(warning.as_slice());
         *directory = Some(inside);
+        options.clone_root = Some(root.clone());
 
         Ok(Some(Self { root, warning, _parent: parent }))
     }
