@@ -26,7 +26,7 @@ pub struct Context {
     root: PathBuf,
     entries: Vec<(PathBuf, Metadata)>,
     pub size_bytes: u64,
-    /// A reason why files may be missing.
+    /// A reason why it may have other files than the user expects.
     pub warning: Option<String>,
 }
 
@@ -135,9 +135,24 @@ impl Context {
             root.join(".dockerignore"),
             root.join(".containerignore"),
         ];
-        let rules =
-            candidates.iter().find(|file| file.is_file()).map(|file| read_rules(root, file, Ignore::parse));
-        Self::scan(root, &rules.transpose()?.unwrap_or_default(), None)
+        let used = candidates.iter().find(|file| file.is_file());
+        let rules = used.map(|file| read_rules(root, file, Ignore::parse)).transpose()?;
+        let mut context = Self::scan(root, &rules.unwrap_or_default(), None)?;
+
+        let beside = dockerfile.with_file_name(".dockerignore");
+        if dockerfile.is_file()
+            && beside.is_file()
+            && used != Some(&candidates[0])
+            && !is_same_file(&beside, &candidates[1])
+        {
+            context.warning = Some(format!(
+                "warning: {} is not used, because it is not at the top of the build context; to use it, rename it to \
+                 {}, with paths from that top",
+                beside.display(),
+                candidates[0].display()
+            ));
+        }
+        Ok(context)
     }
 
     /// Leaves out version control data and the matches of `.slugignore`. A working directory also
@@ -151,7 +166,13 @@ impl Context {
         rules.extend(Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
 
         let git = (!is_checkout).then(|| GitIgnore::for_source(root)).transpose()?;
-        Self::scan(root, &rules, git)
+        let mut context = Self::scan(root, &rules, git)?;
+        if root.join(".dockerignore").is_file() && !slugignore.is_file() && find_dockerfile(root).is_none() {
+            let warning =
+                "warning: .dockerignore is not used, because buildpacks build the app; use .slugignore";
+            context.warning.get_or_insert_with(|| warning.to_owned());
+        }
+        Ok(context)
     }
 
     fn scan(root: &Path, rules: &Ignore, mut git: Option<GitIgnore>) -> io::Result<Self> {
@@ -276,6 +297,10 @@ impl Context {
     }
 }
 
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
 fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
     let resolved =
         if file.is_symlink() { confine(root, std::path::absolute(file)?)? } else { file.to_owned() };
@@ -323,6 +348,30 @@ mod tests {
         fs::create_dir(parent.join(".git")).unwrap();
         fs::write(parent.join("shop/.git"), "gitdir: elsewhere").unwrap();
         assert_eq!(repository_root(&app).unwrap(), parent.join("shop"));
+    }
+
+    #[test]
+    fn an_ignore_file_beside_a_dockerfile_below_the_top_is_named() {
+        let root = tempfile::tempdir().unwrap();
+        let warning = |file| Context::for_dockerfile(root.path(), &root.path().join(file)).unwrap().warning;
+        fs::create_dir(root.path().join("api")).unwrap();
+        for file in [
+            "Dockerfile",
+            "api/Dockerfile",
+            "api/own.Dockerfile",
+            ".dockerignore",
+            "api/.dockerignore",
+            "api/own.Dockerfile.dockerignore",
+        ] {
+            fs::write(root.path().join(file), ".env").unwrap();
+        }
+
+        assert!(warning("api/Dockerfile").unwrap().contains("api/.dockerignore is not used"));
+        assert_eq!(warning("api/own.Dockerfile"), None);
+        assert_eq!(warning("Dockerfile"), None);
+
+        fs::remove_file(root.path().join("Dockerfile")).unwrap();
+        assert!(Context::for_buildpack(root.path(), true).unwrap().warning.unwrap().contains(".slugignore"));
     }
 
     #[test]
