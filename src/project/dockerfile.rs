@@ -80,6 +80,20 @@ impl Dockerfile {
         arguments
     }
 
+    /// The names of its `ARG`s that get the commit's id. With a default such as `1.4.2`, `SOURCE_VERSION` is the version
+    /// of something else.
+    pub fn revision_arguments(&self) -> Vec<String> {
+        let is_version = |text: &str| {
+            let is_number = text.trim_start_matches('v').starts_with(|c: char| c.is_ascii_digit());
+            (is_number && text.contains(|c| c != '0')) || text == "latest" || text == "stable"
+        };
+        let mut arguments = self.arguments();
+        arguments.retain(|name, default| {
+            name == "NODECTL_REVISION" || (name == "SOURCE_VERSION" && !is_version(default))
+        });
+        arguments.into_keys().collect()
+    }
+
     /// The sources that `context` lacks. Follows no links, since it may be a checkout on a server.
     pub fn missing_files(&self, context: &Path) -> Vec<MissingFile> {
         let image = self.image();

@@ -6,11 +6,12 @@ use crate::label::some_of;
 /// The image's history shows an argument's value, so no variable becomes one by itself.
 pub(super) fn check(deploy: &Deploy) -> Option<Unused> {
     let file = deploy.dockerfile()?;
+    let revisions = file.revision_arguments();
     let mut names = Vec::new();
     let mut advice = Vec::new();
     for (name, default) in file.arguments() {
         advice.push(match deploy.variables.get(&name) {
-            _ if deploy.build.args.contains_key(&name) => continue,
+            _ if deploy.build.args.contains_key(&name) || revisions.contains(&name) => continue,
             Some(Some(value)) if *value != default => {
                 format!("{name}: deploy with --build-arg {name}=VALUE, or set args.{name} in [build] of nodectl.toml")
             }

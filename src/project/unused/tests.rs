@@ -38,6 +38,17 @@ fn assert_has(report: &str, parts: &[&str]) {
 }
 
 #[test]
+fn an_argument_for_the_commit_needs_no_variable() {
+    let mut deploy = with_dockerfile("FROM base\nARG NODECTL_REVISION\nARG SOURCE_VERSION=unknown");
+    deploy.variables.insert("NODECTL_REVISION".into(), Some("abc".into()));
+    assert_eq!(report(&deploy, &[]), "");
+
+    let names = |text| Dockerfile::parse("Dockerfile", text).revision_arguments();
+    assert_eq!(names("FROM base\nARG SOURCE_VERSION=unknown"), ["SOURCE_VERSION"]);
+    assert_eq!(names("FROM base\nARG SOURCE_VERSION=v1.4.2\nARG OTHER"), [""; 0]);
+}
+
+#[test]
 fn a_file_is_offered_only_as_a_whole() {
     assert_eq!(
         report(&with_dockerfile(""), &[("Dockerfile", ""), ("fly.toml", FLY)]),

@@ -21,6 +21,7 @@ use nodectl_model::resources::Bytes;
 use nodectl_model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use nodectl_model::{ClusterState, manifest};
+use nodectl_project::dockerfile::Dockerfile;
 use nodectl_proto::v1::{self, build_spec, task_start};
 use nodectl_scheduler::task::Requirements;
 use std::collections::BTreeMap;
@@ -231,6 +232,10 @@ impl Api {
             (Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })), _) => {
                 dockerfile::check(&file_name, &text).map_err(|error| Fault::Invalid(error.0))?;
                 options.target = target;
+                let names = Dockerfile::parse(&file_name, &text).revision_arguments();
+                for name in names.into_iter().filter(|_| !spec.revision.is_empty()) {
+                    options.args.entry(name).or_insert_with(|| spec.revision.clone());
+                }
                 Method::Dockerfile { file_name, text }
             }
             (Some(build_spec::Method::Buildpack(wanted)), _) => {
