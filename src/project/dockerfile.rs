@@ -16,6 +16,8 @@ const OTHER_EXTENSIONS: &str =
 const UNKNOWN: char = '*';
 /// The builder takes no more.
 const INSTRUCTIONS_MAX: usize = 2000;
+/// An `ARG` that changes with the app's variables in `[build] secrets`, so that the steps after it run again.
+pub const SECRETS_ARGUMENT: &str = "NODECTL_SECRETS_VERSION";
 /// Enough to recognise a build context.
 const COPIES_MAX: usize = 50;
 

@@ -202,6 +202,15 @@ fn blueprint(runtime: &str, build: &str, start: &str) -> String {
 }
 
 #[test]
+fn a_generated_build_gets_the_variables_that_the_user_sets() {
+    let app = accept(&[("render.yaml", &blueprint("go", "make", "./shop"))]).apps.remove(0);
+    assert_eq!(*app.get("build.secrets"), json!({ "DATABASE_URL": "DATABASE_URL" }));
+    let dockerfile = app.dockerfile.unwrap();
+    let step = "ARG NODECTL_SECRETS_VERSION\nRUN --mount=type=secret,id=DATABASE_URL,env=DATABASE_URL [";
+    assert!(dockerfile.contains(step), "{dockerfile}");
+}
+
+#[test]
 fn a_migration_that_cannot_leave_the_build_is_reported() {
     let package = r#"{"scripts": {"build": "prisma migrate deploy && next build", "pack": "next build"}}"#;
     for (build, script, is_lost) in [

@@ -9,13 +9,34 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
 use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
-/// The secret variables that the app would have after a deploy without a manifest. Empty if the caller may not
-/// deploy the app.
+/// The secret variables of [`configured`].
 pub(super) fn current(state: &ClusterState, app: &AppKey) -> Result<BTreeMap<String, SecretRef>, Fault> {
+    Ok(configured(state, app)?.secrets)
+}
+
+/// The value of `ARG NODECTL_SECRETS_VERSION`, which changes with the variables that a build gets as secrets. It is in
+/// the image's history, so it depends on no stored secret's value.
+pub(super) fn version(state: &ClusterState, app: &AppKey, build: &v1::BuildSpec) -> Result<String, Fault> {
+    // The values that come with the request have no version.
+    if build.stored_secrets.keys().any(|id| build.secrets.get(id).is_some_and(|value| !value.is_empty())) {
+        return Ok(nodectl_base::clock::random_u64().to_string());
+    }
+
+    let mut spec = configured(state, app)?;
+    let is_mounted = |name: &String| build.stored_secrets.values().any(|it| it == name);
+    spec.env.retain(|name, _| is_mounted(name));
+    spec.secrets.retain(|name, _| is_mounted(name));
+    let lines = super::inputs::variables(state, &app.tenant, &spec).join("\0");
+    Ok(blake3::hash(lines.as_bytes()).to_hex()[..16].to_owned())
+}
+
+/// The settings that the app would have after a deploy without a manifest. Empty if the caller may not deploy the app.
+pub(super) fn configured(state: &ClusterState, app: &AppKey) -> Result<AppSpec, Fault> {
     if auth::check_app(app).is_err() {
-        return Ok(BTreeMap::new());
+        return Ok(AppSpec::default());
     }
 
     let release = state.app(app).and_then(|app| target::base_of(state, app));
@@ -24,7 +45,7 @@ pub(super) fn current(state: &ClusterState, app: &AppKey) -> Result<BTreeMap<Str
         preview.apply(&mut spec);
     }
     let configured = state.configure(app, &spec);
-    Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.secrets)
+    Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec)
 }
 
 impl Api {

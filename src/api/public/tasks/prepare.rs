@@ -21,7 +21,7 @@ use nodectl_model::resources::Bytes;
 use nodectl_model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use nodectl_model::{ClusterState, manifest};
-use nodectl_project::dockerfile::Dockerfile;
+use nodectl_project::dockerfile::{Dockerfile, SECRETS_ARGUMENT};
 use nodectl_proto::v1::{self, build_spec, task_start};
 use nodectl_scheduler::task::Requirements;
 use std::collections::BTreeMap;
@@ -232,7 +232,13 @@ impl Api {
             (Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })), _) => {
                 dockerfile::check(&file_name, &text).map_err(|error| Fault::Invalid(error.0))?;
                 options.target = target;
-                let names = Dockerfile::parse(&file_name, &text).revision_arguments();
+                let file = Dockerfile::parse(&file_name, &text);
+                if let Some(app) = app.as_ref().filter(|_| file.arguments().contains_key(SECRETS_ARGUMENT)) {
+                    options
+                        .args
+                        .insert(SECRETS_ARGUMENT.into(), super::app_secrets::version(state, app, &spec)?);
+                }
+                let names = file.revision_arguments();
                 for name in names.into_iter().filter(|_| !spec.revision.is_empty()) {
                     options.args.entry(name).or_insert_with(|| spec.revision.clone());
                 }
@@ -377,11 +383,16 @@ impl Api {
         for (id, name) in spec.stored_secrets.iter().filter(|(id, _)| !spec.secrets.contains_key(*id)) {
             let is_stored = SecretName::new(name)
                 .is_ok_and(|name| state.secret(&SecretId { tenant: scope.tenant.clone(), name }).is_some());
-            if let Some(app) = app.filter(|_| !is_stored)
-                && let Some(secret) = super::app_secrets::current(state, app)?.get(name)
-            {
-                secrets.insert(id.clone(), self.open_for_build(state, &scope.tenant, secret)?);
-                continue;
+            if let Some(app) = app.filter(|_| !is_stored) {
+                let variables = super::app_secrets::configured(state, app)?;
+                if let Some(secret) = variables.secrets.get(name) {
+                    secrets.insert(id.clone(), self.open_for_build(state, &scope.tenant, secret)?);
+                    continue;
+                }
+                if let Some(value) = variables.env.get(name) {
+                    secrets.insert(id.clone(), SecretValue::new(value.clone().into_bytes()));
+                    continue;
+                }
             }
 
             let name = match SecretName::new(name) {

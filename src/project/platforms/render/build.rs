@@ -209,8 +209,8 @@ impl Service<'_> {
         let image = format!("{image}:{tag}");
         runtime_node
             .change(format!("a generated Dockerfile builds it on {image}, in /app, without .env and the files that git ignores"));
-        if !app.required.is_empty() || !app.get("databases").is_null() {
-            node.change("it runs without the databases and the secrets that you set");
+        if !app.get("databases").is_null() {
+            node.change("it runs without the URLs of the databases");
         }
         self.generate_dockerfile(app, runtime, &image, &steps, start.command.as_deref().unwrap_or_default());
         start
@@ -353,13 +353,15 @@ impl Service<'_> {
 
 /// The variables that a build can get as arguments.
 pub(super) fn plain_variables(app: &App) -> Vec<(String, String)> {
-    let is_usable = |name: &str| {
-        name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-            && app.links.iter().all(|link| link.variable != name)
-    };
+    let is_usable = |name: &str| is_plain_name(name) && app.links.iter().all(|link| link.variable != name);
     let variables = entries(app.get("env")).filter_map(|(name, value)| Some((name, value.as_str()?)));
     let variables = variables.filter(|(name, _)| is_usable(name));
     variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// Whether a Dockerfile can name the variable.
+pub(super) fn is_plain_name(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// The port in a command such as `uvicorn --port 8000` or `gunicorn -b 0.0.0.0:8000`.

@@ -1,8 +1,9 @@
 //! Generates the Dockerfile of a Render service whose build command buildpacks cannot replace.
 
-use super::build::{Service, plain_variables};
+use super::build::{Service, is_plain_name, plain_variables};
 use super::{moved, steps};
 use crate::compose::syntax::yaml::entries;
+use crate::dockerfile::SECRETS_ARGUMENT;
 use crate::listing::{Listing, split};
 use crate::platforms::deployment::App;
 use serde_json::json;
@@ -72,8 +73,14 @@ impl Service<'_> {
         }
         let secrets = entries(app.get("env")).filter_map(|(name, it)| Some((name, it["secret"].as_str()?)));
         let secrets = secrets.filter(|(_, secret)| app.generated.contains(*secret));
-        let secrets: Vec<(String, String)> =
+        let mut secrets: Vec<(String, String)> =
             secrets.map(|(name, secret)| (name.to_owned(), secret.to_owned())).collect();
+        let asked = app.required.iter().filter(|name| is_plain_name(name) && !script.is_empty());
+        let asked: Vec<(String, String)> = asked.map(|name| (name.clone(), name.clone())).collect();
+        if !asked.is_empty() {
+            lines.push(format!("ARG {SECRETS_ARGUMENT}"));
+        }
+        secrets.extend(asked);
         let mut mounts = String::new();
         for (name, secret) in secrets {
             mounts += &format!("--mount=type=secret,id={secret},env={name} ");

@@ -103,6 +103,9 @@ impl Source {
             std::fs::write(&path, text)?;
             std::fs::write(path.with_added_extension("dockerignore"), &app.dockerignore)?;
             what.build.dockerfile = Some(path);
+
+            let given = environment(&what.env)?.into_iter().filter(|(name, _)| app.required.contains(name));
+            what.build.secret_values.extend(given.map(|(name, value)| (name, value.into())));
         }
         Ok(what)
     }
@@ -140,6 +143,12 @@ impl Source {
         let statuses = manage::list_apps(&client).await?.apps;
         for (app, what) in apps.iter().zip(self.arguments(&args.what)?) {
             args.what = what;
+            // With --yes, the build does without the variables that have no value.
+            if args.yes && app.dockerfile.is_some() {
+                let known = variables_of(app, &args.what, &client).await?;
+                let missing = app.required.difference(&known).map(|name| (name.clone(), Default::default()));
+                args.what.build.secret_values.extend(missing);
+            }
             let code = Box::pin(deploy::deploy_one(&args, client.clone(), out, leaves_on_interrupt)).await?;
             if code != ExitCode::SUCCESS {
                 return Ok(code);
