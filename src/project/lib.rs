@@ -5,6 +5,7 @@ pub mod build_access;
 pub mod build_plan;
 pub mod compose;
 pub mod dockerfile;
+pub mod domain;
 pub mod dotenv;
 pub mod frameworks;
 pub mod git_ignore;

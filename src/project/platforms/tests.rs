@@ -211,6 +211,31 @@ fn a_generated_build_gets_the_variables_that_the_user_sets() {
 }
 
 #[test]
+fn a_blueprint_keeps_its_sizes_versions_and_second_domains() {
+    let text = "
+services:
+- { type: web, name: shop, runtime: ruby, buildCommand: make, startCommand: puma, plan: 1c-2g,
+    domains: [shop.com, www.shop.co.uk, api.shop.com, b.com, www.b.com] }
+- { type: worker, name: mail, runtime: python, buildCommand: make, startCommand: gunicorn, plan: 0.5c-512mb }
+databases: [{ name: main, plan: 2c-8g }]";
+    let deployment = accept(&[("render.yaml", text), ("Gemfile.lock", "RUBY VERSION\n   ruby 3.2.2p53\n")]);
+    let [shop, mail] = &deployment.apps[..] else { panic!("two apps") };
+    assert_eq!(
+        json!([shop.get("process.web.memory"), mail.get("process.worker.memory")]),
+        json!(["2GiB", "512MiB"])
+    );
+    assert_eq!(deployment.databases[0].memory_bytes, Some(8 << 30));
+    assert!(shop.dockerfile.as_ref().unwrap().starts_with("FROM ruby:3.2.2\n"));
+    assert!(mail.dockerfile.as_ref().unwrap().contains("FORWARDED_ALLOW_IPS=*"));
+
+    let routes = shop.get("route").as_array().unwrap().iter().filter(|route| route["redirect"].is_string());
+    assert_eq!(
+        json!(routes.map(|route| [&route["host"], &route["redirect"]]).collect::<Vec<_>>()),
+        json!([["www.shop.com", "https://shop.com"], ["shop.co.uk", "https://www.shop.co.uk"]])
+    );
+}
+
+#[test]
 fn a_migration_that_cannot_leave_the_build_is_reported() {
     let package = r#"{"scripts": {"build": "prisma migrate deploy && next build", "pack": "next build"}}"#;
     for (build, script, is_lost) in [

@@ -5,6 +5,7 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::ingress::certificates::{Certificate, CertificateIndex};
+use nodectl_project::domain::registered_domain;
 use std::collections::{BTreeMap, BTreeSet};
 
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
@@ -15,9 +16,6 @@ const PER_DOMAIN_WARNING: usize = 40;
 const PER_ACCOUNT: usize = 300;
 /// Certificates for the same host in a week.
 const PER_HOST: usize = 5;
-/// Labels under which country domains commonly register names, as in `example.co.uk`.
-const SECOND_LEVELS: [&str; 12] =
-    ["ac", "co", "com", "edu", "go", "gob", "gov", "ltd", "ne", "net", "or", "org"];
 
 /// The first certificates that count against the limits of one CA.
 pub(super) struct Usage {
@@ -103,15 +101,6 @@ pub(super) fn duplicate_warning(host: &str, certificate: &Certificate, now_ms: u
     })
 }
 
-/// The name that was bought from a registrar. An estimate, which does without the Public Suffix List.
-fn registered_domain(host: &str) -> &str {
-    let mut labels = host.rsplit('.');
-    let is_country = labels.next().is_some_and(|top| top.len() == 2);
-    let has_second_level = is_country && labels.next().is_some_and(|label| SECOND_LEVELS.contains(&label));
-    let dot = host.rmatch_indices('.').nth(if has_second_level { 2 } else { 1 });
-    dot.map_or(host, |(at, _)| &host[at + 1..])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,18 +162,5 @@ mod tests {
         let warning = |earlier: &[u64]| duplicate_warning("a", &issued("a", earlier), NOW_MS);
         assert_eq!(warning(&[0, NOW_MS, NOW_MS]), None);
         assert!(warning(&[NOW_MS; 3]).unwrap().contains("already got 4"));
-    }
-
-    #[test]
-    fn hosts_are_grouped_by_registered_domain() {
-        for (host, domain) in [
-            ("a.b.example.com", "example.com"),
-            ("example.com", "example.com"),
-            ("shop.example.co.uk", "example.co.uk"),
-            ("shop.example.de", "example.de"),
-            ("intranet", "intranet"),
-        ] {
-            assert_eq!(registered_domain(host), domain);
-        }
     }
 }

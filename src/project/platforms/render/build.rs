@@ -3,6 +3,7 @@
 //! A service in one of Render's own runtimes has a build command, which buildpacks cannot run. They build the service
 //! if they would do the same. Otherwise a generated Dockerfile runs the command in the language's official image.
 
+use super::versions::RUNTIMES;
 use super::{Blueprint, DEFAULT_PORT, Kind, Resource, moved, steps};
 use crate::compose::syntax::yaml::entries;
 use crate::dockerfile::Dockerfile;
@@ -13,16 +14,6 @@ use crate::platforms::deployment::App;
 use crate::platforms::document::Node;
 use crate::platforms::{join, relative};
 use serde_json::json;
-
-/// Each runtime with its official image, the default tag, and the variable that selects a version.
-const RUNTIMES: [(&str, &str, &str, &str); 6] = [
-    ("elixir", "elixir", "1", "ELIXIR_VERSION"),
-    ("go", "golang", "1", "GO_VERSION"),
-    ("node", "node", "22", "NODE_VERSION"),
-    ("python", "python", "3.13", "PYTHON_VERSION"),
-    ("ruby", "ruby", "3", "RUBY_VERSION"),
-    ("rust", "rust", "1", "RUSTUP_TOOLCHAIN"),
-];
 
 #[derive(Default)]
 pub(super) struct Start {
@@ -177,15 +168,15 @@ impl Service<'_> {
         self.move_migrations(app, &mut steps);
 
         let runtime_node = self.node.get("runtime").or(self.node.get("env"));
-        let Some(&(runtime, image, tag, variable)) = RUNTIMES.iter().find(|it| Some(it.0) == runtime) else {
+        let Some(&(runtime, _, _, variable)) = RUNTIMES.iter().find(|it| Some(it.0) == runtime) else {
             runtime_node.refuse("must be node, python, ruby, go, rust, elixir, docker, image or static");
             self.set_context(app, &self.directory);
             return start;
         };
 
-        let version = app.get("env")[variable].as_str().map(str::to_owned);
+        let has_version = app.get("env")[variable].is_string();
         let buildpack =
-            self.buildpack(app, runtime, &steps, start.command.as_deref()).filter(|_| version.is_none());
+            self.buildpack(app, runtime, &steps, start.command.as_deref()).filter(|_| !has_version);
         if let Some(buildpack) = buildpack {
             self.set_context(app, &self.directory);
             app.set("build.buildpack", json!([buildpack]), &runtime_node);
@@ -197,16 +188,7 @@ impl Service<'_> {
         if start.command.is_none() {
             self.node.get("startCommand").refuse("is required");
         }
-        let version = version.or_else(|| self.version_of_source(runtime));
-        let tag = version
-            .as_deref()
-            .map(|it| it.trim_start_matches('v').trim_end_matches(".x"))
-            .filter(|it| {
-                it.starts_with(|c: char| c.is_ascii_digit())
-                    && it.chars().all(|c| c.is_ascii_digit() || c == '.')
-            })
-            .unwrap_or(tag);
-        let image = format!("{image}:{tag}");
+        let image = self.image(app, runtime);
         runtime_node
             .change(format!("a generated Dockerfile builds it on {image}, in /app, without .env and the files that git ignores"));
         if !app.get("databases").is_null() {

@@ -9,15 +9,6 @@ use crate::platforms::deployment::App;
 use serde_json::json;
 
 impl Service<'_> {
-    pub fn version_of_source(&self, runtime: &str) -> Option<String> {
-        let names = [format!(".{runtime}-version"), ".nvmrc".to_owned()];
-        let names = &names[..if runtime == "node" { 2 } else { 1 }];
-        let mut texts = names.iter().flat_map(|name| [format!("{}{name}", self.directory), name.clone()]);
-        texts.find_map(|path| {
-            Some(self.source.read(&path).lines().next()?.trim().trim_start_matches("ruby-").to_owned())
-        })
-    }
-
     pub fn generate_dockerfile(
         &self,
         app: &mut App,
@@ -41,8 +32,9 @@ impl Service<'_> {
         let bundles_assets = has_package && uses(&["assets:precompile", "assets.deploy"]);
         if runtime != "node" && (bundles_assets || uses(&["corepack", "node", "npm", "npx", "pnpm", "yarn"]))
         {
-            lines.push("COPY --from=node:22 /usr/local /usr/local".into());
-            lines.push("COPY --from=node:22 /opt /opt".into());
+            let node = self.image(app, "node");
+            lines.push(format!("COPY --from={node} /usr/local /usr/local"));
+            lines.push(format!("COPY --from={node} /opt /opt"));
         }
         let tools = [
             ("pnpm", "npm install -g pnpm"),
@@ -92,7 +84,8 @@ impl Service<'_> {
         match runtime {
             "node" => lines
                 .push(format!("ENV NODE_ENV=production PATH=/app/{}node_modules/.bin:$PATH", self.directory)),
-            "python" => lines.push("ENV PYTHONUNBUFFERED=1".into()),
+            // Without it, gunicorn and uvicorn ignore the proxy's X-Forwarded-Proto.
+            "python" => lines.push("ENV FORWARDED_ALLOW_IPS=*".into()),
             "ruby" => lines.insert(
                 1,
                 "ENV RAILS_ENV=production RAILS_LOG_TO_STDOUT=true RAILS_SERVE_STATIC_FILES=true".into(),

@@ -7,6 +7,7 @@ mod build;
 mod dockerfile;
 mod steps;
 mod variables;
+mod versions;
 
 use super::deployment::{App, Database, Deployment};
 use super::document::{Document, Node};
@@ -125,7 +126,7 @@ impl<'a> Blueprint<'a> {
             _ => process(&mut app, resource, start),
         }
         if resource.kind == Kind::Web || resource.kind == Kind::Site {
-            domains(&mut app, node);
+            domains(&mut app, node, self);
         }
 
         for key in ["branch", "autoDeploy", "autoDeployTrigger", "buildFilter"] {
@@ -184,11 +185,10 @@ fn database(resource: &Resource<'_>) -> Database {
     let mut database = Database::new(&resource.name, engine);
     node.get("ipAllowList").change("only the cluster's apps can reach a database");
 
-    // The newer plans of Postgres end in their memory, as `basic-1gb` does.
+    // The newer plans end in their memory, as `basic-1gb` and `2c-8g` do.
     let plan = node.get("plan");
-    let gibibytes =
-        plan.string().and_then(|name| name.rsplit('-').next()?.strip_suffix("gb")?.parse::<u16>().ok());
-    database.memory_bytes = gibibytes.map(|size| u64::from(size) << 30);
+    let memory = plan.string().and_then(|name| mebibytes(name.rsplit('-').next()?));
+    database.memory_bytes = memory.filter(|size| *size > 256).map(|size| size << 20);
     if database.memory_bytes.is_none() {
         plan.change("the database has the default size; see `nodectl db resize`");
     }
@@ -323,8 +323,12 @@ fn site(app: &mut App, node: &Node<'_>) {
     }
 }
 
-fn domains(app: &mut App, node: &Node<'_>) {
-    for domain in [node.get("domains"), node.get("domain")].iter().flat_map(Node::items) {
+fn domains(app: &mut App, node: &Node<'_>, blueprint: &Blueprint<'_>) {
+    let is_declared = |host: &str| {
+        let mut all = blueprint.resources.iter().flat_map(|resource| domains_of(&resource.node));
+        all.any(|it| it.value.as_str().is_some_and(|other| other.trim().eq_ignore_ascii_case(host)))
+    };
+    for domain in domains_of(node) {
         let Some(host) = domain.string() else { continue };
         if host.ends_with(".onrender.com") {
             domain.change("this host stays with Render");
@@ -333,6 +337,11 @@ fn domains(app: &mut App, node: &Node<'_>) {
         } else {
             domain.change("it gets a certificate once its DNS record points to the cluster");
             app.push("route", json!({ "host": host, "tls": "auto" }), &domain);
+            if let Some(twin) = twin(&host).filter(|twin| !is_declared(twin)) {
+                domain.change(format!("as on Render, {twin} redirects to it, and needs a DNS record too"));
+                let route = json!({ "host": twin, "tls": "auto", "redirect": format!("https://{host}") });
+                app.push("route", route, &domain);
+            }
         }
     }
     node.get("renderSubdomainPolicy").change("the app also has a host under the cluster's domain");
@@ -354,23 +363,58 @@ fn domains(app: &mut App, node: &Node<'_>) {
     }
 }
 
+fn domains_of<'a>(service: &Node<'a>) -> Vec<Node<'a>> {
+    [service.get("domains"), service.get("domain")].iter().flat_map(Node::items).collect()
+}
+
+/// `www.example.com` for `example.com`, and the reverse. Other hosts have none.
+fn twin(host: &str) -> Option<String> {
+    let host = host.to_ascii_lowercase();
+    let root = host.strip_prefix("www.").unwrap_or(&host);
+    let is_root = crate::domain::registered_domain(root) == root;
+    is_root.then(|| if root == host { format!("www.{host}") } else { root.to_owned() })
+}
+
 /// The memory and the CPU of an instance type.
-fn plan(node: &Node<'_>) -> (&'static str, &'static str) {
-    match node.string().map(|name| name.to_lowercase().replace(['_', '-'], " ")).as_deref() {
-        Some("free") => ("512MiB", "100m"),
-        None | Some("starter") => ("512MiB", "500m"),
-        Some("starter plus") => ("1GiB", "1"),
-        Some("standard") => ("2GiB", "1"),
-        Some("standard plus") => ("3GiB", "1500m"),
-        Some("pro") => ("4GiB", "2"),
-        Some("pro plus") => ("8GiB", "4"),
-        Some("pro max") => ("16GiB", "4"),
-        Some("pro ultra") => ("32GiB", "8"),
-        Some(_) => {
-            node.lose("nodectl does not know this plan, so memory is 512MiB");
-            ("512MiB", "500m")
-        }
+fn plan(node: &Node<'_>) -> (String, String) {
+    // Today's names state both, as `0.5c-512mb` and `2c-4g` do.
+    let stated = node.string().and_then(|name| {
+        let (cpus, memory) = name.split_once("c-")?;
+        let size = mebibytes(memory).filter(|_| cpus.parse::<f32>().is_ok())?;
+        let memory =
+            if size.is_multiple_of(1024) { format!("{}GiB", size / 1024) } else { format!("{size}MiB") };
+        Some((memory, cpus.to_owned()))
+    });
+    if let Some(plan) = stated {
+        return plan;
     }
+
+    let (memory, cpu) =
+        match node.string().map(|name| name.to_lowercase().replace(['_', '-'], " ")).as_deref() {
+            Some("free") => ("512MiB", "100m"),
+            None | Some("starter") => ("512MiB", "500m"),
+            Some("starter plus") => ("1GiB", "1"),
+            Some("standard") => ("2GiB", "1"),
+            Some("standard plus") => ("3GiB", "1500m"),
+            Some("pro") => ("4GiB", "2"),
+            Some("pro plus") => ("8GiB", "4"),
+            Some("pro max") => ("16GiB", "4"),
+            Some("pro ultra") => ("32GiB", "8"),
+            Some(_) => {
+                node.lose("nodectl does not know this plan, so memory is 512MiB");
+                ("512MiB", "500m")
+            }
+        };
+    (memory.to_owned(), cpu.to_owned())
+}
+
+/// The size in a plan's name, such as `512mb` or `2g`.
+fn mebibytes(text: &str) -> Option<u64> {
+    let text = text.trim_end_matches('b');
+    let gibibytes = text.strip_suffix('g').and_then(|size| size.parse::<u16>().ok());
+    gibibytes
+        .map(|size| u64::from(size) << 10)
+        .or_else(|| text.strip_suffix('m')?.parse::<u16>().ok().map(u64::from))
 }
 
 /// The text with the paths that the source has here.
