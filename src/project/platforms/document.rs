@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use toml::de::{DeTable, DeValue};
 
 /// The outcome of a key, with its place.
 #[derive(Clone, Debug, Serialize)]
@@ -45,7 +46,8 @@ impl Key {
 
 impl Document {
     pub fn toml(file: &str, text: &str) -> Result<Self, Error> {
-        let root = toml::from_str(text).map_err(|error| Error::of_toml(text, &error))?;
+        let mut root = toml::from_str(text).map_err(|error| Error::of_toml(text, &error))?;
+        keep_decimals(&mut root, &DeValue::Table(DeTable::parse_recoverable(text).0.into_inner()));
         Ok(Self::new(file, root, Lines::of_toml(text)))
     }
 
@@ -110,6 +112,26 @@ impl Document {
 
     fn key(&self, path: &str, outcome: Outcome) -> Key {
         Key { file: self.file.clone(), line: self.lines.of(path), report: KeyReport::new(path, outcome) }
+    }
+}
+
+/// Replaces each decimal number by its text, because a version such as 3.10 is not 3.1.
+fn keep_decimals(value: &mut Value, written: &DeValue<'_>) {
+    match (value, written) {
+        (Value::Object(entries), DeValue::Table(table)) => {
+            for (key, written) in table.iter() {
+                if let Some(value) = entries.get_mut::<str>(key.get_ref()) {
+                    keep_decimals(value, written.get_ref());
+                }
+            }
+        }
+        (Value::Array(items), DeValue::Array(list)) => {
+            for (value, written) in items.iter_mut().zip(list.iter()) {
+                keep_decimals(value, written.get_ref());
+            }
+        }
+        (value, DeValue::Float(number)) => *value = number.as_str().into(),
+        _ => {}
     }
 }
 

@@ -98,12 +98,31 @@ allowed_public_ports = []";
             },
             "web-process": {
                 "command": ["bin/crawl", "$HOME"], "memory": "512MiB", "init": true, "stop": stop,
-                "volumes": [{ "name": "shop-data-web-process", "path": "/data", "size": "3GiB" }],
             },
         },
     });
     assert_eq!(deployment.apps[0].manifest, expected);
     assert_eq!(losses(&deployment), ["27:statics[0]", "29:htp_service"]);
+}
+
+#[test]
+fn a_fly_toml_has_the_defaults_of_flyctl() {
+    let text = "
+env.PYTHON = 3.10
+processes = { worker = 'work', web = 'serve' }
+http_service = { internal_port = 3000, processes = ['web'] }
+checks.up = { type = 'http', path = '/up' }
+mounts = { source = 'data', destination = '/data' }
+files = [{ guest_path = '/a', raw_value = 'a = 1' }, { guest_path = '/b', raw_value = 'aGVsbG8=' }]";
+    let app = accept(&[("fly.toml", text)]).apps.remove(0);
+    assert_eq!(*app.get("env.PYTHON"), "3.10");
+    assert_eq!(*app.get("process.web.health"), json!({ "http": "/up", "grace": "300s" }));
+    assert_eq!(*app.get("process.web.volumes"), json!([{ "name": "data", "path": "/data" }]));
+    assert_eq!(
+        *app.get("process.web.files"),
+        json!([{ "content": "a = 1", "path": "/a" }, { "content": "hello", "path": "/b" }])
+    );
+    assert_eq!(keys(app.get("process.worker")), ["command", "init", "stop"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Reads the resources of a `fly.toml`'s machines: volumes, sizes, restart policies and files.
 
-use super::{Group, selected};
+use super::{Group, selected, selected_or_default};
 use crate::compose::app_label;
 use crate::listing::split;
 use crate::platforms::deployment::App;
@@ -17,7 +17,7 @@ pub(super) fn mounts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
             volume["size"] = size_text(mebibytes).into();
         }
 
-        let mut users = selected(&mount, groups);
+        let mut users = selected_or_default(&mount, groups);
         users.sort_by_key(|group| group.process != "web");
         for (index, group) in users.into_iter().enumerate() {
             // Each machine has its own volume, even if the names are equal.
@@ -95,7 +95,7 @@ pub(super) fn restarts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
             (Some("on-failure") | None, _) => "on-failure".to_owned(),
             _ => return node.refuse("must be always, never or on-failure"),
         };
-        for group in selected(&table, groups) {
+        for group in selected_or_default(&table, groups) {
             app.set(&group.key("restart"), policy.as_str(), &node);
         }
     }
@@ -103,7 +103,7 @@ pub(super) fn restarts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
 
 pub(super) fn files(app: &mut App, list: &Node<'_>, groups: &[Group<'_>], input: &Input<'_>) {
     for table in list.items() {
-        let users = selected(&table, groups);
+        let users = selected_or_default(&table, groups);
         let Some(path) = table.get("guest_path").required() else { continue };
         let local = table.get("local_path");
         let raw = table.get("raw_value");
@@ -117,11 +117,15 @@ pub(super) fn files(app: &mut App, list: &Node<'_>, groups: &[Group<'_>], input:
             let source = beside.or_else(|| join(directory, &source)).filter(|_| !source.starts_with('/'));
             let source = source.or_else(|| local.refused("must be a file inside the app's directory"));
             source.map(|source| json!({ "source": source, "path": path }))
-        } else if let Some(encoded) = raw.string() {
-            let bytes = data_encoding::BASE64_MIME.decode(encoded.as_bytes()).ok();
-            let content = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-            let content = content.or_else(|| raw.refused("must be text in Base64"));
-            content.map(|content| json!({ "content": content, "path": path }))
+        } else if let Some(text) = raw.text() {
+            // flyctl takes plain text, and Fly's reference asks for Base64.
+            let bytes = data_encoding::BASE64_MIME.decode(text.trim().as_bytes()).ok();
+            let decoded = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+            let decoded = decoded.filter(|it| !it.chars().any(|c| c.is_control() && !c.is_whitespace()));
+            if decoded.is_some() {
+                raw.change("it is read as Base64");
+            }
+            Some(json!({ "content": decoded.unwrap_or(text), "path": path }))
         } else {
             None
         };

@@ -118,6 +118,19 @@ fn selected<'g, 'a>(table: &Node<'_>, groups: &'g [Group<'a>]) -> Vec<&'g Group<
     groups.iter().filter(|group| names.is_empty() || names.iter().any(|name| name == group.name)).collect()
 }
 
+/// As [`selected`], but without `processes` only the default group: `app`, or else the first by name.
+fn selected_or_default<'g, 'a>(table: &Node<'_>, groups: &'g [Group<'a>]) -> Vec<&'g Group<'a>> {
+    let mut chosen = selected(table, groups);
+    if table.get("processes").is_empty() && chosen.len() > 1 {
+        chosen.sort_by_key(|group| (group.name != DEFAULT_GROUP, group.name));
+        chosen.truncate(1);
+        let detail =
+            format!("without `processes`, it applies only to the group {}, as on Fly", chosen[0].name);
+        table.remark(Outcome::Changed(detail));
+    }
+    chosen
+}
+
 fn build(app: &mut App, table: &Node<'_>, input: &Input<'_>) {
     if let Some(image) = table.get("image").string() {
         if image.starts_with("registry.fly.io/") {

@@ -36,9 +36,11 @@ pub(super) fn read(app: &mut App, top: &Node<'_>, groups: &[Group<'_>]) {
     }
 
     for (_, check) in top.get("checks").entries() {
-        let port = check.get("port").port().unwrap_or(DEFAULT_PORT);
-        let is_http = check.get("type").string().is_some_and(|kind| kind.eq_ignore_ascii_case("http"));
         let listeners = selected(&check, groups);
+        let web_first = listeners.iter().filter(|group| group.process == "web").chain(&listeners);
+        let mut ports = web_first.filter_map(|group| crate::platforms::port(app.get(&group.key("port"))));
+        let port = check.get("port").port().or_else(|| ports.next()).unwrap_or(DEFAULT_PORT);
+        let is_http = check.get("type").string().is_some_and(|kind| kind.eq_ignore_ascii_case("http"));
         let has_port = |group: &&Group<'_>| *app.get(&group.key("port")) == port;
         let group = listeners.iter().copied().find(has_port).or(listeners.first().copied());
         match group {
