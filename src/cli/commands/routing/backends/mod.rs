@@ -85,7 +85,12 @@ async fn update(args: &BackendsArguments, file: &ListFile, client: &Client, out:
     let nodes = views.into_iter().filter_map(|view| view.node).map(Node::try_from);
     let backends = select(nodes.collect::<Result<_, _>>()?, args.public, args.port)?;
 
-    let is_changed = file.update(&args.balancer.render(&args.name, &backends)).await?;
+    let reply = client.ingress().await?.get_options(request(v1::GetIngressOptionsRequest {})).await;
+    let trusted =
+        reply.map_err(from_status)?.into_inner().values.remove("trusted-proxies").unwrap_or_default();
+    let trusted: Vec<&str> = trusted.split([',', ' ']).filter(|network| !network.is_empty()).collect();
+
+    let is_changed = file.update(&args.balancer.render(&args.name, &backends, &trusted)).await?;
     if !is_changed && !args.once {
         return Ok(());
     }
@@ -162,10 +167,10 @@ mod tests {
             node(7, |node| node.capacity = Some(Default::default())),
         ];
 
-        let text = Format::Nginx.render("web", &select(nodes, false, 8080).unwrap());
+        let text = Format::Nginx.render("web", &select(nodes, false, 8080).unwrap(), &[]);
         assert_eq!(
-            text.strip_prefix(formats::HEADER).unwrap(),
-            "upstream web {\n    server 10.0.0.1:8080; # node-1\n    server 10.0.0.2:8080; # node-2\n}\n"
+            text.split_once("upstream ").unwrap().1,
+            "web {\n    server 10.0.0.1:8080 max_fails=0; # node-1\n    server 10.0.0.2:8080 max_fails=0; # node-2\n}\n"
         );
     }
 
