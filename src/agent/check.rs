@@ -172,8 +172,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
     let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
     let output = async {
         let (stdout, stderr) = tokio::join!(drain(stdout), drain(stderr));
-        let output = [stdout, stderr].concat();
-        String::from_utf8_lossy(&output).trim().chars().take(SAID_MAX).collect::<String>()
+        last_lines(&String::from_utf8_lossy(&[stdout, stderr].join(&b'\n')))
     };
     let call = async { tokio::join!(session.wait(), output) };
 
@@ -186,14 +185,34 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
     })
 }
 
-/// Reads to the end, so that the command neither blocks nor gets SIGPIPE, and keeps the start.
+/// Reads to the end, so that the command neither blocks nor gets SIGPIPE, and keeps the last bytes.
 async fn drain(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
-    let mut start = Vec::new();
-    if let Some(mut stream) = stream {
-        let _ = (&mut stream).take(4096).read_to_end(&mut start).await;
-        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+    let mut end = Vec::new();
+    let Some(mut stream) = stream else { return end };
+    while let Ok(1..) = (&mut stream).take(4096).read_to_end(&mut end).await {
+        end.drain(..end.len().saturating_sub(4096));
     }
-    start
+    end
+}
+
+/// The end of a command's output, where its error is. A long last line keeps its start.
+fn last_lines(output: &str) -> String {
+    // A progress meter rewrites its line.
+    let shown = output.lines().filter_map(|line| line.trim().rsplit('\r').next());
+    let mut lines = shown.filter(|line| !line.is_empty() && !is_progress_meter(line)).rev();
+    let mut text: String = lines.next().unwrap_or_default().chars().take(SAID_MAX).collect();
+    for line in lines {
+        if line.len() + text.len() >= SAID_MAX {
+            break;
+        }
+        text = format!("{line}\n{text}");
+    }
+    text
+}
+
+/// Of curl, which most checks use.
+fn is_progress_meter(line: &str) -> bool {
+    line.contains("--:--:--") || line.starts_with("% Total") || line.starts_with("Dload ")
 }
 
 #[cfg(test)]
@@ -201,6 +220,18 @@ mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
+
+    #[test]
+    fn a_failed_check_shows_the_end_of_its_output() {
+        let meter = "  % Total    % Received\n  Dload  Upload\n\r  0  0 --:--:--  0\r  0  0 --:--:--  0\n";
+        assert_eq!(
+            last_lines(&format!("{meter}curl: (7) Failed to connect\n")),
+            "curl: (7) Failed to connect"
+        );
+
+        let traceback = format!("Traceback\n{}\n  raise\nKeyError: 'a'\n", "frame ".repeat(60));
+        assert_eq!(last_lines(&traceback), "raise\nKeyError: 'a'");
+    }
 
     /// Endless 1xx responses would keep the node busy until the check times out.
     #[tokio::test]

@@ -22,6 +22,7 @@ pub mod exec;
 pub mod exit;
 pub mod host;
 mod host_process;
+mod interpreter;
 pub mod launch;
 pub mod layers;
 pub mod logs;

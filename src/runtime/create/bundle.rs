@@ -335,6 +335,9 @@ fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
         nix::Error::ENOEXEC => {
             "exec format error: it is for another architecture, or a script without #!".to_owned()
         }
+        nix::Error::ENOENT if program.exists() => {
+            format!("no such file or directory: {}", crate::interpreter::explain(&program))
+        }
         // Use the same wording as other runtimes: Docker matches on it.
         error => error.desc().to_lowercase(),
     };

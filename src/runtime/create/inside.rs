@@ -358,6 +358,9 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
     let may = |path: &Path| rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).is_ok();
     let is_program = |path: &&PathBuf| path.is_file() && may(path);
     if let Some(found) = candidates.iter().find(is_program) {
+        if let Some(cause) = crate::interpreter::env_failure(found) {
+            return Err(io::Error::other(format!("could not execute {name}: {cause}")));
+        }
         return Ok(Some(found.clone()));
     }
     let Some(found) = candidates.iter().find(|candidate| candidate.exists()) else {

@@ -71,16 +71,16 @@ impl Command {
             return Stopped::Failed(reason);
         }
 
-        let (error, is_there) = self.execvpe();
+        let (error, found) = self.execvpe();
         let name = self.args[0].to_string_lossy();
         // The statuses are POSIX's (XCU 2.8.2).
-        let (status, reason) = match error.raw_os_error() {
-            Some(libc::ENOENT | libc::ENOTDIR) if !is_there => (127, format!("has no command `{name}`")),
-            Some(libc::ENOENT) => {
-                (126, format!("has `{name}`, but not the interpreter or loader that it needs"))
+        let (status, reason) = match (error.raw_os_error(), found) {
+            (Some(libc::ENOENT | libc::ENOTDIR), None) => (127, format!("has no command `{name}`")),
+            (Some(libc::ENOENT), Some(path)) => {
+                (126, format!("has `{name}`, but {}", crate::interpreter::explain(&path)))
             }
-            Some(libc::EACCES) => (126, format!("has `{name}`, which is not executable")),
-            Some(libc::ENOEXEC) => (
+            (Some(libc::EACCES), _) => (126, format!("has `{name}`, which is not executable")),
+            (Some(libc::ENOEXEC), _) => (
                 126,
                 format!("has `{name}`, which is neither an executable for this machine nor a script (#!)"),
             ),
@@ -169,8 +169,8 @@ impl Command {
         self.confinement.filter().map_err(|error| chain(&error))
     }
 
-    /// Returns only on failure, with the error and whether a file of that name exists.
-    fn execvpe(&self) -> (io::Error, bool) {
+    /// Returns only on failure, with the error and a file of that name, if there is one.
+    fn execvpe(&self) -> (io::Error, Option<std::path::PathBuf>) {
         let list = |strings: &[CString]| -> Vec<*const libc::c_char> {
             strings.iter().map(|s| s.as_ptr()).chain([std::ptr::null()]).collect()
         };
@@ -186,7 +186,7 @@ impl Command {
             path.split(|b| *b == b':').map(|dir| [dir, b"/", name].concat()).collect()
         };
 
-        let mut is_there = false;
+        let mut found = None;
         for candidate in candidates {
             let Ok(candidate) = CString::new(candidate) else { continue };
             // SAFETY: NUL-terminated strings and null-terminated lists that live through the call.
@@ -194,13 +194,15 @@ impl Command {
             let error = io::Error::last_os_error();
             // SAFETY: a NUL-terminated path that lives through the call.
             let there = unsafe { libc::access(candidate.as_ptr(), libc::F_OK) } == 0;
-            is_there |= there;
+            if there {
+                found = Some(candidate.to_string_lossy().into_owned().into());
+            }
             if there || !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) {
                 last = error;
             }
         }
 
-        (last, is_there)
+        (last, found)
     }
 }
 

@@ -131,7 +131,11 @@ pub async fn url(args: UrlArguments, client: &Client) -> anyhow::Result<()> {
     let login = service(client).await?.get_login(request(message)).await;
     let DatabaseLogin { user, password } = login.map_err(from_status)?.into_inner();
 
-    let url = plain(&primary.engine.url_of(&user, args.host.as_deref().unwrap_or(&primary.host), &password));
+    let host = args.host.as_deref().unwrap_or(&primary.host);
+    let mut url = plain(&primary.engine.url_of(&user, host, &password));
+    if host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
+        url = url.replacen(&format!("@{host}:{}", primary.engine.port()), &format!("@{host}"), 1);
+    }
     let out = Out::new(args.output);
     if out.is_json() { out.json(&serde_json::json!({ "url": url })) } else { out.line(url) }
 }

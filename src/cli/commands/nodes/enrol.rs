@@ -337,6 +337,10 @@ pub fn read_token(text: String) -> anyhow::Result<Token> {
             )?,
             _ => text,
         };
+    if text.trim().is_empty() {
+        let hint = "if it comes from NODECTL_TOKEN or from a secret of your CI, check that this has a value";
+        return Err(Failure::usage("the token is empty").hint(hint).into());
+    }
     Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 
