@@ -272,6 +272,10 @@ pub fn env(
     if !env.iter().any(|(name, _)| name == "PATH") {
         env.push(("PATH".into(), DEFAULT_PATH.into()));
     }
+    // Python holds back what it prints to a pipe, and loses that when it is stopped.
+    if !env.iter().any(|(name, _)| name == "PYTHONUNBUFFERED") {
+        env.push(("PYTHONUNBUFFERED".into(), "1".into()));
+    }
     Ok(env)
 }
 
@@ -328,7 +332,12 @@ mod tests {
             ConfigBuilder::default().env(strings(&["A=1", "B=x=y", "NOVALUE"])).build().expect("config");
         let merged = env(&image, &[("A".into(), "2".into()), ("C".into(), "3".into())]).expect("env");
         let merged: Vec<String> = merged.into_iter().map(|(n, v)| format!("{n}={v}")).collect();
-        assert_eq!(merged, ["A=2", "B=x=y", "NOVALUE=", "C=3", &format!("PATH={DEFAULT_PATH}")]);
+        assert_eq!(
+            merged,
+            ["A=2", "B=x=y", "NOVALUE=", "C=3", &format!("PATH={DEFAULT_PATH}"), "PYTHONUNBUFFERED=1"]
+        );
+        let buffered = env(&image, &[("PYTHONUNBUFFERED".into(), String::new())]).expect("env");
+        assert!(buffered.iter().all(|(name, value)| name != "PYTHONUNBUFFERED" || value.is_empty()));
         assert_eq!(env(&image, &[("A".into(), "\0".into())]), Err(ProcessError::Nul("environment")));
     }
 
