@@ -5,4 +5,5 @@ pub(crate) mod config;
 pub(crate) mod config_write;
 pub(crate) mod database_variables;
 pub(crate) mod passwords;
+pub(crate) mod references;
 pub mod secrets;

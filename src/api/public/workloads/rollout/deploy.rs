@@ -11,6 +11,7 @@ use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::patch;
 use crate::public::edits::keep::{self, SpecFrom};
+use crate::public::workloads::configuration::references;
 use crate::public::workloads::status::show;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
@@ -442,9 +443,11 @@ pub(crate) fn app_of_request(request: &v1::DeployRequest) -> Result<AppName, Fau
     Ok(DeploySource::read(source, request.image_override.clone(), environment)?.app)
 }
 
-/// [`prepare::notes`], and those on volumes.
+/// [`prepare::notes`], and those on references and volumes.
 fn spec_notes(state: &ClusterState, app: &AppKey, spec: &AppSpec, resets_scale: bool) -> Vec<String> {
     let mut notes = prepare::notes(state, app, spec, resets_scale);
+    let serving = state.app(app).and_then(|it| state.release(app, it.serving?));
+    notes.extend(references::of_deploy(spec, serving.map(|release| &*release.spec)));
     notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(state, app, spec));
     notes.extend(crate::public::workloads::storage::volume_warnings::opened_by_tasks(state, app));
     notes
