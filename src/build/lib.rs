@@ -27,6 +27,7 @@ mod site;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
+pub mod socket_io;
 pub mod stack;
 mod upload;
 

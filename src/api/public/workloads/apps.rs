@@ -1,6 +1,6 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
-use super::rollout::{capacity, privileges, redeploy};
+use super::rollout::{capacity, privileges, redeploy, socket_io};
 use super::status::watch::{Progress, Query, StatusWatch};
 use super::target;
 use crate::stream::Reply;
@@ -215,6 +215,13 @@ impl v1::apps_server::Apps for Api {
         let is_surplus = |it: &Instance| counts.get(&it.process).is_some_and(|count| it.slot > *count);
         notes.extend(self.replacement_notes(&self.store.view().state, &app, None, &is_surplus).await);
         notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
+        let state = self.store.view().state;
+        if let Some(release) = state.app(&app).and_then(|app| target::release_of(&state, app)) {
+            let sticky = socket_io::warning(&*self.host, &release.image, &release.spec, |name, _| {
+                counts.get(name).copied().unwrap_or_default()
+            });
+            notes.extend(sticky.await.map(|text| format!("warning: {text}")));
+        }
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
             let state = self.view(false).await?.state;

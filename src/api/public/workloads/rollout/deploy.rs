@@ -354,6 +354,10 @@ impl Api {
         );
         notes.extend(spec_notes(&state, &app, &spec, request.reset_scale));
         notes.extend(state.sharing_warnings(&app, &spec));
+        let sticky = super::socket_io::warning(&*self.host, &record.digest, &spec, |name, process| {
+            scaled.map_or(process.count, |app| app.count(name, process))
+        });
+        notes.extend(sticky.await.map(|text| format!("warning: {text}")));
         notes.extend(kept.notes);
 
         let keeps_stopped = patched.is_some_and(|(given, _)| given.keeps_stopped);

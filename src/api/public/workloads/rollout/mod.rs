@@ -26,6 +26,7 @@ pub(crate) mod reverted;
 pub(crate) mod rollback_target;
 mod site_files;
 pub(super) mod site_rollback;
+pub(super) mod socket_io;
 pub(super) mod superseded;
 mod task_volumes;
 mod unbuilt;
