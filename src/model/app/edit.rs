@@ -91,6 +91,8 @@ pub struct Basis {
     pub restores_secrets: bool,
     /// The deploy returns to an earlier image, and does not run its release command.
     pub skips_command: bool,
+    /// The deploy only replaces the routes of `release`, which must still have this hash, and starts no deployment.
+    pub amended_hash: Option<String>,
 }
 
 impl Edit {

@@ -26,6 +26,7 @@ pub mod precedence;
 pub mod prepare;
 pub mod restart;
 pub mod rollback;
+mod route_change;
 mod scheduling;
 pub mod secret;
 pub(crate) mod separate_volumes;

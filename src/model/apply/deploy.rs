@@ -31,6 +31,8 @@ struct Start {
     watch: Duration,
     config_change: Option<u64>,
     skips_command: bool,
+    /// The user has asked for the release command.
+    runs_command: bool,
     keeps_secrets: bool,
     changed_variables: BTreeSet<String>,
 }
@@ -42,6 +44,9 @@ impl ClusterState {
             unreachable!("called for Deploy only")
         };
         self.check_trial_release(spec)?;
+        if let Some(basis) = spec.basis.as_ref().filter(|basis| basis.amended_hash.is_some()) {
+            return self.amend_routes(fx, basis);
+        }
         if let Some(basis) = &spec.basis
             && let Some(original) = basis.rollback_to
         {
@@ -241,7 +246,15 @@ impl ClusterState {
         }
 
         // It is not watched: a revert would return to the release that the user wants to leave.
-        let start = Start { has_served, config_change, skips_command, keeps_secrets, ..Start::default() };
+        let runs_command = options.runs_command;
+        let start = Start {
+            has_served,
+            config_change,
+            skips_command,
+            runs_command,
+            keeps_secrets,
+            ..Start::default()
+        };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
         if self.is_restoring_release(key) {
             self.end_stopped(fx, key, deployment, "rolled back with its data");
@@ -339,6 +352,9 @@ impl ClusterState {
     ) -> DeploymentId {
         let (key, at) = (app.key.clone(), fx.command.at);
         self.next_deployment += 1;
+        let keeps_instances = !start.runs_command
+            && self.shared_before(&app).is_empty()
+            && self.can_adopt_instances(&app, number);
 
         let id = DeploymentId(self.next_deployment);
         let mut deployment = Deployment {
@@ -353,9 +369,9 @@ impl ClusterState {
             judgement: None,
             command: None,
             promoted: start.has_served,
-            watch: start.watch,
+            watch: if keeps_instances { Duration::ZERO } else { start.watch },
             config_change: start.config_change,
-            skips_command: start.skips_command,
+            skips_command: start.skips_command || keeps_instances,
             keeps_secrets: start.keeps_secrets,
             is_reverted_by_watch: false,
             changed_variables: start.changed_variables,
@@ -371,6 +387,7 @@ impl ClusterState {
         };
 
         let stage = match spec.release_command().filter(|_| !start.skips_command) {
+            _ if keeps_instances => Stage::Rollout,
             Some(_) => Stage::Preparing,
             None => self.stage_after_command(&deployment, spec),
         };
@@ -387,6 +404,9 @@ impl ClusterState {
         fx.event(EventKind::Deployed, Some(&key), key.to_string(), message)
             .stating(Fact::DeployBegan { release: number.0 });
 
+        if keeps_instances {
+            self.adopt_instances(fx, &key, id);
+        }
         id
     }
 

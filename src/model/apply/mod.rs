@@ -20,6 +20,7 @@ mod port;
 mod readable_secrets;
 mod rename;
 pub(crate) mod restore;
+mod route_change;
 mod schedule;
 mod secret_variables;
 mod secrets;

@@ -59,7 +59,8 @@ impl Action {
                 let is_edit = base
                     .is_some_and(|base| base.spec.source_image(&base.image) == spec.source_image(image))
                     && spec.basis.as_ref().is_some_and(|it| !it.is_manifest && it.rollback_to.is_none());
-                of_app(app, if is_edit { Aspect::Settings } else { Aspect::Code })
+                let is_amendment = spec.basis.as_ref().is_some_and(|it| it.amended_hash.is_some());
+                of_app(app, if is_edit || is_amendment { Aspect::Settings } else { Aspect::Code })
             }
             Action::Rollback { app, .. } | Action::RemoveApp { app, .. } | Action::SetTraffic { app, .. } => {
                 of_app(app, Aspect::Code)

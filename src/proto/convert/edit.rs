@@ -19,6 +19,7 @@ impl From<&Basis> for v1::SpecBasis {
             runs_command: basis.runs_command,
             restores_secrets: basis.restores_secrets,
             skips_command: basis.skips_command,
+            amended_hash: basis.amended_hash.clone(),
         }
     }
 }
@@ -37,6 +38,7 @@ impl TryFrom<v1::SpecBasis> for Basis {
             runs_command: basis.runs_command,
             restores_secrets: basis.restores_secrets,
             skips_command: basis.skips_command,
+            amended_hash: basis.amended_hash,
         })
     }
 }

@@ -7,6 +7,7 @@ use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
 use crate::public::workloads::rollout::exposed_routes;
 use crate::public::workloads::rollout::left_volumes;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
+use crate::public::workloads::rollout::route_change;
 use crate::public::workloads::status::show;
 use crate::{Api, Fault, StoreError};
 use futures_util::future::BoxFuture;
@@ -124,14 +125,18 @@ impl Api {
         let Plan { prepared, mut reply, base, is_stopped } = plan;
         left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
         exposed_routes::check(&prepared, Occasion::Edit)?;
+        let amendment = route_change::plan_amendment(&prepared);
+        let is_amendment = amendment.is_some();
         let Prepared { action, spec, image, urls, state, .. } = prepared;
-        if is_busy && !options.force && !options.dry_run {
+        let action = amendment.unwrap_or(action);
+        if is_busy && !is_amendment && !options.force && !options.dry_run {
             // A caller that waits plans again afterwards, in case the rollout fails.
             reply.rollout =
                 self.rollout_to_join(&state, key).filter(|_| !reply.changed && options.wait_ms == 0);
             return Ok(reply.rollout.is_some().then_some(Edited { reply, spec }));
         }
-        if reply.changed && !is_stopped {
+        let keeps_instances = route_change::changed_release(&state, key, &image, &spec).is_some();
+        if reply.changed && !is_stopped && !keeps_instances {
             capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
                 .await?;
         }
@@ -139,13 +144,18 @@ impl Api {
         let what = if !reply.changed {
             What::Skipped(format!("is unchanged: v{} has these settings", base.number))
         } else if options.dry_run {
-            foresee(&state, key, action).await?;
+            if !is_amendment {
+                foresee(&state, key, action).await?;
+            }
             What::Pending(true)
         } else {
             if image != base.image {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }
             match self.propose_with_baselines(transaction.into_action(action.clone())).await {
+                Ok(_) if is_amendment => {
+                    What::Skipped("has the new routes, and nothing was restarted".into())
+                }
                 Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
                     "{}: it runs v{release} after `nodectl app start {key}`",
                     Reason::AppStopped
@@ -248,6 +258,7 @@ impl Api {
         };
         let rebased_edits = keep::rebased_edits(&base, &prepared.spec);
         let is_stopped = app.stopped;
+        let keeps_instances = state.is_route_change(&base, &prepared.image, &prepared.spec);
         if let Action::Deploy { spec, .. } = &mut prepared.action {
             let spec = Arc::make_mut(spec);
             spec.basis =
@@ -260,7 +271,8 @@ impl Api {
                 tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
                 job_processes: spec.metadata.job_processes.clone(),
                 environment: spec.metadata.environment.clone(),
-                ..Metadata::default()
+                variables_of: keeps_instances.then(|| base.variables_of()),
+                is_port_assumed: keeps_instances && base.spec.metadata.is_port_assumed,
             });
         }
         Ok(Plan { prepared, reply, base, is_stopped })

@@ -136,7 +136,7 @@ pub fn has_same_content(one: &Release, other: &Release) -> bool {
     one.image == other.image && has_same_settings(&one.spec, &other.spec)
 }
 
-fn has_same_settings(one: &AppSpec, other: &AppSpec) -> bool {
+pub(super) fn has_same_settings(one: &AppSpec, other: &AppSpec) -> bool {
     let settings = |spec: &AppSpec| {
         let mut spec = spec.split_dependency_values().map_or_else(|| spec.clone(), |(rest, _)| rest);
         if spec.config.is_none() {

@@ -48,6 +48,7 @@ impl Api {
     ) -> BoxFuture<'_, Result<Reply, StoreError>> {
         Box::pin(async move {
             let view = self.store.shared_view();
+            let rerouted = super::route_change::rerouted_app(&view.state, &action);
             let steps = match &mut action {
                 Action::Transaction { steps, .. } => steps.as_mut_slice(),
                 only => std::slice::from_mut(only),
@@ -58,16 +59,22 @@ impl Api {
             }
             join_all(requests).await;
 
-            self.store.propose(&self.by(), action).await
+            let reply = self.store.propose(&self.by(), action).await?;
+            if let Some(app) = rerouted {
+                self.await_routes_of(&app).await;
+            }
+            Ok(reply)
         })
     }
 
     async fn add_baselines(&self, state: &ClusterState, action: &mut Action) {
-        let Action::Deploy { app, spec, hash, force, .. } = action else { return };
+        let Action::Deploy { app, image, spec, hash, force, .. } = action else { return };
         let Some(app) = state.app(app).filter(|app| *force || app.deployment.is_none()) else { return };
         let Some(serving) = app.serving.and_then(|number| state.release(&app.key, number)) else { return };
         let is_rollback = spec.basis.as_ref().is_some_and(|basis| basis.rollback_to.is_some());
-        if is_rollback || serving.hash == *hash {
+        let is_amendment = spec.basis.as_ref().is_some_and(|basis| basis.amended_hash.is_some());
+        if is_rollback || is_amendment || serving.hash == *hash || state.is_route_change(serving, image, spec)
+        {
             return;
         }
 

@@ -10,6 +10,7 @@ use super::exposed_routes;
 use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::patch;
+use super::route_change;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::configuration::references;
 use crate::public::workloads::status::show;
@@ -100,10 +101,11 @@ impl Api {
                 &prepared.action,
             ))
             .await?;
-            prepared.notes.extend(
-                self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image, &prepared.spec)
-                    .await?,
-            );
+            let Prepared { state, app, image, spec, .. } = &prepared;
+            if route_change::changed_release(state, app, image, spec).is_none() {
+                let notes = self.prefetch_for_rollout(state, app, image, spec).await?;
+                prepared.notes.extend(notes);
+            }
             if request.refuse_if_superseded {
                 // Copying the image may have taken minutes.
                 super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
@@ -118,6 +120,16 @@ impl Api {
             let records: Vec<_> = grant.into_iter().chain(began).collect();
             let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
             let action = prepared.passwords.clone().into_action(prepared.action.clone());
+            // The running deployment gets the new routes, and the call then joins it.
+            let is_busy = prepared.state.app(&prepared.app).is_some_and(|app| app.deployment.is_some());
+            if let Some(amendment) =
+                route_change::plan_amendment(&prepared).filter(|_| is_busy && !request.force)
+            {
+                self.propose_with_baselines(amendment).await?;
+                prepared
+                    .notes
+                    .push("only the routes differ from the running deployment's: they are in effect".into());
+            }
             match self.propose_or_join(&action, next).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
@@ -324,6 +336,12 @@ impl Api {
             patch::keep_secret_versions(given, base, &mut configured.spec);
         }
         capacity::reserve_memory(&state, &app, &mut configured.spec, &record.digest, from);
+        if from == SpecFrom::Edit
+            && let Some(spec) =
+                route_change::without_pending_config(&state, &app, &record.digest, &configured.spec)
+        {
+            configured.spec = spec;
+        }
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
@@ -393,8 +411,14 @@ impl Api {
             ..Metadata::default()
         };
         proposed.metadata = Arc::new(metadata);
-        let is_replaced =
-            |instance: &Instance| state.release(&app, instance.release).is_some_and(|it| it.hash != hash);
+        // Only an edit leaves a traffic split, or a deployment that it may supersede, as it is.
+        let ends_other =
+            state.app(&app).is_some_and(|it| it.deployment.map_or(it.split.is_some(), |_| request.force));
+        let keeps_instances = (from == SpecFrom::Edit || !ends_other)
+            && route_change::changed_release(&state, &app, &record.digest, &spec).is_some();
+        let is_replaced = |instance: &Instance| {
+            !keeps_instances && state.release(&app, instance.release).is_some_and(|it| it.hash != hash)
+        };
         notes.extend(super::reverted::warning(&state, &app));
         notes.extend(self.replacement_notes(&state, &app, Some(&*spec), &is_replaced).await);
         if state.instances_of(&app).any(|instance| is_replaced(instance)) {

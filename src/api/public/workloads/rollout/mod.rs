@@ -24,6 +24,7 @@ pub(crate) mod releases;
 pub(super) mod restore_points;
 pub(crate) mod reverted;
 pub(crate) mod rollback_target;
+pub(crate) mod route_change;
 mod site_files;
 pub(super) mod site_rollback;
 pub(super) mod socket_io;

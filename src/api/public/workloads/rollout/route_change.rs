@@ -1,0 +1,114 @@
+//! Prepares and confirms a change of routes alone. See `model::apply::route_change`.
+
+use super::deploy::{Prepared, content_hash};
+use crate::Api;
+use nodectl_model::ClusterState;
+use nodectl_model::app::edit::{Basis, Metadata};
+use nodectl_model::app::{AppSpec, Release};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, Digest};
+use nodectl_proto::v1;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The release of which this image and spec change only the routes: the serving one, or the one being deployed.
+pub(crate) fn changed_release<'a>(
+    state: &'a ClusterState,
+    key: &AppKey,
+    image: &Digest,
+    spec: &AppSpec,
+) -> Option<&'a Arc<Release>> {
+    let base = state.active_release(state.app(key)?)?;
+    state.is_route_change(base, image, spec).then_some(base)
+}
+
+/// An edit usually rolls out the config changes that wait for a deploy. One of routes alone leaves them waiting, so
+/// this returns its spec without them.
+pub(super) fn without_pending_config(
+    state: &ClusterState,
+    key: &AppKey,
+    image: &Digest,
+    edited: &AppSpec,
+) -> Option<AppSpec> {
+    let base = state.active_release(state.app(key)?)?;
+    let configured =
+        Release { spec: Arc::new(state.configure(key, &base.spec).ok()?.spec), ..Release::clone(base) };
+    state
+        .is_route_change(&configured, image, edited)
+        .then(|| AppSpec { routes: edited.routes.clone(), ..AppSpec::clone(&base.spec) })
+}
+
+/// The action that gives a change of routes to all live releases. `None` if the deploy changes more, or if the app
+/// is idle, so that the change can be a release of its own.
+pub(crate) fn plan_amendment(prepared: &Prepared) -> Option<Action> {
+    let Prepared { state, app: key, image, action: Action::Deploy { spec, .. }, .. } = prepared else {
+        return None;
+    };
+    let app = state.app(key)?;
+    let live = state.live_releases(app);
+    let base =
+        changed_release(state, key, image, spec).filter(|_| app.deployment.is_some() || live.len() > 1)?;
+
+    let mut steps = vec![amend(base, AppSpec::clone(spec))];
+    for other in live.into_iter().filter(|number| *number != base.number) {
+        let other = state.release(key, other)?;
+        let routes = other.spec.routes_with_change(&base.spec.routes, &spec.routes);
+        if routes == other.spec.routes {
+            continue;
+        }
+
+        let mut amended = AppSpec { routes, ..AppSpec::clone(&other.spec) };
+        let is_edit = spec.basis.as_ref().is_some_and(|basis| !basis.is_manifest);
+        let edits = match is_edit {
+            true => state.edits_after(other, (&other.image_name, &other.image), &amended),
+            false => state.edits_of(other),
+        };
+        amended.metadata = Arc::new(Metadata { edits, ..Metadata::clone(&other.spec.metadata) });
+        steps.push(amend(other, amended));
+    }
+    Some(Action::Transaction { reads: BTreeMap::new(), steps })
+}
+
+fn amend(release: &Release, mut spec: AppSpec) -> Action {
+    spec.basis = None;
+    spec.takes_routes_from.clear();
+    let hash = content_hash(&release.image, &spec);
+    let amended_hash = Some(release.hash.clone());
+    spec.basis = Some(Basis { release: release.number, amended_hash, ..Basis::default() });
+
+    Action::Deploy {
+        app: release.app.clone(),
+        image: release.image.clone(),
+        image_name: release.image_name.clone(),
+        spec: Arc::new(spec),
+        hash,
+        force: false,
+        reset_scale: false,
+        reads: BTreeMap::new(),
+    }
+}
+
+/// The app whose routes alone the action changes.
+pub(super) fn rerouted_app(state: &ClusterState, action: &Action) -> Option<AppKey> {
+    match action {
+        Action::Transaction { steps, .. } => steps.iter().find_map(|step| rerouted_app(state, step)),
+        Action::Deploy { app, image, spec, .. } => {
+            let mut live = state.current_releases(state.app(app)?);
+            live.any(|release| state.is_route_change(release, image, spec)).then(|| app.clone())
+        }
+        _ => None,
+    }
+}
+
+impl Api {
+    /// Waits until all reachable nodes have the change of routes that has just been committed.
+    pub(super) async fn await_routes_of(&self, key: &AppKey) {
+        let Some(routes_index) = self.store.shared_view().state.app(key).map(|app| app.modified) else {
+            return;
+        };
+        let request = v1::AwaitProxyRequest { routes_index, controls_version: 0 };
+        if let Some(warning) = self.await_proxies(request).await {
+            tracing::info!(app = %key.qualified(), "a change of routes is {warning}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Recognizes a change of routes alone, which needs no rollout. `apply/route_change.rs` carries it out.
+
+use super::rollback::has_same_settings;
+use super::{App, AppSpec, Release, RouteSpec};
+use crate::ClusterState;
+use crate::cluster::features::LEVEL_8;
+use crate::ids::{Digest, ReleaseNumber};
+use crate::routes::options::RouteOptions;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl AppSpec {
+    /// Whether `other` has other routes, and is otherwise the same.
+    pub fn differs_only_in_routes(&self, other: &AppSpec) -> bool {
+        if self.routes == other.routes || self.hash_suffix() != other.hash_suffix() {
+            return false;
+        }
+        // Two builds of one image differ in their provenance.
+        let rerouted =
+            AppSpec { routes: other.routes.clone(), provenance: other.provenance.clone(), ..self.clone() };
+        has_same_settings(&rerouted, other)
+    }
+
+    /// This spec's routes after the change from `before` to `after`, which was made to another release.
+    pub fn routes_with_change(&self, before: &[RouteSpec], after: &[RouteSpec]) -> Vec<RouteSpec> {
+        let serves =
+            |route: &RouteSpec| self.processes.get(&route.process).is_some_and(|it| it.port.is_some());
+        if self.routes == before && after.iter().all(serves) {
+            return after.to_vec();
+        }
+
+        let mut routes = Vec::new();
+        for own in &self.routes {
+            match (find_same(before, own), find_same(after, own)) {
+                (None, None) => routes.push(own.clone()),
+                (Some(_), None) => {}
+                (None, Some(new)) => routes.push(if serves(new) { new.clone() } else { own.clone() }),
+                (Some(old), Some(new)) => {
+                    let is_moved = old.process != new.process && serves(new);
+                    routes.push(RouteSpec {
+                        process: if is_moved { new.process.clone() } else { own.process.clone() },
+                        options: options_with_change(&own.options, &old.options, &new.options),
+                        ..own.clone()
+                    });
+                }
+            }
+        }
+
+        let is_new =
+            |route: &&RouteSpec| find_same(before, route).or(find_same(&self.routes, route)).is_none();
+        routes.extend(after.iter().filter(is_new).filter(|route| serves(route)).cloned());
+        routes
+    }
+}
+
+impl ClusterState {
+    /// Whether the instances of `release` can serve as those of a release with this image and spec.
+    pub fn is_route_change(&self, release: &Release, image: &Digest, spec: &AppSpec) -> bool {
+        self.feature_level >= LEVEL_8 && release.image == *image && release.spec.differs_only_in_routes(spec)
+    }
+
+    /// The releases that have traffic or are about to. There are several during a deployment, with a traffic split,
+    /// and beside a failed release that is held.
+    pub fn live_releases(&self, app: &App) -> BTreeSet<ReleaseNumber> {
+        let shared = app.split.iter().flat_map(|split| split.wanted.keys().chain(split.live.keys()));
+        shared.copied().chain(app.serving).chain(app.target).collect()
+    }
+}
+
+/// The route among `routes` that takes the same requests.
+fn find_same<'a>(routes: &'a [RouteSpec], route: &RouteSpec) -> Option<&'a RouteSpec> {
+    routes.iter().find(|other| {
+        other.host == route.host
+            && other.path == route.path
+            && other.options.has_same_conditions(&route.options)
+    })
+}
+
+/// `own` with the options in which `after` differs from `before`.
+fn options_with_change(own: &RouteOptions, before: &RouteOptions, after: &RouteOptions) -> Arc<RouteOptions> {
+    let json = |options: &RouteOptions| serde_json::to_value(options).expect("all map keys are strings");
+    let before = json(before);
+    let mut merged = json(own);
+    let Value::Object(after) = json(after) else { unreachable!("a struct serialises as an object") };
+    for (name, value) in after {
+        if before[&name] != value {
+            merged[&name] = value;
+        }
+    }
+    Arc::new(serde_json::from_value(merged).expect("each field comes from a value of this type"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(rest: &str) -> AppSpec {
+        crate::manifest::parse("f", &format!("app = 'shop'\n{rest}\n[process.web]\nport = 80")).unwrap().spec
+    }
+
+    #[test]
+    fn any_other_difference_needs_a_rollout() {
+        let route = "route = [{host = 'a.test'}]";
+        assert!(spec("").differs_only_in_routes(&spec(route)));
+        assert!(!spec(route).differs_only_in_routes(&spec(route)));
+        assert!(!spec("").differs_only_in_routes(&spec(&format!("env.A = '1'\n{route}"))));
+    }
+
+    #[test]
+    fn another_release_gets_the_change_and_keeps_its_own_differences() {
+        let before =
+            spec("route = [{host = 'a.test', compress = true}, {host = 'b.test'}, {host = 'new.test'}]");
+        let after = spec(
+            "route = [{host = 'a.test', compress = true, allow = ['10.0.0.0/8']}, {host = 'new.test'}, {host = 'c.test'}]",
+        );
+        let own = spec("route = [{host = 'a.test'}, {host = 'b.test'}, {host = 'old.test'}]");
+
+        let expected = spec(
+            "route = [{host = 'a.test', allow = ['10.0.0.0/8']}, {host = 'old.test'}, {host = 'c.test'}]",
+        );
+        assert_eq!(own.routes_with_change(&before.routes, &after.routes), expected.routes);
+    }
+}
