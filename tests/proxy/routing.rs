@@ -118,6 +118,23 @@ async fn actions_redirect_rewrite_and_set_headers() {
 }
 
 #[tokio::test]
+async fn only_a_browser_is_sent_to_the_slash_after_a_stripped_prefix() {
+    let (proxy, _app) = start("{path='/wiki', strip_prefix=true}, {path='/kept', compress=true}").await;
+    let browser = "accept: text/html,*/*";
+    let cases = [
+        ("GET a/wiki", browser, "302 Found"),
+        ("GET a/wiki?page=2", browser, "location: /wiki/?page=2\r"),
+        ("GET a/wiki/", browser, "200 OK"),
+        ("GET a/wiki", "accept: */*", "200 OK"),
+        ("POST a/wiki", browser, "200 OK"),
+        ("GET a/kept", browser, "200 OK"),
+    ];
+
+    expect(&proxy, &cases).await;
+    proxy.end().await;
+}
+
+#[tokio::test]
 async fn policies_refuse_requests_before_the_app_sees_them() {
     let hash = bcrypt::hash("a:b", 4).unwrap();
     let (proxy, app) = start(&format!(

@@ -3,7 +3,7 @@
 use super::forwarded::Origin;
 use super::{Route, basic_auth, rate_limit, trace};
 use crate::http::pages::Problem;
-use http::header::{AUTHORIZATION, SET_COOKIE, STRICT_TRANSPORT_SECURITY};
+use http::header::{ACCEPT, AUTHORIZATION, SET_COOKIE, STRICT_TRANSPORT_SECURITY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
@@ -90,8 +90,26 @@ impl Route {
                 let status = options.redirect_status.and_then(|status| StatusCode::from_u16(status).ok());
                 Err(Problem::Redirect { status: status.unwrap_or(StatusCode::PERMANENT_REDIRECT), location })
             }
-            None => Ok(()),
+            None => self.check_trailing_slash(request),
         }
+    }
+
+    /// Sends a browser from `/wiki` to `/wiki/` if the prefix is stripped, so that relative links stay below it.
+    /// Other clients may not follow a redirect. It is temporary, since browsers would keep it after the route changes.
+    fn check_trailing_slash(&self, request: &RequestFacts<'_>) -> Result<(), Problem> {
+        let options = self.options();
+        let prefix = self.matcher.rule.path.trim_end_matches('/');
+        // With a condition on the path, the new one might not match this route.
+        let applies = options.strip_prefix && options.path_regex.is_none() && options.path_suffix.is_empty();
+        if !applies || prefix.is_empty() || request.raw_path != prefix || !is_navigation(request) {
+            return Ok(());
+        }
+
+        let separator = if request.query.is_empty() { "" } else { "?" };
+        Err(Problem::Redirect {
+            status: StatusCode::FOUND,
+            location: format!("{prefix}/{separator}{}", request.query),
+        })
     }
 
     /// Whether the manifest names request headers to set or remove, which may be forwarded headers.
@@ -173,6 +191,11 @@ fn apply(edits: &HeaderEdits, headers: &mut HeaderMap) {
             None => _ = headers.remove(name),
         }
     }
+}
+
+fn is_navigation(request: &RequestFacts<'_>) -> bool {
+    let accepted = request.headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    matches!(request.method, "GET" | "HEAD") && accepted.is_some_and(|types| types.contains("text/html"))
 }
 
 fn https_url(request: &RequestFacts<'_>, port: u16) -> String {
