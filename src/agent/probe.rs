@@ -4,6 +4,7 @@
 use super::busy::{Timeouts, Traffic, Verdict};
 use super::track::Seen;
 use super::{Answer, Containers, visitor};
+use nodectl_base::clock;
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
@@ -99,6 +100,8 @@ pub(crate) async fn run_with_traffic<C: Containers>(
 
         loop {
             let answer = run_check(&*containers, &probe, &probe.health).await;
+            // Cheap probes of healthy instances share a wake-up. Commands would all compete for the CPU.
+            let shares_tick = proved && answer.serves() && !is_command;
             proved |= answer.serves();
             if !answer.is_failure() {
                 is_up.notify_one();
@@ -117,7 +120,8 @@ pub(crate) async fn run_with_traffic<C: Containers>(
                 return;
             }
             probes_sent = probes_sent.saturating_add(1);
-            tokio::time::sleep(pause(&probe.health, proved, probes_sent)).await;
+            let pause = pause(&probe.health, proved, probes_sent);
+            if shares_tick { clock::tick(pause) } else { tokio::time::sleep(pause) }.await;
         }
     };
     let Some(liveness) = &probe.liveness else { return health.await };

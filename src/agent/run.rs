@@ -183,7 +183,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                     let before = self.engine.tracks().get(&instance).cloned();
                     self.see(instance, attempt, what);
                     if self.engine.tracks().get(&instance) == before.as_ref() {
-                        step_at = Some(due.min(tokio::time::Instant::now() + IDLE_STEP_DELAY));
+                        step_at = Some(due.min(clock::next_tick(IDLE_STEP_DELAY)));
                     }
                 }
                 () = tokio::time::sleep_until(due) => {}

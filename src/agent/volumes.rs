@@ -146,7 +146,7 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
         was_failing = error.is_some();
         stop_users(&host, &view, &missing).await;
 
-        let changed = tokio::time::timeout(CHECK_INTERVAL, views.changed()).await;
+        let changed = tokio::time::timeout_at(clock::next_tick(CHECK_INTERVAL), views.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return;
         }

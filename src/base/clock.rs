@@ -16,10 +16,15 @@ pub fn now() -> Timestamp {
 /// Sleeps until the next multiple of `period`, which is at most that long. Loops whose periods divide each other
 /// then share one wake-up of the process, where `sleep` would give each its own.
 pub fn tick(period: Duration) -> Sleep {
+    tokio::time::sleep_until(next_tick(period))
+}
+
+/// The end of a [`tick`] that begins now.
+pub fn next_tick(period: Duration) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
     let (origin, now) = (*ORIGIN, Instant::now());
-    tokio::time::sleep_until(now + until_multiple(now.saturating_duration_since(origin), period))
+    now + until_multiple(now.saturating_duration_since(origin), period)
 }
 
 fn until_multiple(elapsed: Duration, period: Duration) -> Duration {

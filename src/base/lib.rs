@@ -13,6 +13,7 @@ pub mod outbound;
 pub mod query_values;
 pub mod relay;
 pub mod requests;
+pub mod rest;
 pub mod shared_socket;
 pub mod telemetry;
 #[cfg(target_os = "linux")]

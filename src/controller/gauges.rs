@@ -37,7 +37,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, meter: Arc<dyn Meter>, history: A
 
 async fn count_connections(store: &dyn Store, meter: &dyn Meter, history: &history::Store) {
     loop {
-        sleep(CONNECTIONS_INTERVAL).await;
+        nodectl_base::clock::tick(CONNECTIONS_INTERVAL).await;
         let state = store.view().state;
         let mut databases: Vec<&Arc<Database>> = state.databases.values().collect();
         databases.retain(|database| database.engine == Engine::Postgres);

@@ -5,6 +5,7 @@ use crate::alert::records::plain_text;
 use crate::store::Store;
 use crate::{EffectError, services};
 use futures_util::future::join_all;
+use nodectl_base::clock;
 use nodectl_base::outbound::server::{self, Trust};
 use nodectl_base::outbound::tls::is_untrusted;
 use nodectl_base::outbound::{names, port};
@@ -87,7 +88,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, ports: Arc<dyn HostPorts>) {
     // Kept between rounds, because each new one reads the system's CAs.
     let mut trusts: BTreeMap<AppKey, Trust> = BTreeMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        clock::tick(INTERVAL).await;
         let state = store.view().state;
         let declared: Vec<OutsideService> = state.declared_services().collect();
 

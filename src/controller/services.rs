@@ -55,7 +55,7 @@ pub async fn report(store: &dyn Store, used: &ClusterState, service: Service, er
 pub(crate) async fn run(store: Arc<dyn Store>, sinks: Arc<dyn LogSinks>) {
     let mut previous: BTreeMap<String, Progress> = BTreeMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        nodectl_base::clock::tick(INTERVAL).await;
         let state = store.view().state;
 
         let mut removals = state.plan_service_cleanup();

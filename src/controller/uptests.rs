@@ -3,6 +3,7 @@
 
 use crate::EffectError;
 use crate::store::Store;
+use nodectl_base::clock;
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::app::uptest::UptestRun;
 use nodectl_model::command::Action;
@@ -12,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
 
 /// Instances that one request, or the leader for one tenant, tests at a time.
 pub const CONCURRENT_RUNS: usize = 8;
@@ -48,13 +48,11 @@ pub async fn record(store: &dyn Store, by: &str, runs: &[Tested], is_requested: 
 
 /// Never returns; dropping it cancels the tests in progress.
 pub(crate) async fn run(store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
-    let mut poll = tokio::time::interval(POLL_INTERVAL);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut queue, mut running) = (Vec::new(), BTreeMap::<InstanceId, Owner>::new());
     let mut runs: JoinSet<InstanceId> = JoinSet::new();
     loop {
         tokio::select! {
-            _ = poll.tick() => {
+            () = clock::tick(POLL_INTERVAL) => {
                 queue = find_due(&*store).await;
                 queue.retain(|instance| !running.contains_key(instance));
             }

@@ -103,6 +103,7 @@ fn run() -> Result<(), Error> {
         edge: Arc::default(),
         listeners: Default::default(),
         program: boot.program,
+        last_readings: Default::default(),
     };
     let first = server::InitialState {
         table,

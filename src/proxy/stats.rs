@@ -123,6 +123,7 @@ impl Stats {
             in_flight: counts.in_flight,
         };
         wire::Stats {
+            is_unchanged: false,
             request,
             services: self.services.iter().map(service).collect(),
             instances: self.instances.iter().map(instance).collect(),

@@ -34,6 +34,7 @@ use std::time::Duration;
 pub struct Table {
     pub version: ViewVersion,
     pub node: Option<NodeId>,
+    pub has_peers: bool,
     pub subnets: Rc<Subnets>,
     layout: Rc<Layout>,
     routes: Vec<Rc<Route>>,

@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,10 @@ use std::time::{Duration, Instant};
 pub const EVERY: Duration = Duration::from_millis(100);
 
 /// The sweep interval of a worker without clients.
-const DOZE: Duration = Duration::from_secs(2);
+pub const DOZE: Duration = Duration::from_secs(2);
+
+/// Counts the sweeps of all workers, and the ends of their dozes.
+static ACTIVITY: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     /// 0 while the worker dozes.
@@ -36,8 +40,15 @@ fn read_ms() -> u64 {
     BEGAN.with(|began| began.elapsed().as_millis() as u64) + 1
 }
 
-/// Waits for [`resume`], or for the next sweep of an idle worker. Meanwhile [`now_ms`] reads the real clock.
-pub async fn doze() {
+/// A number that stays the same only while every worker dozes.
+pub fn activity() -> u64 {
+    ACTIVITY.load(Ordering::Acquire)
+}
+
+/// Waits for [`resume`], but no longer than `limit`, and returns whether it came. Meanwhile [`now_ms`] reads the real
+/// clock.
+pub async fn doze(limit: Duration) -> bool {
+    ACTIVITY.fetch_add(1, Ordering::Release);
     NOW_MS.set(0);
     let resumed = std::future::poll_fn(|cx| {
         if NOW_MS.get() != 0 {
@@ -46,12 +57,13 @@ pub async fn doze() {
         DOZER.set(Some(cx.waker().clone()));
         Poll::Pending
     });
-    let _ = tokio::time::timeout(DOZE, resumed).await;
+    tokio::time::timeout(limit, resumed).await.is_ok()
 }
 
 /// Ends a [`doze`], for work that depends on the sweep.
 pub fn resume() {
     if NOW_MS.get() == 0 {
+        ACTIVITY.fetch_add(1, Ordering::Release);
         NOW_MS.set(read_ms());
         DOZER.take().into_iter().for_each(Waker::wake);
     }
@@ -64,6 +76,7 @@ pub fn was_awaited() -> bool {
 
 /// Reads the real clock, and ends every wait for [`next`].
 pub fn advance() {
+    ACTIVITY.fetch_add(1, Ordering::Release);
     NOW_MS.set(read_ms());
 
     let wakers = WAITERS.with_borrow_mut(|waiters| {
@@ -176,14 +189,14 @@ mod tests {
 
     #[tokio::test]
     async fn dozing_worker_has_the_real_time_and_resumes_for_a_waiter() {
-        let mut dozing = Box::pin(doze());
+        let mut dozing = Box::pin(doze(DOZE));
         assert_eq!((&mut dozing).now_or_never(), None);
         let before = now_ms();
         std::thread::sleep(Duration::from_millis(2));
         assert!(now_ms() > before);
 
         let _waiting = next();
-        assert_eq!(dozing.now_or_never(), Some(()));
+        assert_eq!(dozing.now_or_never(), Some(true));
     }
 
     #[test]

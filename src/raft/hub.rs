@@ -111,6 +111,7 @@ impl Hub {
         let _old = std::mem::replace(&mut inner.view, view);
         drop(inner);
         self.wake.send_modify(|n| *n += 1);
+        nodectl_base::rest::postpone();
     }
 
     /// Replaces the state, marking every key of the old and new states as touched.

@@ -5,7 +5,7 @@
 //! election, which cannot be due within two election timeouts of an append.
 
 use super::handle::{Handle, Inner};
-use nodectl_base::clock;
+use nodectl_base::rest;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Weak;
@@ -15,11 +15,16 @@ use std::time::Duration;
 pub(super) async fn keep(weak: Weak<Inner>, heartbeat_interval: Duration) {
     let mut is_ticking = true;
     loop {
-        clock::tick(heartbeat_interval).await;
+        rest::poll(heartbeat_interval).await;
         let Some(store) = weak.upgrade().map(Handle::of) else { return };
         let engine = store.engine();
 
         let is_leader = engine.metrics().borrow_watched().state == ServerState::Leader;
+        // Other nodes are watched by timers.
+        if !is_leader || store.shared_view().state.nodes.len() != 1 {
+            rest::postpone();
+        }
+
         let is_following = store.other_leader().is_some() && store.inner.contact.is_recent();
         let needs_ticks = !is_leader && !is_following;
         if std::mem::replace(&mut is_ticking, needs_ticks) != needs_ticks {

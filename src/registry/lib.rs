@@ -19,6 +19,7 @@ pub use replicas::Replicas;
 
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
+use nodectl_base::clock;
 use nodectl_base::requests::BASIC_CHALLENGE;
 use nodectl_controller::fault::Fault;
 use nodectl_controller::store::Store;
@@ -167,7 +168,7 @@ impl Registry {
     /// Discards abandoned uploads and restores lost copies, forever.
     pub async fn maintain(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            clock::tick(MAINTENANCE_INTERVAL).await;
             self.uploads.discard_abandoned();
             self.replicas.repair().await;
         }

@@ -7,6 +7,7 @@
 use crate::activity::{Patience, QUIET_MIN};
 use crate::probe::Probe;
 use crate::{Answer, Containers, Gate, busy, requests};
+use nodectl_base::clock;
 use nodectl_model::app::front_page::FrontPage;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
@@ -122,7 +123,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
         let mut last_response = None;
         let mut since = Instant::now();
         loop {
-            sleep(self.timing.poll_interval).await;
+            clock::tick(self.timing.poll_interval).await;
             let silence = self.gate.unanswered(self.instance, self.attempt).await.filter(|it| {
                 Some(*it) != checked
                     && (it.responded_at_us > 0 || self.containers.has_answered(self.instance, self.attempt))

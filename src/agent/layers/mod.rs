@@ -96,7 +96,8 @@ pub fn keep(host: Host, mut views: watch::Receiver<Assignments>) -> impl Future<
             }
             was_failing = result.is_err();
 
-            if matches!(tokio::time::timeout(CHECK_INTERVAL, views.changed()).await, Ok(Err(_))) {
+            let changed = tokio::time::timeout_at(clock::next_tick(CHECK_INTERVAL), views.changed()).await;
+            if matches!(changed, Ok(Err(_))) {
                 return;
             }
         }

@@ -30,8 +30,8 @@ use crate::store::StoreError;
 use crate::vault::Vault;
 use error::Error;
 use nodectl_base::background;
-use nodectl_base::clock;
 use nodectl_base::fair_queue::{Limits, Owner};
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
@@ -90,7 +90,7 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
     let mut planned: Option<(ClusterState, Instant)> = None;
     let mut certificates = CertificateIndex::default();
     loop {
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         // Before reading the state, so that it includes the last write of every finished order.
         running.retain(|_, (_, task)| !task.is_finished());
 

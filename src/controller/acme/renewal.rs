@@ -44,7 +44,7 @@ pub(super) fn identifier(certificate: &Certificate) -> Option<CertificateIdentif
 pub(super) async fn run(issuer: &Issuer, has_local_ca: bool) {
     let mut schedule = Schedule::default();
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        clock::tick(ROUND_INTERVAL).await;
         let (state, now_ms) = (issuer.raft.view().state, issuer.raft.now().unix_ms);
         let Some(directory) = acme_directory(&state, has_local_ca) else { continue };
         let due = schedule.due(&state, now_ms);

@@ -5,7 +5,7 @@ mod plan;
 
 use crate::store::Store;
 use futures_util::future::BoxFuture;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::address::{Assignment, EVER_USED, FloatingAddress, NodeReply, NodeRequest};
 use nodectl_model::cluster::members::Timing;
@@ -57,7 +57,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, hosts: Arc<dyn Hosts>) {
         Leader { store, hosts, exchanges: BTreeMap::new(), calls: JoinSet::new(), quorum_at: None };
     loop {
         let is_busy = leader.step().await;
-        if is_busy { tokio::time::sleep(TICK) } else { clock::tick(IDLE_TICK) }.await;
+        if is_busy { tokio::time::sleep(TICK).await } else { rest::poll(IDLE_TICK).await }
     }
 }
 

@@ -21,6 +21,7 @@ use crate::usage::{History, INTERVAL, RequestTotals};
 use evidence::Trial;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::front_page::FrontPage;
 use nodectl_model::app::{Deployment, Release};
@@ -33,7 +34,7 @@ use nodectl_scheduler::{crash_loop_revert, needs_evidence};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::sleep;
 
 /// The pause before an app is examined again, and the time that a new release gets to notice the end of an outage.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -52,15 +53,13 @@ enum Suspicion {
 /// Never returns.
 pub(crate) async fn run(store: Arc<dyn Store>, inspector: Arc<dyn Inspector>, usage: History, term: u64) {
     let examiner = Examiner { store: &*store, inspector: &*inspector, term };
-    let mut poll = tokio::time::interval(INTERVAL);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut waits = rollout::Waits::default();
     let mut sightings = crate::ports::Sightings::default();
     let mut examined = BTreeSet::<AppKey>::new();
     let mut examinations = FuturesUnordered::new();
     loop {
         tokio::select! {
-            _ = poll.tick() => {}
+            () = clock::tick(INTERVAL) => {}
             Some(app) = examinations.next() => {
                 examined.remove::<AppKey>(&app);
                 continue;

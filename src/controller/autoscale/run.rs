@@ -2,12 +2,13 @@
 
 use super::{Autoscaler, Measurements};
 use crate::usage::{History, INTERVAL};
+use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_model::command::Action;
 use nodectl_model::ids::ProcessKey;
 use nodectl_raft::Handle;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 /// The author of the autoscaler's commands.
 pub const AUTHOR: &str = "autoscaler";
@@ -15,13 +16,11 @@ pub const AUTHOR: &str = "autoscaler";
 const STEP_GAP_MAX: Duration = Duration::from_secs(4);
 
 pub(crate) async fn run(raft: Handle, history: History) {
-    let mut ticks = tokio::time::interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (started, mut last_step) = (Instant::now(), Duration::ZERO);
     let mut autoscaler = Autoscaler::default();
     let mut health = Health::new("committing the autoscaler's decisions");
     loop {
-        ticks.tick().await;
+        clock::tick(INTERVAL).await;
         let (state, now) = (raft.view().state, started.elapsed());
         if now - std::mem::replace(&mut last_step, now) > STEP_GAP_MAX {
             tracing::info!("the autoscaler was interrupted, and measures the load again");

@@ -28,7 +28,7 @@ pub use nodectl_operations::backups::restore;
 use crate::services;
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::services::Service;
@@ -85,7 +85,7 @@ impl Backups {
 
         loop {
             let ended = tokio::select! {
-                () = clock::tick(TICK) => None,
+                () = rest::poll(TICK) => None,
                 Some(ended) = tasks.join_next() => Some(ended),
             };
             match ended.map(|ended| ended.map_err(|error| error.try_into_panic())) {

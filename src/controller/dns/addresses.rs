@@ -8,7 +8,7 @@ use crate::store::StoreError;
 use crate::vault::Vault;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::{DNS_NAME, DNS_PROVIDER};
 use nodectl_model::cluster::services::Service;
@@ -34,7 +34,7 @@ type Addresses = BTreeSet<IpAddr>;
 /// Never returns.
 pub(super) async fn run(raft: &Handle, vault: &Vault) {
     loop {
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         let state = raft.view().state;
         // An unreadable provider is not a removed one, whose names are forgotten.
         if state.read(&DNS_PROVIDER, PROVIDER).is_err() {

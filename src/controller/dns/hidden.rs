@@ -5,7 +5,7 @@
 
 use super::{AFTER_FAILURE, Client, POLL_INTERVAL, write};
 use crate::services;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
@@ -33,7 +33,7 @@ pub(super) async fn run(raft: &Handle, client: Option<&Client>) {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         let Some(client) = client.filter(|client| !client.is_paused()) else { continue };
 
         let state = raft.view().state;

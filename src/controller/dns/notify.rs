@@ -6,7 +6,7 @@ use super::{AFTER_FAILURE, Credentials, Error, POLL_INTERVAL, RETRY_AFTER_MAX, w
 use crate::services;
 use crate::store::StoreError;
 use crate::vault::Vault;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
@@ -38,7 +38,7 @@ pub(super) async fn run(raft: &Handle, vault: &Vault) {
     let mut failed: Option<(String, Instant)> = None;
     let mut delay = Duration::ZERO;
     loop {
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         let state = raft.view().state;
         let Some(message) = Message::of(&state) else { continue };
         let is_waiting =

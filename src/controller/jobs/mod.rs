@@ -8,7 +8,7 @@ use crate::store::{Store, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use nodectl_base::background;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeRecord;
@@ -103,13 +103,13 @@ impl Jobs {
             followers = self.update_followers(followers, &planner, &reporter);
             self.commit_decisions(&mut planner, decisions).await;
 
-            let delay = planner.wake_at().map_or(STEP_INTERVAL_MAX, |at| at.since(self.store.now()));
+            let delay = planner.wake_at().map_or(rest::PERIOD, |at| at.since(self.store.now()));
             tokio::select! {
-                            view = watch.changed() => if view.is_none() { return },
-                            Some(report) = reports.recv() => handle_report(&mut planner, report),
-                            () = tokio::time::sleep(delay), if delay < STEP_INTERVAL_MAX => {}
-            () = clock::tick(STEP_INTERVAL_MAX) => {}
-                        }
+                view = watch.changed() => if view.is_none() { return },
+                Some(report) = reports.recv() => handle_report(&mut planner, report),
+                () = tokio::time::sleep(delay), if delay < rest::PERIOD => {}
+                () = rest::poll(STEP_INTERVAL_MAX) => {}
+            }
         }
     }
 

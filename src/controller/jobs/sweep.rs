@@ -3,6 +3,7 @@
 
 use super::Jobs;
 use futures_util::future::join_all;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
@@ -22,7 +23,7 @@ impl Jobs {
         // Nodes that may have logs, even if no record names them any more.
         let mut with_logs = BTreeSet::new();
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            clock::tick(INTERVAL).await;
             let Ok(view) = self.store.read().await else { continue };
             let (state, now_ms) = (view.state.clone(), self.store.now().unix_ms);
             let Ok(mut requests) = tokio::task::spawn_blocking(move || plan(&state, now_ms)).await else {

@@ -131,7 +131,7 @@ impl LeaderWatch {
                 _ => false,
             };
             if !was_notified {
-                clock::tick(POLL_INTERVAL).await;
+                nodectl_base::rest::poll(POLL_INTERVAL).await;
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use super::{POLL_INTERVAL, Peers};
 use futures_util::future::join_all;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::absence::Contact;
@@ -26,7 +26,7 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
     // A stalled process does not empty its accept queue, and a full queue looks like a dead host.
     let mut probed_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         probed_at.retain(|_, at| at.elapsed() < window);
 
         let (state, now) = (store.view().state, store.now());

@@ -4,6 +4,7 @@ use super::isolation::{Follower, Followers};
 use super::{Heartbeat, POLL_INTERVAL, Peers};
 use crate::detector::{self, Detector};
 use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
@@ -26,7 +27,7 @@ pub(crate) async fn run(store: Handle, peers: Peers) {
     let mut leadership = store.leadership();
     loop {
         if was_leader {
-            clock::tick(POLL_INTERVAL).await;
+            rest::poll(POLL_INTERVAL).await;
         } else if leadership.wait_for(|now| now.is_leader).await.is_err() {
             return std::future::pending().await;
         }

@@ -2,13 +2,13 @@
 
 use super::POLL_INTERVAL;
 use crate::membership::{self, Change, Members, Server};
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_raft::{Handle, Member};
 
 pub(crate) async fn run(store: Handle) {
     loop {
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
         let state = store.view().state;
         let Some(change) = next_change(&store, &state) else { continue };
 

@@ -6,7 +6,8 @@ pub(crate) mod standbys;
 
 use crate::fault::Fault;
 use crate::store::{Store, holds};
-use nodectl_base::{background, clock};
+use nodectl_base::background;
+use nodectl_base::rest;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_operations::{Driver, Leader, Reply, Request};
@@ -54,7 +55,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, performer: Arc<dyn Performer>, te
             expired_at = Instant::now();
             expire(&*store).await;
         }
-        clock::tick(POLL_INTERVAL).await;
+        rest::poll(POLL_INTERVAL).await;
     }
 }
 

@@ -3,6 +3,7 @@
 
 use super::{Avoid, Step};
 use crate::EffectError;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::node::{Node, NodeStatus};
@@ -68,7 +69,7 @@ pub(crate) async fn run(raft: nodectl_raft::Handle, images: Arc<dyn ImageStores>
         replicas.start_due_work(&holders);
 
         tokio::time::sleep(REST).await;
-        let wait = tokio::time::sleep(POLL_INTERVAL);
+        let wait = clock::tick(POLL_INTERVAL);
         tokio::pin!(wait);
         loop {
             tokio::select! {

@@ -38,7 +38,7 @@ pub(crate) async fn run(state_source: StateSource, node: NodeId) -> anyhow::Resu
 pub(crate) async fn watch_quorum(store: nodectl_raft::Handle) -> anyhow::Result<()> {
     let mut was_lost = false;
     loop {
-        tokio::time::sleep(QUORUM_INTERVAL).await;
+        clock::tick(QUORUM_INTERVAL).await;
         let missing = store.lost_quorum().await;
         match (std::mem::replace(&mut was_lost, missing.is_some()), missing) {
             (false, Some(missing)) => {

@@ -4,6 +4,7 @@ use crate::serve::local_host::LocalHost;
 use crate::state::source::StateSource;
 use crate::storage::moves::standby::{self, Standbys};
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_runtime::volumes::Volumes;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
             if let Err(error) = sweep(&volumes, &standbys, &source, &mut first_seen).await {
                 tracing::warn!("could not delete abandoned copies of volumes: {error:#}");
             }
-            tokio::time::sleep(SWEEP_INTERVAL).await;
+            clock::tick(SWEEP_INTERVAL).await;
         }
     };
     tasks.spawn_until_shutdown("staged volumes", Policy::Essential, work);

@@ -14,7 +14,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(archive: Arc<Archive>, proxy: Arc<Supervisor>) -> anyhow::Result<()> {
     let mut health = Health::new("archiving requests");
     loop {
-        health.record(collect(archive.clone(), &proxy).await);
+        if !proxy.is_idle() {
+            health.record(collect(archive.clone(), &proxy).await);
+        }
         clock::tick(INTERVAL).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use super::now_ms;
 use super::spool_watch::SpoolWatch;
+use nodectl_base::rest;
 use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, Disk, Error};
 use std::path::{Path, PathBuf};
@@ -32,7 +33,12 @@ pub(super) async fn run(archive: Arc<Archive>, data_dir: PathBuf) -> anyhow::Res
 
             let (has_more, result) = step(&archive, &mut watch, &data_dir, is_full);
             health.record(result);
-            let pause = if has_more { BUSY_PERIOD } else { IDLE_PAUSE };
+            let pause = match has_more {
+                true => BUSY_PERIOD,
+                // A lone server has nowhere to copy its lines.
+                false if rest::is_resting() => rest::PERIOD,
+                false => IDLE_PAUSE,
+            };
             if stopped.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout) {
                 return;
             }

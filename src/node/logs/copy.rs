@@ -2,7 +2,7 @@
 
 use super::{Configs, now_ms};
 use anyhow::Context as _;
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_base::telemetry::Health;
 use nodectl_logs::{Archive, CopyPositions};
 use nodectl_model::ids::NodeId;
@@ -21,7 +21,7 @@ pub(super) async fn run(archive: Arc<Archive>, configs: Configs, dialer: Dialer)
     let (mut holder, mut positions) = (None::<NodeId>, CopyPositions::new());
     let mut health = Health::new("copying logs to a server");
     loop {
-        clock::tick(INTERVAL).await;
+        rest::poll(INTERVAL).await;
         let wanted =
             configs.borrow().as_ref().and_then(|config| config.copy_to.as_ref()?.parse::<NodeId>().ok());
         if wanted != holder {

@@ -28,6 +28,9 @@ impl Cluster {
             let hint = named.take().filter(|node| *node != self.node);
             if leader == Some(self.node) {
                 self.set_lagging(false);
+                if nodectl_base::rest::is_resting() {
+                    due = clock::tick(self.pace.heartbeat.max(nodectl_base::rest::PERIOD));
+                }
                 continue;
             }
 

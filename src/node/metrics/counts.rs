@@ -1,7 +1,7 @@
 //! Sends per-release proxy counters with heartbeats and records them in the leader's ledger.
 
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_base::clock;
+use nodectl_base::rest;
 use nodectl_controller::counts::Ledger;
 use nodectl_controller::nodes::{Heartbeats, record_counts};
 use nodectl_model::ids::NodeId;
@@ -27,7 +27,7 @@ pub fn spawn(
 ) {
     let work = async move {
         loop {
-            clock::tick(EVERY).await;
+            rest::poll(EVERY).await;
             // Keep the previous counters if the proxy does not respond.
             if let Ok(sums) = supervisor.counted().await {
                 own.send_if_modified(|held| std::mem::replace(held, sums) != *held);

@@ -30,12 +30,14 @@ pub(crate) async fn open(
     let raft_dir = data_dir.path.join("raft");
     let Some(cluster) = cluster else {
         let raft = nodectl_raft::open(nodectl_raft::Config::new(raft_dir)).await?;
+        nodectl_base::rest::allow();
         let name = register_standalone(&raft, data_dir.node, &data_dir.path).await?;
         return Ok((StateSource::Server(raft), name));
     };
 
     let source = if cluster.is_server() {
         let raft = nodectl_raft::open(cluster.store_config(raft_dir).await?).await?;
+        nodectl_base::rest::allow();
         cluster.store_is_made()?;
         StateSource::Server(raft)
     } else {

@@ -9,6 +9,7 @@ use crate::edge::listeners::{Listener, ListenerSet};
 use crate::hop::{MonitoredPeers, Pinger, Tls};
 use crate::routing::backlog::Backlogs;
 use crate::stats::Stats;
+use crate::tick;
 use crate::worker::{self, GateStage, ToWorker};
 use crate::{AccessPage, AccessQuery, Limits};
 use nodectl_model::ids::{AppKey, InstanceId, ViewVersion};
@@ -48,6 +49,15 @@ pub struct Control {
     pub listeners: ListenerSet,
     /// The digest of this binary, as the node computed it.
     pub program: String,
+    pub last_readings: LastReadings,
+}
+
+/// The workers' last replies, each with the [`tick::activity`] before it. A worker that has dozed since has no news,
+/// and is not woken.
+#[derive(Default)]
+pub struct LastReadings {
+    stats: Option<(u64, wire::Stats)>,
+    backlogs_taken_at: Option<u64>,
 }
 
 /// The state that a proxy needs before its first request.
@@ -435,7 +445,26 @@ impl Control {
         });
     }
 
-    async fn stats(&self, query: wire::StatsQuery) -> wire::Stats {
+    /// Changes whenever a worker may have news. `None` if there are other nodes, whose requests need not end a doze.
+    fn activity(&self) -> Option<u64> {
+        self.table.as_ref().filter(|table| table.peers.is_empty()).map(|_| tick::activity())
+    }
+
+    async fn stats(&mut self, query: wire::StatsQuery) -> wire::Stats {
+        let Some(activity) = self.activity().filter(|_| query.omits_services) else {
+            return self.read_stats(query).await;
+        };
+        let stats = match self.last_readings.stats.take() {
+            Some((at, stats)) if at == activity => {
+                wire::Stats { request: query.request, is_unchanged: true, ..stats }
+            }
+            _ => self.read_stats(query).await,
+        };
+        self.last_readings.stats = Some((activity, stats.clone()));
+        stats
+    }
+
+    async fn read_stats(&self, query: wire::StatsQuery) -> wire::Stats {
         let wire::StatsQuery { request, omits_services } = query;
         let mut sum = Stats::default();
         let mut ledgers = Vec::new();
@@ -462,8 +491,14 @@ impl Control {
         page
     }
 
-    async fn take_backlogs(&self, request: u64) -> Backlogs {
+    async fn take_backlogs(&mut self, request: u64) -> Backlogs {
         let mut services = Vec::new();
+        let activity = self.activity();
+        let before = std::mem::replace(&mut self.last_readings.backlogs_taken_at, activity);
+        if activity.is_some() && activity == before {
+            return Backlogs { request, services };
+        }
+
         for worker in &self.workers {
             let (reply, backlogs) = oneshot::channel();
             worker.send(ToWorker::TakeBacklogs { reply });

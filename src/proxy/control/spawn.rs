@@ -386,7 +386,7 @@ pub fn watch_end(pidfd: &OwnedFd) -> io::Result<oneshot::Receiver<()>> {
     let (ended, wait) = oneshot::channel();
     std::thread::Builder::new().name("proxy-watch".into()).spawn(move || {
         // Wakes periodically to check whether the receiver was dropped.
-        while !ended.is_closed() && !wait_for_end(&pidfd, Duration::from_secs(1)) {}
+        while !ended.is_closed() && !wait_for_end(&pidfd, Duration::from_secs(30)) {}
         let _ = ended.send(());
     })?;
     Ok(wait)

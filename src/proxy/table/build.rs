@@ -60,6 +60,7 @@ impl Table {
         let (kept, changed) = kept.unzip();
         let mut built = kept.unwrap_or_else(|| Table::without_apps(table));
         built.version = table.version;
+        built.has_peers = !table.peers.is_empty();
         let layout = Rc::clone(&built.layout);
         let apps = layout.affected_by(changed);
 
@@ -92,6 +93,7 @@ impl Table {
         Self {
             version: table.version,
             node: table.node,
+            has_peers: false,
             subnets: Rc::new(Subnets::of(table)),
             layout: Rc::new(Layout::of(table)),
             routes: Vec::new(),

@@ -208,6 +208,10 @@ async fn obey(
 ) {
     let mut added = AcceptLoops::default();
     while let Some(request) = inbox.recv().await {
+        if !matches!(request, ToWorker::Stats { .. } | ToWorker::TakeBacklogs { .. }) {
+            tick::resume();
+        }
+
         // The requester may be gone, so failed replies are ignored.
         match request {
             ToWorker::Table { table, changed, monitored, done } => {
@@ -290,9 +294,14 @@ pub async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener, proto
     }
 }
 
+/// By then the pooled connections of the last clients have expired.
+const SHORT_DOZES: u32 = 5;
+const LONG_DOZE: Duration = Duration::from_secs(30);
+
 async fn sweep(worker: Rc<Worker>) {
     let mut ticks = tokio::time::interval(tick::EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut dozes = 0;
     loop {
         ticks.tick().await;
         let was_awaited = tick::was_awaited();
@@ -300,7 +309,12 @@ async fn sweep(worker: Rc<Worker>) {
         worker.sweep();
 
         if !was_awaited && worker.connections.borrow().is_empty() && worker.waiting.get() == 0 {
-            tick::doze().await;
+            // Connections to other nodes need the sweep for as long as they are open.
+            let is_alone = worker.table().is_some_and(|table| !table.has_peers);
+            let limit = if is_alone && dozes >= SHORT_DOZES { LONG_DOZE } else { tick::DOZE };
+            dozes = if tick::doze(limit).await { 0 } else { SHORT_DOZES.min(dozes + 1) };
+        } else {
+            dozes = 0;
         }
     }
 }

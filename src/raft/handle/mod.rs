@@ -524,8 +524,6 @@ fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
 async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, notifiers: Notifiers) {
     let mut metrics = raft.metrics();
     let mut purge_requested = None;
-    let mut retry = tokio::time::interval(SNAPSHOT_RETRY_INTERVAL);
-    retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         // Under load the metrics change thousands of times a second, nearly always for log progress.
         let pace = tokio::time::Instant::now() + FIGURES_EVERY;
@@ -548,7 +546,7 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { break },
             () = too_much.notified() => drop(raft.trigger().snapshot().await),
-            _ = retry.tick() => if snapshots.is_postponed() {
+            () = nodectl_base::clock::tick(SNAPSHOT_RETRY_INTERVAL) => if snapshots.is_postponed() {
                 let _ = raft.trigger().snapshot().await;
             },
         }

@@ -8,6 +8,7 @@ use super::Issuer;
 use super::locate::locate;
 use crate::store::Store;
 use futures_util::future::join_all;
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::ACME_ORDER;
 use nodectl_model::cluster::settings::{SettingChange, SettingWrite};
@@ -56,7 +57,7 @@ pub(super) fn reason_to_hold(record: &OrderRecord, location: &NameLocation) -> O
 pub(super) async fn run(issuer: &Issuer) {
     let mut watches: BTreeMap<String, Watch> = BTreeMap::new();
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        clock::tick(ROUND_INTERVAL).await;
         let state = issuer.raft.view().state;
         let now_ms = issuer.raft.now().unix_ms;
         let waiting = waiting_orders(&state, now_ms);

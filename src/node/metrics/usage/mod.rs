@@ -10,13 +10,14 @@ use crate::member::Cluster;
 use crate::serve::local_host::LocalHost;
 use nodectl_base::background;
 use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
 use nodectl_controller::usage::{History, INTERVAL};
 use nodectl_model::ids::NodeId;
 use nodectl_proto::v1;
 use nodectl_proto::v1::agents_client::AgentsClient;
 use sampler::Sampler;
 use std::time::Duration;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 /// Allows for a slow link, and bounds the calls that an unreachable server leaves open.
@@ -59,21 +60,13 @@ impl Servers {
     }
 }
 
-fn ticks() -> Interval {
-    let mut ticks = tokio::time::interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks
-}
-
 async fn report(mut sampler: Sampler, servers: Servers, history: History) -> anyhow::Result<()> {
     // Requests are counted from the first sample on.
     sampler.sample().await?;
-    // Half an interval apart from the history's ticks, so that each tick gets exactly one local report.
-    tokio::time::sleep(INTERVAL / 2).await;
 
-    let mut ticks = ticks();
     loop {
-        ticks.tick().await;
+        // The report takes a moment, so it follows the history's tick, and each tick gets one.
+        clock::tick(INTERVAL).await;
         let report = sampler.sample().await?;
         for client in servers.others() {
             background::spawn(send_report(client, report.clone()));
@@ -92,9 +85,9 @@ async fn send_report(mut client: AgentsClient<Channel>, report: v1::UsageReport)
 }
 
 async fn keep_history(raft: nodectl_raft::Handle, history: History) -> anyhow::Result<()> {
-    let (started, mut ticks) = (Instant::now(), ticks());
+    let started = Instant::now();
     loop {
-        ticks.tick().await;
         history.tick(&raft.view().state, started.elapsed(), raft.now());
+        clock::tick(INTERVAL).await;
     }
 }

@@ -1,5 +1,6 @@
 //! The loop that feeds a server's stored history with the cluster's state, and writes it to disk.
 
+use nodectl_base::clock;
 use nodectl_base::telemetry::Health;
 use nodectl_controller::history::Store;
 use nodectl_model::time::Timestamp;
@@ -24,9 +25,8 @@ pub(super) async fn run(
 
     let mut health = Health::new("storing the history of metrics and events");
     let mut last_removal = Instant::now();
-    let mut ticks = super::ticks();
     loop {
-        let is_last = shutdown.run_until_cancelled(ticks.tick()).await.is_none();
+        let is_last = shutdown.run_until_cancelled(clock::tick(super::INTERVAL)).await.is_none();
         let view = raft.view();
         let has_step_ended = store.tick(&view.state, &view.events, raft.now());
         if !has_step_ended && !is_last {

@@ -25,6 +25,7 @@ use nodectl_pki::Credentials;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use task::Task;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -98,6 +99,8 @@ pub struct Supervisor {
     inside: Option<Inside>,
     /// The drain time from `Limits`, plus time for the process to exit.
     shutdown_within: Duration,
+    /// The latest replies in a row that had no news.
+    unchanged_replies: AtomicU32,
 }
 
 impl Supervisor {
@@ -157,6 +160,7 @@ impl Supervisor {
         tokio::spawn(task.run(process));
 
         Ok(Supervisor {
+            unchanged_replies: AtomicU32::new(0),
             requests,
             table,
             changed_entries,
@@ -296,15 +300,22 @@ impl Supervisor {
         Ok(self.wire_stats(true).await?.unanswered.into_iter().map(entry).collect())
     }
 
+    /// Whether the proxy has had no client for some seconds, by the usage reports' queries.
+    pub fn is_idle(&self) -> bool {
+        const REPLIES_MIN: u32 = 3;
+        self.unchanged_replies.load(Ordering::Relaxed) >= REPLIES_MIN
+    }
+
     async fn wire_stats(&self, omits_services: bool) -> Result<wire::Stats, Error> {
         let (reply, response) = oneshot::channel();
-        send_request(
-            &self.requests,
-            SupervisorRequest::Stats { omits_services, reply },
-            response,
-            ANSWER_TIMEOUT,
-        )
-        .await
+        let request = SupervisorRequest::Stats { omits_services, reply };
+        let stats = send_request(&self.requests, request, response, ANSWER_TIMEOUT).await;
+        if stats.as_ref().is_ok_and(|stats| stats.is_unchanged) {
+            self.unchanged_replies.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.unchanged_replies.store(0, Ordering::Relaxed);
+        }
+        stats
     }
 
     /// Returns the access log entries that the proxy holds for an app.

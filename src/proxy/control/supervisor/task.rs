@@ -10,6 +10,7 @@ use super::{Event, GateClosed, SupervisorRequest, blocking};
 use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
 use crate::{AccessPage, AccessQuery, Config, ServiceBacklog};
+use nodectl_base::clock;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ViewVersion};
 use nodectl_model::routes::RoutingTable;
@@ -185,9 +186,7 @@ impl Task {
     }
 
     async fn talk(&mut self, mut link: Link, hello: &wire::Hello, exited: &mut oneshot::Receiver<()>) -> End {
-        let mut ping = tokio::time::interval(PING_EVERY);
-        ping.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-
+        let mut ping_at = clock::next_tick(PING_EVERY);
         let mut unanswered = 0;
         loop {
             if self.sockets.is_some() && self.should_retire(hello) {
@@ -230,10 +229,15 @@ impl Task {
                     let Some(frame) = frame else { continue };
                     link.send(frame).await
                 }
-                _ = ping.tick() => {
+                () = tokio::time::sleep_until(ping_at) => {
+                    ping_at = clock::next_tick(PING_EVERY);
                     unanswered += 1;
                     if unanswered > 5 {
                         return End::LinkLost(io::ErrorKind::TimedOut.into());
+                    }
+                    // Any other frame has shown that the proxy is alive.
+                    if unanswered == 1 {
+                        continue;
                     }
                     link.send(wire::Body::Ping(wire::Number { value: 0 })).await
                 }

@@ -285,6 +285,9 @@ pub struct Stats {
     pub unrouted_hosts: crate::UnroutedHosts,
     #[prost(message, repeated, tag = "970")]
     pub unanswered: Vec<Unanswered>,
+    /// All workers have dozed since the previous reply.
+    #[prost(bool, tag = "1400")]
+    pub is_unchanged: bool,
 }
 
 /// `routes::counted::Unanswered` of one instance.
