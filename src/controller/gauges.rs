@@ -7,9 +7,12 @@ use crate::store::Store;
 use crate::volume_sizes::VolumeMeter;
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::usage::Usage;
 use nodectl_model::database::{Database, Engine};
+use nodectl_model::ids::InstanceId;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,6 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_INTERVAL: Duration = Duration::from_secs(10);
 const CONCURRENT_DATABASES: usize = 16;
 const VOLUMES_INTERVAL: Duration = Duration::from_secs(30);
+/// A volume without a sign of change is measured this often, since jobs and restores write too.
+const UNCHANGED_FOR: Duration = Duration::from_secs(3600);
 /// A measurement visits every file, so the loop rests for this many times as long as its last round took.
 const REST_FACTOR: u32 = 50;
 const REST_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -57,19 +62,45 @@ async fn count_connections(store: &dyn Store, meter: &dyn Meter, history: &histo
     }
 }
 
+/// A volume's size, and the signs by which a change would show.
+struct Measurement {
+    bytes: u64,
+    at: Instant,
+    /// The disk space of each instance of its app, which their nodes follow anyway.
+    usage: Vec<(InstanceId, Option<u64>)>,
+}
+
 async fn measure_volumes(store: &dyn Store, meter: &dyn Meter, history: &history::Store) {
     let mut rest = VOLUMES_INTERVAL;
+    let mut measurements: BTreeMap<VolumeKey, Measurement> = BTreeMap::new();
     loop {
         sleep(rest).await;
         let state = store.view().state;
         let started = Instant::now();
+        measurements
+            .retain(|key, known| state.volumes.contains_key(key) && known.at.elapsed() < UNCHANGED_FOR);
 
         let records: Vec<_> = state.volumes.values().collect();
         for record in records {
             let is_up = state.nodes.get(&record.node).is_some_and(|node| node.status == NodeStatus::Up);
             let Some(app) = state.app(&record.key.app).filter(|_| is_up) else { continue };
+            let subject = Gauge::Volume(&record.key).of(app);
+
+            let usage: Vec<_> =
+                state.instances_of(&app.key).map(|it| (it.id, history.disk_bytes(it.id))).collect();
+            let is_followed = usage.iter().all(|(_, bytes)| bytes.is_some());
+            if let Some(known) = measurements.get(&record.key).filter(|it| is_followed && it.usage == usage) {
+                if !usage.is_empty() {
+                    history.record_gauge(subject, known.bytes);
+                }
+                continue;
+            }
+
             match timeout(VOLUME_TIMEOUT, meter.measure_volume(record)).await {
-                Ok(Some(bytes)) => history.record_gauge(Gauge::Volume(&record.key).of(app), bytes),
+                Ok(Some(bytes)) => {
+                    history.record_gauge(subject, bytes);
+                    measurements.insert(record.key.clone(), Measurement { bytes, at: Instant::now(), usage });
+                }
                 _ => tracing::debug!(volume = %record.key, "could not measure a volume for its chart"),
             }
         }

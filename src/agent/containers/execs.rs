@@ -7,7 +7,7 @@ use crate::disk::writers::written_by;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::Desired;
 use nodectl_runtime::Container;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ const EXIT_DELAY_MAX: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Execs {
     running: AtomicUsize,
+    ended: AtomicU64,
     /// Completes the sentence "the instance …".
     end_reason: OnceLock<String>,
 }
@@ -59,6 +60,7 @@ impl Exec {
 impl Drop for Exec {
     fn drop(&mut self) {
         self.execs.running.fetch_sub(1, Ordering::Relaxed);
+        self.execs.ended.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -68,6 +70,16 @@ impl Host {
         let WatchedContainer { container, execs, .. } = self.newest(instance)?;
         execs.running.fetch_add(1, Ordering::Relaxed);
         Some(Exec { container, execs })
+    }
+
+    /// A number that changes when the instance writes to a disk or restarts, and with each command, whose counters
+    /// end with it.
+    pub(crate) fn write_mark(&self, instance: InstanceId) -> u64 {
+        self.newest(instance).map_or(0, |WatchedContainer { container, execs, .. }| {
+            written_by(&container).disk_bytes
+                + execs.ended.load(Ordering::Relaxed)
+                + u64::from(container.attempt())
+        })
     }
 
     pub(super) fn activity_of(&self, watched: &WatchedContainer) -> Activity {

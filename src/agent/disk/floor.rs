@@ -188,6 +188,11 @@ impl<P: Clone + Ord> Gauge<P> {
         })
     }
 
+    /// Whether somebody has deleted a noticeable amount since the last sample.
+    pub fn has_gained_space(&self, level: Level) -> bool {
+        self.last.as_ref().is_some_and(|last| last.level.used.saturating_sub(level.used) >= REFRESH_BYTES_MIN)
+    }
+
     /// Records the size of each directory, and returns the one to stop. `starts_empty` tells whether all of a new
     /// directory is growth; a new volume may have been restored. `period_of` is the time over which a directory
     /// has changed, if that is longer than the time since the last sample. `has_neighbours` tells whether the node

@@ -20,6 +20,8 @@ use tokio::task::JoinHandle;
 const SMALL_ENTRIES_MAX: usize = 5_000;
 /// Far from the floor, a large directory rests for this many times as long as its measurement took.
 const REST_FACTOR: u32 = 20;
+/// And for this long if its writers have written nothing. Their counters miss jobs, and most deletions.
+const UNWRITTEN_REST: Duration = Duration::from_secs(900);
 
 /// A directory that instances write to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,6 +147,32 @@ struct Large {
     measured_at: Instant,
     /// The time between its last two measurements.
     period: Duration,
+    /// The [`Host::write_mark`] of each of its writers, when its last measurement began.
+    marks: Option<Vec<(InstanceId, u64)>>,
+}
+
+/// The reason for a measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// A measurement in the background has ended.
+    News,
+    /// The disk has lost space, or the instances have changed.
+    Growth,
+    /// The disk has gained space.
+    Deletion,
+    NearFloor,
+}
+
+impl Large {
+    fn is_due(&self, occasion: Occasion, marks: &[(InstanceId, u64)], now: Instant) -> bool {
+        let is_unwritten = self.marks.as_deref() == Some(marks) && now < self.measured_at + UNWRITTEN_REST;
+        match occasion {
+            Occasion::News => false,
+            Occasion::Growth => now >= self.rests_until && !is_unwritten,
+            Occasion::Deletion => now >= self.rests_until,
+            Occasion::NearFloor => true,
+        }
+    }
 }
 
 impl Ledger {
@@ -159,18 +187,17 @@ impl Ledger {
     }
 
     /// Measures the small directories on `device`, and adds the last known sizes of the large ones. Those are
-    /// measured again only if the disk `has_changed`, and without a rest only if that `is_urgent`.
+    /// measured again in the background, if the `occasion` calls for it.
     pub async fn measure(
         &mut self,
+        host: &Host,
         accounts: &[Account],
         device: u64,
-        has_changed: bool,
-        is_urgent: bool,
+        occasion: Occasion,
     ) -> Sizes {
-        let directories: BTreeMap<&Place, &PathBuf> =
-            accounts.iter().map(|it| (&it.place, &it.directory)).collect();
-        self.large.retain(|place, _| directories.contains_key(place));
-        self.sizes.retain(|place, _| directories.contains_key(place));
+        let by_place: BTreeMap<&Place, &Account> = accounts.iter().map(|it| (&it.place, it)).collect();
+        self.large.retain(|place, _| by_place.contains_key(place));
+        self.sizes.retain(|place, _| by_place.contains_key(place));
 
         let small = accounts.iter().filter(|account| !self.large.contains_key(&account.place));
         let small: Vec<_> = small.map(|account| (account.place.clone(), account.directory.clone())).collect();
@@ -190,7 +217,13 @@ impl Ledger {
                 self.sizes.entry(place.clone()).or_insert(None);
                 self.large.insert(
                     place,
-                    Large { measurement: None, rests_until: now, measured_at, period: Duration::ZERO },
+                    Large {
+                        measurement: None,
+                        rests_until: now,
+                        measured_at,
+                        period: Duration::ZERO,
+                        marks: None,
+                    },
                 );
             }
         }
@@ -203,11 +236,13 @@ impl Ledger {
                 large.rests_until = rests_until;
                 large.period = now - std::mem::replace(&mut large.measured_at, now);
             }
-            if large.measurement.is_none()
-                && has_changed
-                && (is_urgent || Instant::now() >= large.rests_until)
-            {
-                let directory = directories[place].clone();
+
+            let account = by_place[place];
+            let writers = account.writers.iter().map(|writer| writer.instance.id);
+            let marks: Vec<_> = writers.map(|id| (id, host.write_mark(id))).collect();
+            if large.measurement.is_none() && large.is_due(occasion, &marks, Instant::now()) {
+                large.marks = Some(marks);
+                let directory = account.directory.clone();
                 large.measurement = Some(tokio::task::spawn_blocking(move || {
                     let started = Instant::now();
                     let (usage, _) = walk::measure(&directory, &[], usize::MAX);
@@ -216,5 +251,36 @@ impl Ledger {
             }
         }
         self.sizes.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_directory_is_not_walked_because_a_neighbour_writes() {
+        let start = Instant::now();
+        let marks = |mark| vec![(InstanceId(1), mark)];
+        let large = Large {
+            measurement: None,
+            rests_until: start + Duration::from_secs(10),
+            measured_at: start,
+            period: Duration::ZERO,
+            marks: Some(marks(7)),
+        };
+
+        for (occasion, mark, seconds, expected) in [
+            (Occasion::Growth, 7, 30, false),
+            (Occasion::Growth, 7, 900, true),
+            (Occasion::Growth, 8, 30, true),
+            (Occasion::Growth, 8, 5, false),
+            (Occasion::Deletion, 7, 30, true),
+            (Occasion::NearFloor, 7, 5, true),
+            (Occasion::News, 8, 30, false),
+        ] {
+            let is_due = large.is_due(occasion, &marks(mark), start + Duration::from_secs(seconds));
+            assert_eq!(is_due, expected, "{occasion:?}, mark {mark}, after {seconds} s");
+        }
     }
 }

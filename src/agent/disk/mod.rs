@@ -20,7 +20,7 @@ pub(crate) mod writers;
 use crate::containers::Host;
 use floor::{Gauge, Level};
 use holds::Holds;
-use ledger::{Ledger, Place};
+use ledger::{Ledger, Occasion, Place};
 use nodectl_base::clock;
 use nodectl_model::ids::{InstanceId, ViewVersion};
 use nodectl_model::instance::Desired;
@@ -150,8 +150,14 @@ impl Guard {
 
         disk.measured_view = view;
         let accounts = ledger::accounts(&self.host, &self.views.borrow());
-        let is_urgent = levels.iter().any(Level::is_near_floor);
-        let sizes = disk.ledger.measure(&accounts, device, has_changed, is_urgent).await;
+        let [bytes, _] = levels;
+        let occasion = match has_changed {
+            false => Occasion::News,
+            true if levels.iter().any(Level::is_near_floor) => Occasion::NearFloor,
+            true if disk.gauges[0].has_gained_space(bytes) => Occasion::Deletion,
+            true => Occasion::Growth,
+        };
+        let sizes = disk.ledger.measure(&self.host, &accounts, device, occasion).await;
         let layers = accounts.iter().filter(|account| account.place.is_layer());
         let layers: Vec<_> =
             layers.filter_map(|it| Some((it.name.clone(), (*sizes.get(&it.place)?)?))).collect();

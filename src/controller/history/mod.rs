@@ -38,7 +38,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::event::EventRing;
-use nodectl_model::ids::NodeId;
+use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use recorder::{Position, Recorder};
@@ -67,7 +67,7 @@ pub enum Subject {
         number: u16,
     },
     Node(u128),
-    /// For the events that belong to no app.
+    /// For the events that belong to no app. Its series has the time for which this server was recording.
     Cluster,
     /// A [`Gauge`] of an app. It has no journal.
     Gauge {
@@ -172,6 +172,11 @@ impl Store {
         self.recorder().record_gauge(subject, value);
     }
 
+    /// The disk space that the instance's node last reported for its layer and its volumes.
+    pub fn disk_bytes(&self, instance: InstanceId) -> Option<u64> {
+        self.recorder().disk_bytes(instance)
+    }
+
     /// Call every second. Returns whether a step has ended, which is the time to [flush](Self::flush).
     pub fn tick(&self, state: &ClusterState, events: &EventRing, now: Timestamp) -> bool {
         self.recorder().tick(state, events, now.unix_ms)
@@ -215,12 +220,12 @@ impl Store {
         let mut excerpt = Excerpt::default();
 
         if let Some(resolution) = query.resolution {
-            excerpt.points = series::read(&dir, resolution, query.from_ms, query.until_ms)?;
-            for (at_ms, point) in points {
-                let start_ms = resolution.start_of(at_ms);
-                if (resolution.start_of(query.from_ms)..=query.until_ms).contains(&start_ms) {
-                    excerpt.points.entry(start_ms).or_default().add(&point.classified());
-                }
+            excerpt.points = self.read_points(query, resolution, points)?;
+            if let Subject::App { created_ms, .. } = query.subject {
+                let (points, _) = self.recorder().unwritten_of(Subject::Cluster);
+                let recorded =
+                    self.read_points(&Query { subject: Subject::Cluster, ..*query }, resolution, points)?;
+                excerpt.add_idle_time(&recorded, created_ms);
             }
         }
 
@@ -265,6 +270,23 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    fn read_points(
+        &self,
+        query: &Query,
+        resolution: Resolution,
+        unwritten: BTreeMap<u64, Point>,
+    ) -> io::Result<BTreeMap<u64, Point>> {
+        let dir = self.dir.join(query.subject.directory());
+        let mut points = series::read(&dir, resolution, query.from_ms, query.until_ms)?;
+        for (at_ms, point) in unwritten {
+            let start_ms = resolution.start_of(at_ms);
+            if (resolution.start_of(query.from_ms)..=query.until_ms).contains(&start_ms) {
+                points.entry(start_ms).or_default().add(&point.classified());
+            }
+        }
+        Ok(points)
     }
 
     fn probe_disk(&self) -> io::Result<()> {
@@ -320,6 +342,18 @@ impl Excerpt {
             *value = point.gauge().max(*value);
         }
         values
+    }
+
+    /// Completes the steps of an app that did not run for all of the time in which the server `recorded`.
+    fn add_idle_time(&mut self, recorded: &BTreeMap<u64, Point>, created_ms: u64) {
+        for (at_ms, point) in recorded {
+            let before_creation_ms = u32::try_from(created_ms.saturating_sub(*at_ms)).unwrap_or(u32::MAX);
+            let own_ms = self.points.get(at_ms).map_or(0, |own| own.observed_ms);
+            let idle_ms = point.observed_ms.saturating_sub(before_creation_ms).saturating_sub(own_ms);
+            if idle_ms > 0 {
+                self.points.entry(*at_ms).or_default().add(&Point::idle(idle_ms));
+            }
+        }
     }
 
     fn add_entries(&mut self, entries: impl IntoIterator<Item = Entry>) {

@@ -57,6 +57,11 @@ impl Point {
         point
     }
 
+    /// A time in which nothing happened.
+    pub(super) fn idle(observed_ms: u32) -> Self {
+        Self { observed_ms, measured_ms: observed_ms, ..Self::default() }
+    }
+
     /// A measurement of a gauge. Its series uses only the two peaks: for the value, and for one above 32 bits.
     pub(super) fn of_gauge(value: u64) -> Self {
         let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);

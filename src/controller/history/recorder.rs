@@ -119,6 +119,11 @@ impl Recorder {
         }
     }
 
+    /// The disk space that the instance's node last reported for its layer and its volumes.
+    pub fn disk_bytes(&self, instance: InstanceId) -> Option<u64> {
+        self.instances.get(&instance)?.recent_sample(self.unwritten.now_ms)?.disk_bytes
+    }
+
     pub fn record_gauge(&mut self, subject: Subject, value: u64) {
         if self.unwritten.now_ms > 0 {
             self.unwritten.add(subject, Point::of_gauge(value));
@@ -140,6 +145,7 @@ impl Recorder {
         self.record_lost_nodes(state);
         self.instances.retain(|id, _| state.instance(*id).is_some());
         self.machines.retain(|id, _| state.nodes.contains_key(id));
+        self.unwritten.add(Subject::Cluster, Point::idle(narrow(elapsed_ms)));
         for app in state.apps.values() {
             self.record_app(state, app, narrow(elapsed_ms));
             if now_ms < self.started_ms + RESTART_WITHIN_MS {
@@ -252,7 +258,10 @@ impl Recorder {
             down_ms: if is_down(state, app, self.unwritten.now_ms) { elapsed_ms } else { 0 },
             ..Point::default()
         };
-        self.unwritten.add(subject, point);
+        // A reader takes the idle time from the cluster's series, so that stopped and sleeping apps cause no writes.
+        if is_running || point.down_ms > 0 || self.unwritten.subjects.contains_key(&subject) {
+            self.unwritten.add(subject, point);
+        }
     }
 
     /// Notes a process whose instances all had to start again with this server. A gap in the metrics does not show
