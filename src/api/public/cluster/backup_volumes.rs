@@ -16,7 +16,7 @@ const SKIP_HINT: &str = "add --skip-missing to export without it";
 
 /// Refuses at once a backup that would lack a volume.
 pub(super) fn check_reachable(state: &ClusterState) -> Result<(), Fault> {
-    for record in needed_volumes(state) {
+    for record in needed_volumes(state).filter(|record| !is_opted_out(state, record)) {
         check_readable(state, record).map_err(|fault| Fault::Conflict(format!("{fault}; {SKIP_HINT}")))?;
     }
     Ok(())
@@ -73,7 +73,7 @@ impl Writer<'_> {
         Handle::current().block_on(self.api.wait_for_stop(first));
         let state = self.api.store.view().state;
         if let Err(fault) = check_readable(&state, first) {
-            return group.iter().try_for_each(|record| self.skip_missing(record, &fault.to_string()));
+            return self.skip_group(&state, group, &fault.to_string());
         }
         check_members(saved, &state, first)?;
 
@@ -82,7 +82,7 @@ impl Writer<'_> {
                 Ok(stream) => return self.write_live(&state, group, stream),
                 // One has no data, so their instance is not running.
                 Err(HostError::NotFound(_)) => {}
-                Err(error) => return Err(io::Error::other(error)),
+                Err(error) => return self.skip_group(&state, group, &error.to_string()),
             }
         }
         group.iter().try_for_each(|record| self.write_alone(&state, record))
@@ -95,8 +95,12 @@ impl Writer<'_> {
         stream: pipe::Chunks,
     ) -> io::Result<()> {
         let mut archives = sections::Reader::new(pipe::Reader::new(stream));
-        for record in group {
-            archives.next_section()?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        for (index, record) in group.iter().enumerate() {
+            // The node chooses the moment before it sends anything, so the file can still go on without the group.
+            match archives.next_section() {
+                Err(error) if index == 0 => return self.skip_group(state, group, &error.to_string()),
+                section => section?.ok_or(io::ErrorKind::UnexpectedEof)?,
+            };
             self.write_section(state, record, &mut archives)?;
             check_unmoved(&self.api.store.view().state, record).map_err(io::Error::other)?;
         }
@@ -112,7 +116,8 @@ impl Writer<'_> {
                 return Ok(());
             }
             Err(HostError::NotFound(_)) => {
-                return self.skip_missing(record, "its data is missing from its node's disk");
+                let reason = "its data is missing from its node's disk";
+                return self.skip_group(state, std::slice::from_ref(record), reason);
             }
             Err(error) => return Err(io::Error::other(error)),
         }
@@ -148,11 +153,12 @@ impl Writer<'_> {
         matches!(Handle::current().block_on(self.api.host.volume_usage(record)), Ok(None))
     }
 
-    fn skip_missing(&mut self, record: &VolumeRecord, reason: &str) -> io::Result<()> {
-        if !self.skips_missing {
+    /// Fails unless the caller or the volumes' manifest can do without them.
+    fn skip_group(&mut self, state: &ClusterState, group: &[VolumeRecord], reason: &str) -> io::Result<()> {
+        if !self.skips_missing && !group.iter().all(|record| is_opted_out(state, record)) {
             return Err(io::Error::other(format!("{reason}; {SKIP_HINT}")));
         }
-        self.note_missing(record, reason);
+        group.iter().for_each(|record| self.note_missing(record, reason));
         Ok(())
     }
 
@@ -169,6 +175,12 @@ fn needed_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
         let primary = state.postgres(&record.key.app).and_then(|database| state.primary_volume(database));
         primary.is_none_or(|primary| primary.key == record.key)
     })
+}
+
+/// Whether its manifest says `backup = false`.
+fn is_opted_out(state: &ClusterState, record: &VolumeRecord) -> bool {
+    state.database(&record.key.app).is_none()
+        && state.backup_spec(&record.key).is_some_and(|spec| spec.is_opted_out)
 }
 
 /// Copies of several members from different moments do not make a database. One base backup does, or all members of

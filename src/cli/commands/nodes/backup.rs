@@ -28,7 +28,7 @@ pub struct BackupArguments {
     #[arg(long, conflicts_with = "new_key", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1,
         require_equals = true, default_value_t = true, default_missing_value = "true")]
     pub with_volumes: bool,
-    /// Leave out the volumes whose data is lost or on a node that is down, instead of failing
+    /// Leave out the volumes that are lost, out of reach or too busy to copy, instead of failing
     #[arg(long, conflicts_with = "new_key")]
     pub skip_missing: bool,
     /// Generate and print a new recovery key for future backups, without taking a backup
