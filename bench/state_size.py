@@ -57,7 +57,8 @@ def memory_mb(pid: int) -> float:
 def measure(nodectl: Callable[..., str], deploys: int, pid: int, data: Path) -> Sample:
     memory = memory_mb(pid)
     backup = data.with_suffix(".backup")
-    nodectl("backups", "export", "--force", str(backup))
+    state_alone = ["--with-images=false", "--with-volumes=false"]
+    nodectl("backups", "export", "--force", *state_alone, str(backup))
     audit = json.loads(nodectl("audit", "verify", "-o", "json"))
     entries = sum(log["entries"] for log in audit["logs"])
     # du still prints the total when it fails over a file that the node has just removed.

@@ -28,6 +28,7 @@ class Driver:
         # nodectl's names for the results of steps, by the step's number.
         self.releases: dict[tuple[int, str], int] = {}
         self.backups: dict[int, str] = {}
+        self.former_names: set[str] = set()
 
         node.run("nodectl", "image", "load", write_image(Path("base.tar")))
         node.run("nodectl", "secret", "set", "mail-key", stdin=MAIL_KEY)
@@ -56,7 +57,9 @@ class Driver:
         return self.node.run("nodectl", *arguments, stdin=stdin, fails=fails)
 
     def consent(self, name: str, *options: str) -> list[str]:
-        """The options, if the step takes a volume away from the app."""
+        """The options, if the step takes a volume away, or reuses a former name."""
+        if name in self.former_names and name not in self.prediction.before.apps:
+            return list(options)
         before = self.prediction.before.mounts(name)
         is_leaving = any(volume not in self.after.mounts(name) for volume in before)
         return list(options) if is_leaving else []
@@ -237,7 +240,8 @@ class Driver:
         wait_for(result)
         status = result() or {}
         self.node.output += json.dumps(repository.statuses[known:])
-        if not context and not has_consent and self.consent(name, "--leave-volumes"):
+        may_leave = not context and not has_consent and name in self.prediction.before.apps
+        if may_leave and self.consent(name, "--leave-volumes"):
             self.consent_to_commit(name, status)
         elif status.get("state") != "success":
             raise Violation(Rule.SUCCEEDS, f"the commit's last status is {status}")
@@ -349,6 +353,7 @@ class Driver:
         for volume in self.after.mounts(new):
             self.wait_for_first_backup(f"{old}/{volume}")
         self.nodectl("app", "rename", old, new)
+        self.former_names.add(old)
         for number, name in list(self.releases):
             if name == old:
                 self.releases[number, new] = self.releases.pop((number, old))

@@ -375,7 +375,17 @@ async fn a_renamed_app_shares_no_secret_with_a_later_app_of_its_old_name() {
     world.settle();
     assert_eq!(world.store.state().check_indexes(), Ok(()));
 
-    world.deployed(SHOP).await;
+    let refusal = world.deploy(SHOP).await.unwrap_err();
+    assert!(refusal.message().starts_with("app shop was renamed to store"), "{refusal}");
+    let source = v1::ManifestSource { file_name: "nodectl.toml".into(), text: SHOP.into() };
+    let confirmed = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Manifest(source)),
+        image_override: Some("shop".into()),
+        leave_volumes: true,
+        ..Default::default()
+    };
+    world.apps().deploy(confirmed).await.unwrap();
+    world.settle();
     assert!(spec(&world, "shop").secrets.is_empty());
     set_secret(&world, "shop", "second").await;
     assert_ne!(spec(&world, "shop").secrets["KEY"].name, secrets["KEY"].name);

@@ -40,6 +40,8 @@ pub struct TestHost {
     pub awaited_proxies: Mutex<Vec<v1::AwaitProxyRequest>>,
     /// The node that this host is, once it has been told of its removal.
     pub removed: Mutex<Option<NodeId>>,
+    /// No layer can be scanned.
+    pub fails_scans: Mutex<bool>,
     /// The data in the writable layer of every instance.
     pub layer: Mutex<LayerFiles>,
 }
@@ -360,6 +362,9 @@ impl Host for TestHost {
     }
 
     async fn scan_layer(&self, _: InstanceId) -> Result<LayerFiles, HostError> {
+        if *self.fails_scans.lock().expect("no panic") {
+            return Err(HostError::Unable("the node does not answer".into()));
+        }
         Ok(self.layer.lock().expect("no panic").clone())
     }
 

@@ -108,6 +108,18 @@ async fn kept_volume_refuses_canaries_and_a_second_instance() {
 }
 
 #[tokio::test]
+async fn failed_scan_refuses_only_an_image_whose_volume_is_not_mounted() {
+    let world = world().await;
+    world.deployed(SHOP).await;
+    *world.host.fails_scans.lock().unwrap() = true;
+    world.deployed(SHOP).await;
+
+    declare_volume(&world);
+    let refusal = world.deploy(SHOP).await.unwrap_err();
+    assert!(refusal.message().starts_with("could not look for data in shop/web.1"), "{refusal}");
+}
+
+#[tokio::test]
 async fn existing_app_stays_as_it_is_until_it_has_written_data_there() {
     for (index, expected) in [(1, &["anon-data:/data"][..]), (3, &[])] {
         let world = world().await;

@@ -65,8 +65,14 @@ async fn deploy_requires_existing_secrets_and_pins_their_versions() {
 
     let noted = put(&world, set("db", b"hunter3", false)).await;
     assert_eq!((noted.version, &noted.apps[0].what), (2, &Some(What::Pending(true))));
+    let restart = v1::RestartRequest { target: "shop".into(), ..Default::default() };
+    let notes = world.apps().restart(restart.clone()).await.expect("restarts").into_inner().notes;
+    assert!(notes.iter().any(|note| note.contains("v1 keeps its own")), "{notes:?}");
+    world.settle();
     assert_eq!(world.deploy(SHOP).await.expect("deploys").release, 2, "a changed secret, a new release");
 
+    world.settle();
+    assert_eq!(world.apps().restart(restart).await.expect("restarts").into_inner().notes, [""; 0]);
     world.settle();
     let rolled = put(&world, set("db", b"hunter4", true)).await;
     assert!(matches!(&rolled.apps[0].what, Some(What::Started(started)) if started.release == 3));

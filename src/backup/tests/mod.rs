@@ -8,6 +8,7 @@ mod machine_role;
 mod postgres;
 mod s3;
 mod services;
+mod streams;
 
 use crate::skipped::skipped;
 use crate::*;

@@ -151,7 +151,7 @@ fn a_renamed_app_keeps_its_data_and_backups_from_a_later_app_of_the_old_name() {
         node.ok(&["image", "load", utf8(&archive)]);
         let inside = |app: &str, script: &str| node.ok(&["exec", app, "--", "sh", "-c", script]);
         let create_shop = || {
-            node.ok(&["deploy", "-f", &write_manifest(dir.path(), "shop", "one")]);
+            node.ok(&["deploy", "--yes", "-f", &write_manifest(dir.path(), "shop", "one")]);
             node.ok(&["app", "set", "web.volumes=['up:/up']", "-a", "shop"]);
         };
         create_shop();

@@ -100,7 +100,7 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("all.nodectl-backup");
         let file = file.to_str().expect("UTF-8");
-        stage.ok_at("node-2", &["backups", "export", file]);
+        stage.ok_at("node-2", &["backups", "export", file, "--with-images=false", "--with-volumes=false"]);
         let there = stage.at("node-2", &["backups", "export", file]);
         assert!(!there.status.success() && text(&there.stderr).contains("--force"));
         let key = std::fs::read_to_string(stage.data.join("recovery-key")).expect("the stage keeps it");
@@ -169,7 +169,7 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         });
         assert!(!matches!(response, Ok(Ok(_))), "it was let in: {response:?}");
         // The restored cluster makes backups as any does, and starts again as any.
-        node.ok(&["backups", "export", file, "--force"]);
+        node.ok(&["backups", "export", file, "--force", "--with-images=false", "--with-volumes=false"]);
         assert!(node.interrupt().success());
         node.start_by(&["node", "run"]);
         serves("restarted");

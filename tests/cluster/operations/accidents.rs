@@ -141,7 +141,7 @@ fn nodes_stop_when_a_restored_cluster_answers_at_a_known_address() {
     with_lab(|lab| {
         let mut first = lab.init("");
         let worker = lab.join(2, &first, "--worker");
-        first.ok("backups export all.backup");
+        first.ok("backups export all.backup --with-images=false --with-volumes=false");
         let later_server = lab.join(3, &first, "");
         first.stop();
         first.shell("mv d1 lost");

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+const STATE_ALONE: &str = "--with-images=false --with-volumes=false";
 const SECRET: &str = "correct-horse-battery";
 const WITH_SECRET: &str = "env = { PASSWORD = { secret = 'password' } }";
 
@@ -156,7 +157,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
         removed.stop();
         admin.wait_for("node ls | grep m5", "down");
         assert_contains(&admin.ok("node rm m5 2>&1"), "/d1/api.sock cluster rotate-keys`");
-        admin.ok("backups export before");
+        admin.ok(&format!("backups export before {STATE_ALONE}"));
         for host in servers.iter().chain([&worker]) {
             host.page("shop", "/");
         }
@@ -177,7 +178,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
             {
                 let name = format!("m{}", blocked + 1);
                 wait_until_only_blocked_by(&servers[0], &name, phase);
-                servers[0].ok(&format!("backups export during-{phase}"));
+                servers[0].ok(&format!("backups export during-{phase} {STATE_ALONE}"));
                 if phase == "reissue" {
                     for identity in [worker_id, server_id, Identity { role: Role::Worker, ..server_id }] {
                         let refusal = renew(1, &signed_by_disk(lab, 5, identity)).unwrap_err();
@@ -221,7 +222,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
         assert_contains(&lab.boot(6).try_start(&format!("join 10.77.0.1 --token {join_token}")), "revoked");
 
         // It opens nothing, and neither the log nor the keyrings hold a key that they should not.
-        admin.ok("backups export after");
+        admin.ok(&format!("backups export after {STATE_ALONE}"));
         let after = state_in(lab, "after");
         assert_eq!(readable_by_disk(lab, 5, &after), [""; 0]);
         assert_eq!(readable_by_disk(lab, 1, &after), [SECRET]);

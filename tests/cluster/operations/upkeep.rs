@@ -78,7 +78,7 @@ fn volume_data_survives_a_move_an_import_and_the_loss_of_every_machine() {
         assert_eq!(server.page("db", "/"), "first\n");
         write("third");
         server.ok("backups export full.backup --with-images --with-volumes");
-        server.ok("backups export images.backup --with-images");
+        server.ok("backups export images.backup --with-volumes=false");
         drop((server, worker));
 
         let mut restored = lab.boot(3);

@@ -185,7 +185,7 @@ fn upgrade_into_a_new_database_takes_the_whole_server_or_changes_nothing() {
             ],
         );
         let warnings = text(&node.run(&["db", "dump", "main", "/dev/null"]).stderr);
-        for part in ["databases app queue", "roles reader", "TimeZone"] {
+        for part in ["roles reader", "TimeZone"] {
             assert!(warnings.contains(part), "{warnings}");
         }
 

@@ -6,7 +6,7 @@ use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::command::{Action, Report};
+use nodectl_model::command::{Action, Command, Report};
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
 use nodectl_model::manifest;
@@ -181,5 +181,21 @@ fn layer_of_a_removed_node_is_reported_as_lost_for_a_week() {
         deploy(&mut world, &format!("memory = '{}MB'", 64 + days));
         let lost: Vec<String> = world.state.lost_layers(&key("shop")).map(|it| it.listed_paths()).collect();
         assert_eq!(lost, expected);
+    }
+}
+
+#[test]
+fn instance_that_dies_with_its_node_is_reported_unless_its_files_are_disposable() {
+    for (keys, expected) in [("", 1), ("disposable = true", 0)] {
+        let mut world = cluster();
+        deploy(&mut world, &format!("where = {{ node = 'node-3' }}\n{keys}"));
+        world.act(Action::SetNodeStatus { node: NodeId(3), status: NodeStatus::Down });
+        settle(&mut world);
+        let removal =
+            Command::new(world.state.now, "test", Action::RemoveNode { node: NodeId(3), leaving: false });
+        let (_, events) = world.state.apply(world.state.index + 1, &removal);
+
+        let is_report = |message: &str| message.starts_with("shop/web.1 was lost with node node-3, and so");
+        assert_eq!(events.iter().filter(|it| is_report(&it.message)).count(), expected, "{keys}");
     }
 }

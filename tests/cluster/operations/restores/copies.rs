@@ -24,13 +24,13 @@ fn holes_attributes_links_and_owners_survive_every_kind_of_copy() {
         std::fs::hard_link(&disk, disk.with_file_name("link")).unwrap();
         rustix::fs::setxattr(&disk, "user.note", b"a\nb", rustix::fs::XattrFlags::empty()).unwrap();
 
-        assert_contains(&server.ok("volume export db/data live.tar 2>&1"), "not a snapshot");
+        assert!(!server.ok("volume export db/data live.tar 2>&1").contains("warning"));
         server.shell(&format!("mkdir out; tar -C out -xf live.tar; cmp out/disk {}", disk.display()));
         server.ok("app stop db");
         server.ok("volume import db/data live.tar --force");
         let worker = lab.join(2, &server, "--worker");
         server.ok("volume move db/data m2");
-        let backup = server.json("backups export all --with-volumes");
+        let backup = server.json("backups export all");
         assert_eq!((&backup["warnings"], &backup["volumes"][0]["consistent"]), (&json!([]), &json!(true)));
         drop((server, worker));
 
@@ -49,7 +49,7 @@ fn holes_attributes_links_and_owners_survive_every_kind_of_copy() {
 }
 
 #[test]
-fn backup_names_missing_and_live_volumes_and_restore_does_not_empty_them() {
+fn backup_lacks_a_missing_volume_only_on_request_and_restore_does_not_empty_it() {
     with_lab(|lab| {
         let server = lab.init("");
         server.deploy("live", VOLUME);
@@ -57,11 +57,12 @@ fn backup_names_missing_and_live_volumes_and_restore_does_not_empty_them() {
         server.ok("app stop lost");
         server.shell("rm -r d1/volumes/default/lost");
 
-        let backup = server.json("backups export all --with-volumes");
+        assert_contains(&server.fails("backups export all"), "--skip-missing");
+        assert!(!lab.path("all").exists());
+        let backup = server.json("backups export all --skip-missing");
         assert_eq!(backup["missing"], json!(["lost/data.1"]));
-        let warnings = server.ok("backups export - --with-volumes 2>&1 >/dev/null");
+        let warnings = server.ok("backups export - --skip-missing 2>&1 >/dev/null");
         assert_contains(&warnings, "lacks volume lost/data.1");
-        assert_contains(&warnings, "live/data.1 was in use");
         drop(server);
 
         let mut restored = lab.boot(2);
@@ -70,7 +71,7 @@ fn backup_names_missing_and_live_volumes_and_restore_does_not_empty_them() {
             "lacks volume lost/data.1",
         );
         restored.wait_for("cluster show", "volume-stranded");
-        assert_eq!(restored.json("backups export again --with-volumes")["missing"], json!(["lost/data.1"]));
+        assert_eq!(restored.json("backups export again --skip-missing")["missing"], json!(["lost/data.1"]));
     });
 }
 

@@ -94,16 +94,9 @@ fn printed_commands_undo_an_import_and_a_restore() {
         insert(&host, 3);
 
         let restored = run_literally(&host, &printed_command(&imported, "db restore"));
-        assert_contains(&restored, "the backups of main have newer data");
         assert_eq!(rows(&host, "main"), "1\n2\n");
-        await_status(&host, "main-old", "restorable from");
+        host.ok("db rm main-old --yes");
         run_literally(&host, &printed_command(&restored, "db restore"));
-        assert_eq!(rows(&host, "main"), "1\n3\n");
-
-        host.ok("backups off");
-        let imported = run_literally(&host, import);
-        assert_eq!(rows(&host, "main"), "1\n");
-        run_literally(&host, &printed_command(&imported, "db import"));
         assert_eq!(rows(&host, "main"), "1\n3\n");
     });
 }

@@ -6,6 +6,7 @@ mod backups;
 mod copies;
 mod disasters;
 mod dumps;
+mod exports;
 mod images;
 mod losses;
 mod rehearsals;
