@@ -29,6 +29,29 @@ use tokio::time::{Instant, sleep, timeout_at};
 const TIME_MAX: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The reason that a point could not be recorded.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("the node of volume {0} is down")]
+    NodeDown(VolumeKey),
+    #[error("the backup of {0} took over {seconds} s: see `nodectl backups show`", seconds = TIME_MAX.as_secs())]
+    TooSlow(String),
+    #[error("could not back up {subject}: {cause}")]
+    Failed { subject: String, cause: Cause },
+}
+
+/// The reason that one database, or the volumes of one node, could not be backed up.
+#[derive(Debug, thiserror::Error)]
+enum Cause {
+    #[error("the files of {0} changed during the copy: raise its backup.max_pause")]
+    Torn(VolumeKey),
+    /// As the node has reported it.
+    #[error("{0}")]
+    Job(String),
+    #[error(transparent)]
+    NotQueued(#[from] StoreError),
+}
+
 impl Archiver {
     pub(super) async fn record_restore_point(self, app: AppKey, id: DeploymentId) {
         let state = self.store.view().state;
@@ -37,7 +60,7 @@ impl Archiver {
         let point = match self.capture(&state, deployment).await {
             Ok((at_ms, content)) => RestorePoint::before_command(deployment, at_ms, Ok(content)),
             Err(cause) => {
-                let missing = Missing::Failed(plain_text(&cause, MESSAGE_BYTES_MAX));
+                let missing = Missing::Failed(plain_text(&cause.to_string(), MESSAGE_BYTES_MAX));
                 RestorePoint::before_command(deployment, self.store.now().unix_ms, Err(missing))
             }
         };
@@ -59,7 +82,7 @@ impl Archiver {
 
     /// Returns the point's moment and its content. A backup chooses the moment of its volumes, and the databases
     /// follow it, so that rows and files match.
-    async fn capture(&self, state: &ClusterState, deployment: &Deployment) -> Result<(u64, Content), String> {
+    async fn capture(&self, state: &ClusterState, deployment: &Deployment) -> Result<(u64, Content), Error> {
         let deadline = Instant::now() + TIME_MAX;
         let scope = state.restore_point_scope(deployment);
 
@@ -85,14 +108,14 @@ impl Archiver {
     }
 
     /// The point then outlasts the loss of the database.
-    async fn upload_wal(&self, database: &Database) -> Result<Uploaded, String> {
+    async fn upload_wal(&self, database: &Database) -> Result<Uploaded, Cause> {
         while is_base_backup_pending(&self.store.view().state, database) {
             sleep(POLL_INTERVAL).await;
         }
 
         let state = self.store.view().state;
-        let access = Access::open(&state, &self.vault).map_err(|failure| failure.message)?;
-        flush(&state, database, &access, &*self.runner).await
+        let access = Access::open(&state, &self.vault).map_err(|failure| Cause::Job(failure.message))?;
+        flush(&state, database, &access, &*self.runner).await.map_err(Cause::Job)
     }
 
     /// The time lies between two readings of the database's own clock. Whatever the clock of another node says, it
@@ -102,7 +125,7 @@ impl Archiver {
         database: &Database,
         first: Uploaded,
         moment_ms: u64,
-    ) -> Result<DatabasePoint, String> {
+    ) -> Result<DatabasePoint, Cause> {
         let earliest_ms = first.time_ms;
         let last = if moment_ms > earliest_ms { self.upload_wal(database).await? } else { first };
         let at_ms = moment_ms.max(earliest_ms).min(last.time_ms);
@@ -115,7 +138,7 @@ impl Archiver {
     }
 
     /// Returns each volume with the time of its backup.
-    async fn copy_volumes(&self, subjects: Vec<Subject>) -> Result<Vec<(u64, Volume)>, String> {
+    async fn copy_volumes(&self, subjects: Vec<Subject>) -> Result<Vec<(u64, Volume)>, Cause> {
         let id = self.queue_backup(&subjects).await?;
         loop {
             let state = self.store.view().state;
@@ -127,28 +150,28 @@ impl Archiver {
     }
 
     /// Returns the id of the job.
-    async fn queue_backup(&self, subjects: &[Subject]) -> Result<String, String> {
+    async fn queue_backup(&self, subjects: &[Subject]) -> Result<String, Cause> {
         loop {
             let tasks = vec![Task::BackUp(subjects.to_vec())];
             let new_id = || format!("{JOB_PREFIX}{:016x}", clock::random_u64());
             let queued = enqueue(&self.store.view().state, tasks, new_id, self.store.now().unix_ms);
-            let (mut jobs, changes) = queued.map_err(|rejection| rejection.to_string())?;
+            let (mut jobs, changes) = queued.map_err(StoreError::Rejected)?;
 
             match self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await {
                 Ok(_) => return Ok(jobs.remove(0).id),
                 Err(StoreError::Rejected(Rejection::Conflict(_))) => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
     }
 }
 
 /// A node pauses the writers of one job's volumes together.
-fn group_by_node(state: &ClusterState, keys: &BTreeSet<VolumeKey>) -> Result<Vec<Vec<Subject>>, String> {
+fn group_by_node(state: &ClusterState, keys: &BTreeSet<VolumeKey>) -> Result<Vec<Vec<Subject>>, Error> {
     let mut by_node = BTreeMap::<NodeId, Vec<Subject>>::new();
     for record in keys.iter().filter_map(|key| state.volumes.get(key)) {
         if !is_up(state, record.node) {
-            return Err(format!("the node of volume {} is down", record.key));
+            return Err(Error::NodeDown(record.key.clone()));
         }
         by_node.entry(record.node).or_default().push(Subject::Volume(record.key.clone()));
     }
@@ -158,14 +181,11 @@ fn group_by_node(state: &ClusterState, keys: &BTreeSet<VolumeKey>) -> Result<Vec
 async fn in_time<T>(
     deadline: Instant,
     subject: String,
-    work: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    work: impl Future<Output = Result<T, Cause>>,
+) -> Result<T, Error> {
     match timeout_at(deadline, work).await {
-        Ok(result) => result.map_err(|cause| format!("could not back up {subject}: {cause}")),
-        Err(_) => Err(format!(
-            "the backup of {subject} took over {} s: see `nodectl backups show`",
-            TIME_MAX.as_secs()
-        )),
+        Ok(result) => result.map_err(|cause| Error::Failed { subject, cause }),
+        Err(_) => Err(Error::TooSlow(subject)),
     }
 }
 
@@ -176,13 +196,9 @@ fn is_base_backup_pending(state: &ClusterState, database: &Database) -> bool {
         && archive.is_none_or(|it| it.lacks_base() && it.base_failure.is_none() && it.wal_failure.is_none())
 }
 
-fn copied_volumes(
-    state: &ClusterState,
-    subjects: &[Subject],
-    job: Job,
-) -> Result<Vec<(u64, Volume)>, String> {
+fn copied_volumes(state: &ClusterState, subjects: &[Subject], job: Job) -> Result<Vec<(u64, Volume)>, Cause> {
     if job.backups.len() != subjects.len() {
-        return Err(format!("{}{}", job.error, job.warnings.join("; ")));
+        return Err(Cause::Job(format!("{}{}", job.error, job.warnings.join("; "))));
     }
 
     let store = state.backup_store().unwrap_or_default();
@@ -191,7 +207,7 @@ fn copied_volumes(
         let Some(key) = subject.volume() else { continue };
         let may_be_torn = state.backup_policy(&store, subject).spec.max_pause == Some(Duration::ZERO);
         if !backup.consistency.is_consistent() && !may_be_torn {
-            return Err(format!("the files of {key} changed during the copy: raise its backup.max_pause"));
+            return Err(Cause::Torn(key.clone()));
         }
         let volume = Volume {
             service: key.app.app.to_string(),
