@@ -24,6 +24,7 @@ pub(crate) fn server_services(api: &Api, local_host: Arc<dyn Host>) -> Routes {
         (GitDeploys, $server:ty) => {};
         (Projects, $server:ty) => {};
         // Added by the `node` crate.
+        (BackupFiles, $server:ty) => {};
         (Blobs, $server:ty) => {};
         (Chaos, $server:ty) => {};
         (NodeKeys, $server:ty) => {};

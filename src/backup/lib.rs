@@ -1,4 +1,4 @@
-//! Backup repositories in the restic format, in a directory or an S3 bucket.
+//! Backup repositories in the restic format, in a directory, an S3 bucket or any other [`Files`].
 //!
 //! ```text
 //!  capture ─▶ archive ─▶ rustic_core ─▶ backend ─▶ store: directory or S3
@@ -46,4 +46,4 @@ pub use prune::{Pruned, Retention};
 pub use repository::Repository;
 pub use restore::DUMP_FILE;
 pub use snapshot::{Consistency, Snapshot};
-pub use store::{Progress, S3Settings, Store};
+pub use store::{Directory, Files, Progress, S3Settings, Store, check_path};

@@ -150,6 +150,11 @@ pub trait Host: Send + Sync + 'static {
         job: nodectl_proto::v1::BackupJob,
     ) -> Result<nodectl_proto::v1::BackupJobReply, nodectl_proto::v1::BackupJobFailure>;
 
+    /// Whether the cluster may keep backups on its nodes' own disks.
+    fn has_built_in_store(&self) -> bool {
+        false
+    }
+
     /// Replaces a job's password with the keys of its repositories, so that it may be sent to another node.
     fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob;
 

@@ -41,7 +41,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Agents" if method == "Ages" => [Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [Server].into(),
         "NodeLogs" | "NodeDisks" | "Agents" | "Blobs" => [Server, Worker].into(),
-        "Departures" | "Edges" | "Standbys" => [Server, Worker].into(),
+        "BackupFiles" | "Departures" | "Edges" | "Standbys" => [Server, Worker].into(),
         _ => BTreeSet::new(),
     }
 }

@@ -1,10 +1,9 @@
 //! A store in a directory, which may be on a network file system.
 
-use super::{Comparison, Files, TEMPORARY};
+use super::{Comparison, Files, TEMPORARY, check_path};
 use crate::error::{Error, Result};
 use crate::key::random;
 use bytes::Bytes;
-use data_encoding::HEXLOWER;
 use nodectl_base::durable;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -14,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 const BUFFER_BYTES: usize = 128 << 10;
 
-pub(crate) struct Directory {
+pub struct Directory {
     root: PathBuf,
 }
 
@@ -63,6 +62,51 @@ impl Directory {
         }
     }
 
+    /// Writes a part of a file, which appears once it has `length` bytes. `upload` tells concurrent writers apart.
+    ///
+    /// # Errors
+    /// The path leaves the store, an earlier part is missing, or the disk fails. The upload is then deleted.
+    pub fn put_part(&self, path: &str, upload: u64, offset: u64, length: u64, part: &[u8]) -> Result<()> {
+        let temporary = self.upload_path(check_path(path)?, upload);
+        let write = || {
+            self.create_parents(temporary.parent().expect("it is below the root"))?;
+            let mut file = File::options().append(true).create(true).mode(0o600).open(&temporary)?;
+            if file.metadata()?.len() != offset {
+                return Err(io::Error::other("a part of the upload is missing"));
+            }
+
+            file.write_all(part)?;
+            if offset + (part.len() as u64) < length {
+                return Ok(());
+            }
+            file.sync_all()?;
+            durable::rename(&temporary, &self.root.join(path))
+        };
+        write().map_err(|error| {
+            let _ = fs::remove_file(&temporary);
+            self.error("write", path, &error)
+        })
+    }
+
+    /// The BLAKE3 hash of a file as the disk has it; `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn hash(&self, path: &str) -> Result<Option<[u8; 32]>> {
+        let read = || {
+            let file = File::open(self.root.join(path))?;
+            evict(&file);
+            let hash = blake3::Hasher::new().update_reader(&file)?.finalize();
+            evict(&file);
+            Ok(hash.into())
+        };
+        self.optional("read back", path, read())
+    }
+
+    fn upload_path(&self, path: &str, upload: u64) -> PathBuf {
+        self.root.join(format!("{path}{TEMPORARY}{upload:016x}"))
+    }
+
     fn write(&self, path: &Path, temporary: &Path, content: &[Bytes]) -> io::Result<()> {
         let directory = path.parent().expect("it is below the root");
         self.create_parents(directory)?;
@@ -99,7 +143,7 @@ impl Files for Directory {
     }
 
     fn put(&self, path: &str, content: &[Bytes]) -> Result<()> {
-        let temporary = self.root.join(format!("{path}{TEMPORARY}{}", HEXLOWER.encode(&random::<8>())));
+        let temporary = self.upload_path(path, u64::from_le_bytes(random::<8>()));
         self.write(&self.root.join(path), &temporary, content).map_err(|error| {
             let _ = fs::remove_file(&temporary);
             self.error("write", path, &error)
@@ -109,8 +153,6 @@ impl Files for Directory {
     fn holds(&self, path: &str, content: &[Bytes]) -> Result<bool> {
         let compare = || {
             let mut file = File::open(self.root.join(path))?;
-            // Before, so that the disk is read; after, so that backups do not displace the apps' files.
-            let evict = |file: &File| rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).ok();
             evict(&file);
 
             let (mut comparison, mut buffer) = (Comparison::new(content), vec![0; BUFFER_BYTES]);
@@ -162,4 +204,10 @@ impl Files for Directory {
         };
         Ok(self.optional("list", directory, read())?.unwrap_or_default())
     }
+}
+
+/// Drops a file from the page cache: before it is read back, so that the disk is read, and after, so that backups do
+/// not displace the apps' files.
+fn evict(file: &File) {
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }

@@ -6,7 +6,7 @@ mod machine_role;
 mod retry;
 mod s3;
 
-pub(crate) use directory::Directory;
+pub use directory::Directory;
 pub use s3::S3Settings;
 
 use crate::error::{Error, Result};
@@ -30,7 +30,7 @@ const REREAD_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1)];
 
 /// The operations that a kind of store provides. Paths are relative, with slashes.
-pub(crate) trait Files: Send + Sync {
+pub trait Files: Send + Sync {
     /// Creates the store if that is possible, and fails if it is absent afterwards.
     fn create(&self) -> Result<()>;
     /// `None` if the file does not exist. A range is cut at the end of the file.
@@ -106,7 +106,8 @@ impl Store {
         Ok(Self::new(settings.url.clone(), Box::new(s3::Bucket::new(settings, client)?)))
     }
 
-    pub(crate) fn new(url: String, files: Box<dyn Files>) -> Self {
+    /// A store of another kind. `url` names it in messages.
+    pub fn new(url: String, files: Box<dyn Files>) -> Self {
         let url = url.trim_end_matches('/').to_owned();
         Self(Arc::new(Shared {
             url,
@@ -345,7 +346,10 @@ impl Store {
 }
 
 /// Accepts only paths that stay inside the store and mean the same in a directory and in a bucket.
-pub(crate) fn check_path(path: &str) -> Result<&str> {
+///
+/// # Errors
+/// It is another path.
+pub fn check_path(path: &str) -> Result<&str> {
     let is_plain = |name: &str| {
         !matches!(name, "" | "." | "..")
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))

@@ -5,7 +5,7 @@ use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, notice};
 use crate::backups::Access;
 use crate::backups::series::retry_at_ms;
 use nodectl_model::ClusterState;
-use nodectl_model::backup::{self, Store};
+use nodectl_model::backup::{self, Store, built_in};
 use nodectl_model::command::Action;
 use nodectl_model::database::archive::{Archive, BaseBackup, ROOT};
 use nodectl_model::ids::AppKey;
@@ -21,11 +21,21 @@ use tokio::time::sleep;
 /// database's size, whichever is more.
 const WAL_BYTES_PER_BASE: u64 = 4 << 30;
 const FIRST_EXPIRY_DELAY: Duration = Duration::from_secs(600);
+/// A holder counts as full for this long after it has refused a backup: longer than the wait between two attempts.
+const FULL_FOR_MS: u64 = 2 * 3_600_000;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 impl Archiver {
     pub(super) async fn back_up(self, subject: Subject) {
+        let mut trimmed_at_ms = 0;
         while let Some((state, database)) = self.current(&subject) {
+            let full_at_ms = state.database_archive(&database).map_or(0, |it| full_at_ms(&state, &it.path));
+            if full_at_ms > trimmed_at_ms {
+                trimmed_at_ms = full_at_ms;
+                self.expire(&database.key).await;
+                continue;
+            }
+
             let started_ms = self.store.now().unix_ms;
             let due = state.backup_store().zip(state.database_archive(&database));
             let due = due.filter(|(store, archive)| is_due(&state, store, archive, started_ms));
@@ -117,7 +127,9 @@ impl Archiver {
             .database(key)
             .and_then(|database| Some((database.id.clone(), state.database_archive(database)?.path)));
         let live_path = live.as_ref().map(|(_, path)| path.as_str());
-        let mut expired = expendable(&mut bases, live_path, self.store.now().unix_ms);
+        let now_ms = self.store.now().unix_ms;
+        shorten_on_full_holders(&state, key, &mut bases, now_ms);
+        let mut expired = expendable(&mut bases, live_path, now_ms);
         // WAL without a base backup is of no use. The node deletes it only if there is still none.
         without_base.retain(|path| Some(path.as_str()) != live_path);
         expired.extend(without_base.into_iter().map(|path| (path, Vec::new())));
@@ -139,6 +151,34 @@ impl Archiver {
     }
 }
 
+/// 0 unless the archive is on a holder that has been full.
+fn full_at_ms(state: &ClusterState, path: &str) -> u64 {
+    built_in::holder_in(path).map_or(0, |holder| state.holder_full_at_ms(holder))
+}
+
+/// Only a database whose own backups fail gives up its last days.
+fn shorten_on_full_holders(
+    state: &ClusterState,
+    key: &AppKey,
+    bases: &mut [(String, StoredSnapshot)],
+    now_ms: u64,
+) {
+    let archive = state.database(key).and_then(|database| state.database_archive(database));
+    let is_failing = archive.is_some_and(|it| it.wal_failure.is_some() || it.base_failure.is_some());
+    let retention_ms = if is_failing { 0 } else { built_in::RETENTION_WHEN_FULL_MS };
+
+    for (path, base) in bases {
+        let full_at_ms = full_at_ms(state, path);
+        let is_longer = |text: &&mut String| text.parse::<u64>().is_ok_and(|ms| ms > retention_ms);
+        if full_at_ms > 0
+            && now_ms < full_at_ms + FULL_FOR_MS
+            && let Some(label) = base.labels.get_mut(RETENTION_LABEL).filter(is_longer)
+        {
+            *label = retention_ms.to_string();
+        }
+    }
+}
+
 fn is_being_restored(state: &ClusterState, key: &AppKey) -> bool {
     let mut copies = state.databases_of(&key.tenant).filter_map(|database| database.pending_source());
     copies.any(|source| source.database == key.app && source.problem.is_none())
@@ -155,7 +195,10 @@ fn is_due(state: &ClusterState, store: &Store, archive: &Archive, now_ms: u64) -
     let next_ms = state.backup_policy(store, &backup::Subject::Cluster).due_after(base.started_ms);
     // A time in the future is from clocks that ran ahead.
     let is_old = base.started_ms > now_ms + 60_000 || next_ms.is_some_and(|next_ms| next_ms <= now_ms);
-    is_old || lsn.saturating_sub(base.lsn) > WAL_BYTES_PER_BASE.max(base.size_bytes)
+    // A full holder can delete WAL only once a base backup has taken its place.
+    let frees_space =
+        archive.wal_failure.is_some() && lsn > base.lsn && full_at_ms(state, &archive.path) > base.started_ms;
+    is_old || frees_space || lsn.saturating_sub(base.lsn) > WAL_BYTES_PER_BASE.max(base.size_bytes)
 }
 
 /// `run` is the archive's when the backup started.

@@ -30,6 +30,8 @@ const WINDOWS_SHOWN: usize = 3;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Survey {
     pub path: String,
+    /// The id of the source that has it; empty for the cluster's store.
+    pub source: String,
     /// Oldest first, like the windows.
     pub bases: Vec<StoredSnapshot>,
     pub windows: Vec<RestoreWindow>,
@@ -104,6 +106,7 @@ impl Survey {
         let v1::DatabaseJobReply { windows, end, unreachable_ms, .. } = reply.database.unwrap_or_default();
         Self {
             path,
+            source: String::new(),
             bases: reply.snapshots,
             windows,
             reach: end.map(|end| (end.timeline, end.lsn)),
@@ -166,7 +169,7 @@ pub(super) fn labels(
     labels.into_iter().map(|(label, value)| (label.to_owned(), value)).chain(provenance.labels()).collect()
 }
 
-/// The paths of the archives below a directory, oldest first.
+/// The paths of the archives below a directory, oldest first. Those in the built-in store count for every later one.
 ///
 /// # Errors
 /// The store fails.
@@ -176,7 +179,22 @@ pub async fn paths(
     directory: &str,
 ) -> Result<Vec<String>, BackupJobFailure> {
     let list = Operation::ListRepositories(v1::ListRepositoriesJob { under: directory.to_owned() });
-    Ok(runner.run_job(None, access.unchecked_job(list)).await?.repositories)
+    let mut paths = Vec::new();
+    if !access.store.is_built_in() {
+        paths = runner.run_job(None, access.unchecked_job(list.clone())).await?.repositories;
+    }
+
+    for part in access.built_in_parts() {
+        match runner.run_job(None, part.unchecked_job(list.clone())).await {
+            Ok(reply) => paths.extend(reply.repositories),
+            Err(failure) if access.store.is_built_in() => return Err(failure),
+            // The earlier store must not keep anybody from the present one.
+            Err(error) => tracing::warn!(%error, "could not list the archives in the built-in store"),
+        }
+    }
+    paths.sort();
+    paths.dedup();
+    Ok(paths)
 }
 
 /// The archives in a database's directory, oldest first.

@@ -28,8 +28,8 @@ use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::backup::Failure;
 use nodectl_model::backup::source::SOURCES;
+use nodectl_model::backup::{Failure, built_in, earlier};
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
@@ -177,7 +177,8 @@ fn spent_records(state: &ClusterState) -> Vec<String> {
 
     for (key, setting) in state.settings_under(SOURCES) {
         let id = key.split_once('/').map_or(key, |(id, _)| id);
-        if state.now.since(setting.updated_at) > SOURCE_LIFETIME && !is_source_in_use(state, id) {
+        let is_old = state.now.since(setting.updated_at) > SOURCE_LIFETIME;
+        if is_old && !id.starts_with(earlier::SOURCE_PREFIX) && !is_source_in_use(state, id) {
             keys.push(format!("{SOURCES}{key}"));
         }
     }
@@ -292,9 +293,19 @@ impl Archiver {
         work: v1::database_job::Work,
     ) -> Outcome {
         let access = Access::open(&self.store.view().state, &self.vault)?;
-        self.runner
-            .run_job(member.map(|member| member.node), access.job(operation(path, member, None, work)))
-            .await
+        let job = access.job(operation(path, member, None, work));
+        let outcome = self.runner.run_job(member.map(|member| member.node), job).await;
+
+        let is_full = outcome.as_ref().is_err_and(|it| it.kind() == v1::backup_job_failure::Kind::StoreFull);
+        if let Some(holder) = built_in::holder_in(path).filter(|_| is_full && member.is_some()) {
+            let change = self.store.view().state.note_full_holder(holder, self.store.now().unix_ms);
+            if let Some(change) = change
+                && let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(vec![change])).await
+            {
+                tracing::warn!(%error, "could not record that the built-in store is full");
+            }
+        }
+        outcome
     }
 }
 

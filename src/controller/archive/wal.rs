@@ -9,6 +9,7 @@ use crate::backups::{Access, Runner, report_store};
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::built_in;
 use nodectl_model::command::Action;
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::Archive;
@@ -30,6 +31,8 @@ const RECORD_INTERVAL_MS: u64 = 60_000;
 const IDLE_RECORD_INTERVAL_MS: u64 = 300_000;
 /// A member that was copied anew has lost its hold.
 const HOLD_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits the WAL that builds up between two moves of a minimal hold.
+const MINIMAL_HOLD_INTERVAL: Duration = Duration::from_secs(10);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 const SEGMENT_BYTES: u64 = 16 << 20;
 
@@ -44,8 +47,11 @@ impl Archiver {
 
         while let Some((state, database)) = self.current(&subject) {
             let Some(primary) = state.primary_volume(&database) else { return };
-            let Some(archive) = state.database_archive(&database) else {
-                self.begin_archive(&state, &database).await;
+            let archive = state.database_archive(&database);
+            let Some(archive) =
+                archive.filter(|it| !state.is_archive_misplaced(&database, &it.path, primary))
+            else {
+                self.begin_archive(&state, &database, primary).await;
                 continue;
             };
 
@@ -55,7 +61,7 @@ impl Archiver {
             match self.upload(path, primary, from, was_failing).await {
                 Ok(reply) if reply.progress() == Progress::Foreign => {
                     tracing::warn!(database = %database.key, path, "an archive has vanished or has another history");
-                    self.begin_archive(&self.store.view().state, &database).await;
+                    self.begin_archive(&self.store.view().state, &database, primary).await;
                     continue;
                 }
                 Ok(reply) => {
@@ -83,13 +89,15 @@ impl Archiver {
         }
     }
 
-    async fn begin_archive(&self, state: &ClusterState, database: &Database) {
-        let scope = state.backup_store().map(|store| state.archive_scope(&store));
-        let path = format!("{}/{}", state.archive_directory(&database.key), self.store.now().unix_ms);
-        let Some(archive) = scope.map(|scope| Archive { path, scope, ..Archive::default() }) else {
-            return sleep(RETRY_INTERVAL).await;
-        };
+    async fn begin_archive(&self, state: &ClusterState, database: &Database, primary: &VolumeRecord) {
+        let Some(store) = state.backup_store() else { return sleep(RETRY_INTERVAL).await };
+        let mut path = format!("{}/{}", state.archive_directory(&database.key), self.store.now().unix_ms);
+        if store.is_built_in() {
+            let Some(holder) = state.backup_holder(primary.node) else { return sleep(RETRY_INTERVAL).await };
+            path = built_in::archive_path(&path, holder);
+        }
 
+        let archive = Archive { path, scope: state.archive_scope(&store), ..Archive::default() };
         let action = Action::ChangeSettings(vec![archive.write(state, database)]);
         if let Err(error) = self.store.propose(AUTHOR, action).await {
             tracing::warn!(%error, database = %database.key, "could not begin an archive");
@@ -122,14 +130,18 @@ impl Archiver {
 
         while let Some((state, database)) = self.current(&subject) {
             let is_on = state.backup_store().is_some_and(|store| store.is_on);
-            let end = state.database_archive(&database).and_then(|archive| archive.end);
+            let archive = state.database_archive(&database).unwrap_or_default();
+            let end = archive.end;
+            // Nobody has planned disk space for a store that they did not set.
+            let is_minimal = archive.wal_failure.is_some() && built_in::holder_in(&archive.path).is_some();
+            let interval = if is_minimal { MINIMAL_HOLD_INTERVAL } else { HOLD_INTERVAL };
             let from_lsn = is_on.then(|| end.map_or(0, |(_, lsn)| lsn));
             let segment = from_lsn.map(|lsn| lsn / SEGMENT_BYTES);
 
             told.retain(|id, (held, at)| {
                 state.instance(*id).is_some()
                     && *held == segment
-                    && (held.is_none() || at.elapsed() < HOLD_INTERVAL)
+                    && (held.is_none() || at.elapsed() < interval)
             });
             let mut jobs = Vec::new();
             for record in state.volumes_of(&database.key).filter(|record| is_up(&state, record.node)) {
@@ -138,7 +150,8 @@ impl Archiver {
                 else {
                     continue;
                 };
-                jobs.push(self.tell_member(member.id, VolumeRecord::clone(record), from_lsn));
+                let hold = v1::HoldWalJob { from_lsn, is_minimal };
+                jobs.push(self.tell_member(member.id, VolumeRecord::clone(record), hold));
             }
 
             let asked = jobs.len();
@@ -153,9 +166,9 @@ impl Archiver {
         &self,
         instance: InstanceId,
         member: VolumeRecord,
-        from_lsn: Option<u64>,
+        hold: v1::HoldWalJob,
     ) -> Option<InstanceId> {
-        let operation = operation("", Some(&member), None, Work::HoldWal(v1::HoldWalJob { from_lsn }));
+        let operation = operation("", Some(&member), None, Work::HoldWal(hold));
         let job = v1::BackupJob { operation: Some(operation), ..Default::default() };
 
         let outcome = timeout(HOLD_TIMEOUT, self.runner.run_job(Some(member.node), job)).await.ok()?;

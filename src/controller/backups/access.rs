@@ -3,26 +3,100 @@
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store, source};
+use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store, built_in, earlier, source};
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::records::BACKUP_STORE;
+use nodectl_model::ids::NodeId;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::{self, BackupJobFailure};
+use std::collections::BTreeMap;
 
+#[derive(Clone)]
 pub struct Access {
     pub store: Store,
     pub credentials: Credentials,
     pub password: SecretValue,
+    /// Set once the cluster has used the built-in store, whose backups outlast a change of store.
+    built_in: Option<BuiltIn>,
+}
+
+#[derive(Clone)]
+struct BuiltIn {
+    password: SecretValue,
+    holders: BTreeMap<NodeId, Holder>,
+}
+
+#[derive(Clone)]
+struct Holder {
+    name: String,
+    is_up: bool,
+    /// The server through which workers reach it.
+    server: NodeId,
 }
 
 impl Access {
+    /// Access to a bucket or a directory.
+    pub fn new(store: Store, credentials: Credentials, password: SecretValue) -> Self {
+        Self { store, credentials, password, built_in: None }
+    }
+
     /// # Errors
     /// No store is set, or its secrets cannot be decrypted.
     pub fn open(state: &ClusterState, vault: &Vault) -> Result<Self, BackupJobFailure> {
         let store = state.backup_store().ok_or_else(|| {
             invalid("there is no backup store: an administrator sets one with `nodectl backups set`")
         })?;
-        Self::decrypt(state, vault, store, STORE_KEY, PASSWORD_KEY)
+        let password_key = if store.is_built_in() { built_in::PASSWORD_KEY } else { PASSWORD_KEY };
+        let access = Self::decrypt(state, vault, store, STORE_KEY, password_key)?;
+        Ok(Self { built_in: BuiltIn::open(state, vault)?, ..access })
+    }
+
+    /// Access to the store with this id, which is the cluster's, an earlier one, or a part of the built-in one.
+    ///
+    /// # Errors
+    /// The store is forgotten, or its secrets cannot be decrypted.
+    pub fn open_store(state: &ClusterState, vault: &Vault, store_id: &str) -> Result<Self, BackupJobFailure> {
+        let own = Self::open(state, vault)?;
+        match built_in::holder_in(store_id) {
+            Some(holder) => Ok(own.on_holder(holder)),
+            None if own.store.id() == store_id => Ok(own),
+            None => Self::open_source(state, vault, &earlier::source_id(store_id)),
+        }
+    }
+
+    /// Access to the store that has this backup of the repository at `path`.
+    ///
+    /// # Errors
+    /// As for [`Self::open_store`].
+    pub fn open_backup(
+        state: &ClusterState,
+        vault: &Vault,
+        path: &str,
+        backup_id: &str,
+    ) -> Result<Self, BackupJobFailure> {
+        match state.store_of_backup(path, backup_id) {
+            Some(store_id) => Self::open_store(state, vault, &store_id),
+            None => Ok(Self::open(state, vault)?.for_repository(state, path)),
+        }
+    }
+
+    /// Narrows the built-in store to the holder of the repository at `path`.
+    pub fn for_repository(&self, state: &ClusterState, path: &str) -> Self {
+        let holder = built_in::holder_in(&state.repository_at(&self.store, path).store_id);
+        holder.map_or_else(|| self.clone(), |holder| self.on_holder(holder))
+    }
+
+    /// The parts of the built-in store that are within reach, also after a change of store.
+    pub fn built_in_parts(&self) -> Vec<Self> {
+        let holders = self.built_in.iter().flat_map(|built_in| &built_in.holders);
+        holders.filter(|(_, holder)| holder.is_up).map(|(id, _)| self.on_holder(*id)).collect()
+    }
+
+    fn on_holder(&self, holder: NodeId) -> Self {
+        let store = Store { url: built_in::URL.into(), holder: Some(holder), ..self.store.clone() };
+        let password = self.built_in.as_ref().map_or(&self.password, |it| &it.password).clone();
+        Self { store, credentials: Credentials::default(), password, built_in: self.built_in.clone() }
     }
 
     /// Read-only access to the source with this id, or access to the cluster's store if the id is empty.
@@ -50,7 +124,7 @@ impl Access {
         let open = |key: &str| vault.open_setting(state, key).map_err(|error| invalid(&error.to_string()));
         let credentials = Credentials::from_secret(&open(store_key)?)
             .ok_or_else(|| invalid("the store's credentials cannot be read: set them again"))?;
-        Ok(Self { store, credentials, password: open(password_key)? })
+        Ok(Self::new(store, credentials, open(password_key)?))
     }
 
     /// A job that fails unless the store is this cluster's. In a rehearsal it fails only if it writes.
@@ -66,8 +140,12 @@ impl Access {
         self.job_with_marker(String::new(), operation)
     }
 
-    pub(super) fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
-        let Self { store, credentials, password } = self;
+    fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
+        if let Some(holder) = holder_of_archive(&operation).filter(|id| Some(*id) != self.store.holder) {
+            return self.on_holder(holder).job_with_marker(marker, operation);
+        }
+
+        let Self { store, credentials, password, .. } = self;
         let store = v1::BackupJobStore {
             url: store.url.clone(),
             endpoint: store.endpoint.clone(),
@@ -80,7 +158,9 @@ impl Access {
             uses_machine_role: credentials.uses_machine_role,
             marker,
             read_only: store.is_read_only,
+            ..Default::default()
         };
+        let store = if self.store.is_built_in() { self.built_in_address() } else { store };
         v1::BackupJob {
             store: Some(store),
             password: String::from_utf8_lossy(password.expose()).into_owned(),
@@ -88,6 +168,48 @@ impl Access {
             ..Default::default()
         }
     }
+
+    /// It has no marker, because only the cluster's own nodes can reach it.
+    fn built_in_address(&self) -> v1::BackupJobStore {
+        let id = self.store.holder;
+        let holder = self.built_in.as_ref().zip(id).and_then(|(built_in, id)| built_in.holders.get(&id));
+        v1::BackupJobStore {
+            url: format!("on node {}", holder.map_or("that has left", |holder| &holder.name)),
+            holder: id.unwrap_or(NodeId(0)).to_string(),
+            server: holder.map(|holder| holder.server.to_string()).unwrap_or_default(),
+            read_only: self.store.is_read_only,
+            ..Default::default()
+        }
+    }
+}
+
+impl BuiltIn {
+    fn open(state: &ClusterState, vault: &Vault) -> Result<Option<Self>, BackupJobFailure> {
+        if state.setting(built_in::PASSWORD_KEY).is_none() {
+            return Ok(None);
+        }
+        let password = vault.open_setting(state, built_in::PASSWORD_KEY);
+        let password = password.map_err(|error| invalid(&error.to_string()))?;
+
+        let any_server = state.nodes.values().find(|it| it.raft_id.is_some() && it.status == NodeStatus::Up);
+        let mut holders = BTreeMap::new();
+        for node in state.backup_holders() {
+            let server = any_server.filter(|_| node.raft_id.is_none()).map_or(node.id, |server| server.id);
+            let is_up = node.status == NodeStatus::Up;
+            holders.insert(node.id, Holder { name: node.name.to_string(), is_up, server });
+        }
+        Ok(Some(Self { password, holders }))
+    }
+}
+
+/// The holder of the archive that a job names, if that is in the built-in store.
+fn holder_of_archive(operation: &Operation) -> Option<NodeId> {
+    built_in::holder_in(match operation {
+        Operation::Database(job) => &job.repository,
+        Operation::ListSnapshots(job) => &job.repository,
+        Operation::Verify(job) => &job.repository,
+        _ => return None,
+    })
 }
 
 fn invalid(message: &str) -> BackupJobFailure {

@@ -42,10 +42,11 @@ impl Backups {
         }
 
         let state = self.store.view().state;
-        let access = Access::open(&state, &self.vault)?;
-        if (&access.store.url, access.store.moves) != (&job.store.url, job.store.moves) {
+        let store = state.backup_store().unwrap_or_default();
+        if (&store.url, store.moves) != (&job.store.url, job.store.moves) {
             return Err(failure("the backup store was changed meanwhile"));
         }
+        let access = Access::open_store(&state, &self.vault, &job.store.id())?;
 
         tokio::select! {
             biased;
@@ -58,23 +59,14 @@ impl Backups {
         let repository =
             job.subjects.first().map(|subject| state.repository_path(subject)).unwrap_or_default();
         let request = match &job.work {
-            Work::Discover => {
-                self.take_over(access, state.lineage().former_owner).await?;
-                Request::ListRepositories(v1::ListRepositoriesJob { under: "volumes".into() })
-            }
+            Work::Discover => Request::ListRepositories(v1::ListRepositoriesJob { under: "volumes".into() }),
             Work::List => Request::ListSnapshots(v1::ListSnapshotsJob { repository }),
             Work::Verify => Request::Verify(v1::VerifyJob { repository }),
-            Work::Prune(ids) => {
-                Request::Prune(v1::PruneJob { repository, forget: ids.clone(), ..Default::default() })
-            }
+            Work::Prune(ids) => return self.prune(state, access, job, &repository, ids).await,
             Work::PruneOrphan(path, ids) if ids.is_empty() => {
                 Request::ListSnapshots(v1::ListSnapshotsJob { repository: path.clone() })
             }
-            Work::PruneOrphan(path, ids) => Request::Prune(v1::PruneJob {
-                repository: path.clone(),
-                forget: ids.clone(),
-                ..Default::default()
-            }),
+            Work::PruneOrphan(path, ids) => return self.prune(state, access, job, path, ids).await,
             Work::Restore(replacements) => return self.restore(state, job, replacements).await,
             Work::BackUp if job.subjects == [Subject::Cluster] => {
                 let template = access.job(Request::CheckStore(v1::CheckStoreJob {}));
@@ -82,27 +74,65 @@ impl Backups {
                     self.runner.save_cluster(template, labels(state, job, &Subject::Cluster)).await?;
                 return Ok(v1::BackupJobReply { snapshots: vec![snapshot], ..Default::default() });
             }
-            Work::BackUp => Request::BackUpVolumes(volumes_job(state, job)?),
+            Work::BackUp => {
+                let request = Request::BackUpVolumes(volumes_job(state, job)?);
+                return self.runner.run_job(job.node, access.job(request)).await;
+            }
         };
 
-        self.runner.run_job(job.node, access.job(request)).await
+        self.upkeep(access, job, request).await
     }
 
-    /// Takes the store from the cluster whose backup file this one was restored from. Any other owner keeps it.
-    async fn take_over(&self, access: &Access, former_owner: String) -> Result<(), BackupJobFailure> {
-        if former_owner.is_empty() {
-            return Ok(());
-        }
-
-        let check = access.job_with_marker(former_owner, Request::CheckStore(v1::CheckStoreJob {}));
-        match self.runner.run_job(None, check).await {
-            Err(failure) if failure.kind() == Kind::ForeignStore => Ok(()),
-            Err(failure) => Err(failure),
-            Ok(_) => {
-                let claim = access.job(Request::ClaimStore(v1::ClaimStoreJob { take_over: true }));
-                self.runner.run_job(None, claim).await.map(drop)
+    /// Deletes backups on the repository's earlier holders. Those in an earlier bucket or directory are only
+    /// forgotten, because the cluster never changes such a store. Returns a warning if there are any.
+    async fn prune_earlier(
+        &self,
+        state: &ClusterState,
+        job: &Job,
+        path: &str,
+        ids: &[String],
+    ) -> Result<Option<String>, BackupJobFailure> {
+        let mut by_store = BTreeMap::<String, Vec<String>>::new();
+        for backup in state.catalogue(&state.repository_at(&job.store, path)) {
+            if !backup.store.is_empty() && ids.contains(&backup.id) {
+                by_store.entry(backup.store).or_default().push(backup.id);
             }
         }
+
+        let mut warning = None;
+        for (store_id, forget) in by_store {
+            let access = Access::open_store(state, &self.vault, &store_id)?;
+            if access.store.is_built_in() {
+                let prune = v1::PruneJob { repository: path.to_owned(), forget, ..Default::default() };
+                self.runner.run_job(None, access.job(Request::Prune(prune))).await?;
+            } else if job.operation.is_some() {
+                warning = Some(format!("the earlier store {} still has the data", access.store.url));
+            }
+        }
+        Ok(warning)
+    }
+
+    async fn prune(
+        &self,
+        state: &ClusterState,
+        access: &Access,
+        job: &Job,
+        path: &str,
+        ids: &[String],
+    ) -> Outcome {
+        let warning = self.prune_earlier(state, job, path, ids).await?;
+        let prune = v1::PruneJob { repository: path.to_owned(), forget: ids.to_vec(), ..Default::default() };
+        let mut reply = self.upkeep(access, job, Request::Prune(prune)).await?;
+        reply.warnings.extend(warning);
+        Ok(reply)
+    }
+
+    /// Without a holder, the built-in store has nothing to list or to delete.
+    async fn upkeep(&self, access: &Access, job: &Job, request: Request) -> Outcome {
+        if access.store.is_built_in() && access.store.holder.is_none() {
+            return Ok(v1::BackupJobReply::default());
+        }
+        self.runner.run_job(job.node, access.job(request)).await
     }
 
     /// Completes if the job's node goes down, or if a volume that is being copied is no longer the same.
@@ -228,12 +258,16 @@ impl Backups {
                 continue;
             }
 
+            let repository = state.repository_path(&Subject::Volume(replacement.source.clone()));
+            let access = match replacement.store.as_str() {
+                "" => Access::open_backup(state, &self.vault, &repository, &replacement.backup.id)?,
+                source => Access::open_source(state, &self.vault, source)?,
+            };
             let request = Request::RestoreVolume(v1::RestoreVolumeJob {
-                repository: state.repository_path(&Subject::Volume(replacement.source.clone())),
+                repository,
                 snapshot: replacement.backup.id.clone(),
                 record: Some((&record).into()),
             });
-            let access = Access::open_source(state, &self.vault, &replacement.store)?;
             let done = self.runner.run_job(Some(record.node), access.unchecked_job(request)).await?;
             reply.warnings.extend(done.warnings);
             staged.push(record);

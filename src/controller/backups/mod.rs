@@ -9,10 +9,12 @@
 //! operations to repeat. Only `execute` and this file have effects.
 
 mod access;
+pub mod built_in;
 mod execute;
 pub mod operation;
 mod orphans;
 mod plan;
+mod presence;
 mod record;
 pub mod retention;
 pub mod series;
@@ -26,6 +28,7 @@ pub use record::read_snapshot;
 pub use nodectl_operations::backups::restore;
 
 use crate::services;
+use crate::settings::write_settings;
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
 use nodectl_base::rest;
@@ -74,14 +77,21 @@ pub struct Backups {
     pub store: Arc<dyn Store>,
     pub vault: Vault,
     pub runner: Arc<dyn Runner>,
+    /// False for a standalone node, whose data is not worth the disk space.
+    pub has_built_in_store: bool,
 }
 
 impl Backups {
     /// Never returns; dropping it cancels the jobs in progress.
     pub(crate) async fn run(self) {
+        tokio::join!(self.run_jobs(), self.answer_restores());
+    }
+
+    async fn run_jobs(&self) {
         let mut running: Vec<Job> = Vec::new();
         let mut tasks: JoinSet<(Job, Outcome)> = JoinSet::new();
-        let (mut settings, mut planned_at) = (imbl::OrdMap::new(), Instant::now());
+        let mut planned = self.store.view().state;
+        let mut planned_at: Option<Instant> = None;
 
         loop {
             let ended = tokio::select! {
@@ -99,11 +109,19 @@ impl Backups {
             }
 
             let state = self.store.view().state;
-            let is_unchanged = settings.ptr_eq(&state.settings) && planned_at.elapsed() < IDLE_INTERVAL;
-            if is_unchanged || state.backup_store().is_none() {
+            let is_unchanged = planned.settings.ptr_eq(&state.settings)
+                && planned.volumes.ptr_eq(&state.volumes)
+                && planned_at.is_some_and(|at| at.elapsed() < IDLE_INTERVAL);
+            if is_unchanged {
                 continue;
             }
-            (settings, planned_at) = (state.settings.clone(), Instant::now());
+            planned = state.clone();
+            planned_at = Some(Instant::now());
+
+            if state.backup_store().is_none() {
+                self.start_built_in_store(&state).await;
+                continue;
+            }
 
             for job in self.begin_jobs(&state, &running).await {
                 running.push(job.clone());
@@ -115,6 +133,17 @@ impl Backups {
                     (job, outcome)
                 });
             }
+        }
+    }
+
+    async fn start_built_in_store(&self, state: &ClusterState) {
+        if !self.has_built_in_store || !state.needs_built_in_store() {
+            return;
+        }
+        let writes = built_in::writes(state, &built_in::first_store(state, self.store.now().unix_ms));
+        match write_settings(&*self.store, &self.vault, AUTHOR, writes).await {
+            Ok(()) => tracing::info!("started the built-in backup store"),
+            Err(error) => tracing::warn!(%error, "could not start the built-in backup store"),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::Outcome;
 use super::plan::Job;
-use super::record::read_snapshot;
+use super::record::{in_earlier_stores, read_snapshot};
 use super::retention::expendable;
 use super::series::retry_at_ms;
 use nodectl_model::ClusterState;
@@ -71,7 +71,8 @@ pub(super) fn finish(
     if let Ok(reply) = outcome {
         let known =
             |snapshot: &StoredSnapshot| backups.iter().find(|backup| backup.id == snapshot.id).cloned();
-        backups = reply.snapshots.iter().map(|it| known(it).unwrap_or_else(|| read_snapshot(it))).collect();
+        let listed = reply.snapshots.iter().map(|it| known(it).unwrap_or_else(|| read_snapshot(it)));
+        backups = in_earlier_stores(&backups, &reply.snapshots, ids).into_iter().chain(listed).collect();
         repository.listed_in.clone_from(&job.epoch);
     }
 
@@ -87,6 +88,7 @@ fn is_unlisted(repository: &Repository) -> bool {
 }
 
 fn write(state: &ClusterState, mut repository: Repository, backups: &[Backup]) -> Vec<SettingChange> {
+    repository.catalogue_store_id.clear();
     repository.count = u32::try_from(backups.len()).unwrap_or(u32::MAX);
     repository.prune_at_ms = backups.iter().map(|backup| backup.expires_at_ms).min();
 

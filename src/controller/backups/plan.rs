@@ -1,10 +1,12 @@
 //! Chooses the jobs to start. Pure. A repository has one job at a time, so pruning never meets a write.
 
+use super::built_in::{must_trim, surplus};
 use super::operation::{Operation, Replacement, Task};
 use super::retention::expendable;
 use super::series::{Series, is_up, retry_at_ms, subjects};
 use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
+use nodectl_model::backup::built_in::holder_in;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::cluster::records::Record;
 use nodectl_model::ids::{AppKey, NodeId};
@@ -44,7 +46,7 @@ pub(super) struct Job {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Work {
-    /// Takes the store over if that is pending, and finds the repositories that have no record.
+    /// Finds the repositories that have no record.
     Discover,
     List,
     BackUp,
@@ -108,12 +110,6 @@ pub(super) fn plan(state: &ClusterState, running: &[Job], now_ms: u64) -> Vec<Jo
         jobs: running.to_vec(),
     };
 
-    // Discovery takes the store over, and any job that ran before it would fail.
-    if !state.lineage().former_owner.is_empty() && Discovery::of(state).failure.is_none() {
-        planner.discover();
-        return planner.jobs.split_off(running.len());
-    }
-
     let mut pending = Operation::all(state);
     pending
         .retain(|operation| operation.finished_at_ms.is_none() && operation.incarnation == state.incarnation);
@@ -164,12 +160,17 @@ impl Planner<'_> {
             return;
         }
 
+        let path = match &work {
+            Work::PruneOrphan(path, _) => Some(path.clone()),
+            _ => subjects.first().map(|subject| self.state.repository_path(subject)),
+        };
+        let holder = path.and_then(|path| holder_in(&self.state.repository_at(&self.store, &path).store_id));
         self.jobs.push(Job {
             work,
             subjects,
             node,
             operation,
-            store: self.store.clone(),
+            store: Store { holder, ..self.store.clone() },
             epoch: self.epoch.clone(),
             fingerprint: self.fingerprint.clone(),
             started_ms: self.now_ms,
@@ -293,7 +294,9 @@ impl Planner<'_> {
 
     fn prune(&mut self, series: &Series) {
         let (repository, now_ms) = (&series.repository, self.now_ms);
-        let is_due = self.store.is_on && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        let is_full = must_trim(self.state, series);
+        let is_due =
+            self.store.is_on && (is_full || repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
         // An outdated catalogue may name a newest backup that the store no longer has.
         if !is_due
             || !self.state.is_lineage_readable()
@@ -308,7 +311,13 @@ impl Planner<'_> {
         let needed = self.state.backups_with_needed_images();
         let expired = expendable(&backups)
             .filter(|backup| backup.expires_at_ms <= now_ms && !needed.contains(backup.id.as_str()));
-        let ids = expired.map(|backup| backup.id.clone()).collect();
+        let mut ids: Vec<String> = expired.map(|backup| backup.id.clone()).collect();
+        if is_full {
+            let failures = repository.backup_failure.as_ref().map_or(0, |failure| failure.count);
+            ids.extend(surplus(&backups, series.is_deleted(), failures, now_ms));
+            ids.sort();
+            ids.dedup();
+        }
         self.start(Work::Prune(ids), vec![series.subject().clone()], None);
     }
 }

@@ -84,6 +84,10 @@ pub(super) fn finish(state: &ClusterState, job: &Job, outcome: &Outcome, now_ms:
         Err(failure) => ending.summary.error = plain_text(&failure.message, MESSAGE_BYTES_MAX),
     }
 
+    let is_full = outcome.as_ref().is_err_and(|failure| failure.kind() == Kind::StoreFull);
+    let full_holder = job.store.holder.filter(|_| is_full && job.work == Work::BackUp);
+    ending.decision.changes.extend(full_holder.and_then(|holder| state.note_full_holder(holder, now_ms)));
+
     match &job.work {
         Work::Discover => ending.discovered(outcome),
         Work::PruneOrphan(path, ids) => {
@@ -142,11 +146,6 @@ impl Ending<'_> {
                 let is_complete = self.decision.changes.len() < CHANGES_PER_COMMAND;
                 let epoch = if is_complete { job.epoch.clone() } else { String::new() };
                 discovery = Discovery { epoch, failure: None };
-
-                let lineage = state.lineage();
-                if !lineage.former_owner.is_empty() {
-                    self.decision.changes.push(lineage.with_store_taken(self.now_ms).write());
-                }
             }
             Err(_) => discovery.failure = Some(self.failure(discovery.failure.as_ref())),
         }
@@ -176,6 +175,9 @@ impl Ending<'_> {
             (Ok(reply), _) => {
                 backups = self.listed(&mut repository, &backups, &reply.snapshots);
                 self.postpone_protected(&mut repository, &mut backups, &reply.protected);
+                if let (Some(holder), Work::Prune(_), None) = (job.store.holder, &job.work, &job.operation) {
+                    repository.trimmed_at_ms = state.holder_full_at_ms(holder);
+                }
             }
             (Err(failure), _) => self.failed(&mut repository, failure),
         }
@@ -191,8 +193,10 @@ impl Ending<'_> {
         backups.iter_mut().for_each(|it| it.is_foreign = !lineage.includes(&it.provenance, it.at_ms));
 
         repository.is_running = false;
+        repository.catalogue_store_id.clear();
         repository.count = u32::try_from(backups.len()).unwrap_or(u32::MAX);
-        repository.latest = backups.iter().rfind(|backup| backup.is_good()).cloned();
+        repository.latest =
+            backups.iter().rfind(|backup| backup.is_good() && backup.store.is_empty()).cloned();
         repository.shrinkage = shrinkages(&backups).first().map(|&at| {
             // The first small backup may have expired.
             let known = repository.shrinkage.take().filter(|known| known.before.id == backups[at].id);
@@ -268,10 +272,11 @@ impl Ending<'_> {
             let old = known.iter().find(|backup| backup.id == snapshot.id).cloned();
             let backup = old.unwrap_or_else(|| read_snapshot_of(&subject, snapshot));
             let is_damaged = if is_verified { !snapshot.damage.is_empty() } else { backup.is_damaged };
-            backups.push(Backup { is_damaged, ..backup });
+            backups.push(Backup { is_damaged, store: String::new(), ..backup });
         }
 
         let forgotten: &[String] = if let Work::Prune(ids) = &job.work { ids } else { &[] };
+        backups.extend(in_earlier_stores(known, snapshots, forgotten));
         let is_gone = |old: &&Backup| !backups.iter().any(|backup| backup.id == old.id);
         let (deleted, vanished): (Vec<&Backup>, Vec<&Backup>) = known
             .iter()
@@ -374,6 +379,16 @@ impl Ending<'_> {
     }
 }
 
+/// The known backups that a listing of the repository's own store says nothing about.
+pub(super) fn in_earlier_stores(
+    known: &[Backup],
+    listed: &[v1::StoredSnapshot],
+    forgotten: &[String],
+) -> Vec<Backup> {
+    let earlier = known.iter().filter(|backup| !backup.store.is_empty() && !forgotten.contains(&backup.id));
+    earlier.filter(|backup| !listed.iter().any(|snapshot| snapshot.id == backup.id)).cloned().collect()
+}
+
 /// The catalogue's entry for a snapshot.
 pub fn read_snapshot(snapshot: &v1::StoredSnapshot) -> Backup {
     let number = |label: &str| snapshot.labels.get(label).and_then(|text| text.parse::<u64>().ok());
@@ -401,6 +416,7 @@ pub fn read_snapshot(snapshot: &v1::StoredSnapshot) -> Backup {
         provenance: Provenance::from_labels(&snapshot.labels),
         is_foreign: false,
         is_blank: snapshot.labels.contains_key(BLANK_LABEL),
+        store: String::new(),
     }
 }
 
@@ -418,6 +434,13 @@ pub(super) fn clean_up(state: &ClusterState, running: &[Job], now_ms: u64) -> De
     let mut decision = Decision::default();
     let Some(store) = state.backup_store() else { return decision };
     let epoch = state.backup_epoch(&store);
+
+    // Alone, because the other records depend on the holders.
+    decision.changes.extend(state.plan_backup_holders().into_iter().take(CHANGES_PER_COMMAND));
+    if !decision.changes.is_empty() {
+        return decision;
+    }
+    decision.changes.extend(state.spent_earlier_stores(now_ms));
 
     for path in state.repository_paths() {
         if decision.changes.len() >= CHANGES_PER_COMMAND {

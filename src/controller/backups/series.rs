@@ -135,7 +135,7 @@ impl Series {
             Some(latest) if latest.at_ms < created_ms => created_ms.max(scheduled_ms).min(now_ms),
             // A time in the future is from clocks that ran ahead.
             Some(_) if (1..=now_ms).contains(&scheduled_ms) => scheduled_ms,
-            _ => return Some(store.set_at_ms.max(created_ms).min(now_ms)),
+            _ => return Some(store.set_at_ms.max(created_ms).max(self.repository.moved_at_ms).min(now_ms)),
         };
         Some(self.policy.due_after(last_ms)?.max(store.set_at_ms.min(now_ms)))
     }
@@ -193,7 +193,14 @@ pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
     };
     let volumes = state.volumes.keys().filter(|key| !is_member(key)).cloned().map(Subject::Volume);
     let recorded = state.repository_paths().filter_map(|path| state.repository_subject(path));
-    volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect()
+    let mut all: BTreeSet<Subject> =
+        volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect();
+
+    // The servers have the state and its copies already, and nothing could be rebuilt from a lost cluster's disks.
+    if state.backup_store().is_some_and(|store| store.is_built_in()) {
+        all.remove(&Subject::Cluster);
+    }
+    all
 }
 
 /// New settings may have removed the cause, so they end the wait.

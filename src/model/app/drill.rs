@@ -326,7 +326,7 @@ impl ClusterState {
     }
 
     fn periodic_drill_targets(&self) -> Vec<DrillTarget> {
-        if self.backup_store().is_none_or(|store| !store.is_on) {
+        if self.backup_store().is_none_or(|store| !store.is_on || store.is_built_in()) {
             return Vec::new();
         }
 

@@ -4,6 +4,7 @@
 //! ```text
 //! backup/store                the store and the defaults; its secret is the credentials
 //! backup/password             its secret is the restic password
+//! backup/built-in/…           the store on the cluster's own disks (`built_in.rs`)
 //! backup/lineage              the clusters that this one was restored from (`lineage.rs`)
 //! backup/empty-start/PATH     the time at which a volume last started empty
 //! backup/image/DIGEST         the cluster's backup that has an image (`images.rs`)
@@ -11,6 +12,8 @@
 //! backup/catalogue/PATH/PAGE  its backups, a copy of the list in the store
 //! ```
 
+pub mod built_in;
+pub mod earlier;
 mod images;
 mod lineage;
 pub mod project;

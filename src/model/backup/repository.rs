@@ -73,6 +73,9 @@ pub struct Backup {
     pub is_foreign: bool,
     /// The automatic first backup of a volume that has just started empty under a name with backups.
     pub is_blank: bool,
+    /// The id of the earlier store that has it; empty for its repository's own. Since level 8.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub store: String,
 }
 
 impl Backup {
@@ -130,6 +133,15 @@ pub struct Repository {
     pub path: String,
     /// The store that this record describes.
     pub store_id: String,
+    /// The store for which the catalogue was written, if that is an earlier one. Since level 8.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub catalogue_store_id: String,
+    /// When it changed its store. Since level 8.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub moved_at_ms: u64,
+    /// When it last gave up backups because its holder was full. Since level 8.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub trimmed_at_ms: u64,
     /// The [`ClusterState::backup_epoch`] in which the catalogue was last read from the store. Empty if the
     /// store may have changed since.
     pub listed_in: String,
@@ -137,7 +149,7 @@ pub struct Repository {
     pub is_running: bool,
 
     pub count: u32,
-    /// The newest backup that [is good](Backup::is_good).
+    /// The newest backup in its own store that [is good](Backup::is_good).
     pub latest: Option<Backup>,
     /// Of the backup that was made last. Clocks cannot confuse it with another.
     pub last_made: Option<Provenance>,
@@ -163,6 +175,10 @@ pub struct Repository {
     pub orphaned_at_ms: Option<u64>,
 }
 
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 impl Repository {
     /// Stores the status, unless it has changed since it was read.
     pub fn write(&self) -> SettingChange {
@@ -183,9 +199,14 @@ impl ClusterState {
 
     /// As [`Self::repository`], but without a subject, which the repositories of a removed tenant lack.
     pub fn repository_at(&self, store: &Store, path: &str) -> Repository {
-        let (key, store_id) = (format!("{REPOSITORIES}{path}"), store.id());
+        let key = format!("{REPOSITORIES}{path}");
         let stored = self.readable(&BACKUP_REPOSITORY, &key);
-        let stored = stored.filter(|stored| stored.store_id == store_id).unwrap_or_default();
+        let store_id = self.store_id_for(store, path, stored.as_ref());
+        let stored = match stored {
+            Some(stored) if stored.store_id == store_id => stored,
+            Some(stored) => self.after_change_of_store(stored, path),
+            None => Repository::default(),
+        };
         Repository { version: self.setting_version(&key), path: path.to_owned(), store_id, ..stored }
     }
 
@@ -200,19 +221,32 @@ impl ClusterState {
 
     /// Oldest first.
     pub fn catalogue(&self, repository: &Repository) -> Vec<Backup> {
-        // Pages of an earlier store remain until the next write.
+        // Pages of a forgotten store remain until the next write.
         if repository.count == 0 {
             return Vec::new();
         }
         let pages = self.settings_under(&format!("{CATALOGUES}{}/", repository.path));
-        pages.filter_map(|(_, page)| page.readable(&BACKUP_CATALOGUE)).flatten().collect()
+        let mut backups: Vec<Backup> =
+            pages.filter_map(|(_, page)| page.readable(&BACKUP_CATALOGUE)).flatten().collect();
+
+        for backup in &mut backups {
+            if backup.store.is_empty() {
+                backup.store.clone_from(&repository.catalogue_store_id);
+            }
+            if backup.store == repository.store_id {
+                backup.store.clear();
+            }
+        }
+        backups.retain(|backup| backup.store.is_empty() || self.can_read_store(&backup.store));
+        backups
     }
 
     /// The newest backup of the volume that is not known to be damaged. A torn backup is the last resort.
     pub fn latest_backup(&self, key: &VolumeKey) -> Option<Backup> {
         let store = self.backup_store()?;
         let repository = self.repository(&store, &Subject::Volume(key.clone()));
-        let latest = repository.latest.clone()?;
+        let earlier = || self.catalogue(&repository).into_iter().rfind(Backup::is_good);
+        let latest = repository.latest.clone().or_else(earlier)?;
         Some(self.substitute_for_torn(&store, &repository, &latest).unwrap_or(latest))
     }
 

@@ -2,6 +2,7 @@
 
 use crate::app::secret::SecretValue;
 use crate::cluster::settings::SettingWrite;
+use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
@@ -16,7 +17,7 @@ const DEFAULT_RETENTION_MS: u64 = 30 * 86_400_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Store {
-    /// `s3://BUCKET/PREFIX` or an absolute path, without a trailing slash.
+    /// `s3://BUCKET/PREFIX`, an absolute path without a trailing slash, or, since level 8, `built-in`.
     pub url: String,
     /// Empty for AWS.
     pub endpoint: String,
@@ -34,6 +35,9 @@ pub struct Store {
     /// The cluster is a rehearsal, so its jobs can read the store of any owner, and change nothing.
     #[serde(skip)]
     pub is_read_only: bool,
+    /// Narrows the built-in store to the part on this node.
+    #[serde(skip)]
+    pub holder: Option<NodeId>,
     pub schedule: String,
     pub retention_ms: u64,
     /// The time of the last `backups set`, which ends every wait for a retry.
@@ -53,6 +57,7 @@ impl Default for Store {
             owner: String::new(),
             is_on: false,
             is_read_only: false,
+            holder: None,
             schedule: "@daily".into(),
             retention_ms: DEFAULT_RETENTION_MS,
             set_at_ms: 0,
@@ -115,7 +120,10 @@ impl Store {
     }
 
     /// Tells stores apart. The records of one say nothing about another.
-    pub(crate) fn id(&self) -> String {
+    pub fn id(&self) -> String {
+        if self.is_built_in() {
+            return self.holder.map_or_else(|| self.url.clone(), super::built_in::store_id);
+        }
         let name = if self.moves == 0 { self.url.clone() } else { format!("{}\0{}", self.url, self.moves) };
         blake3::hash(name.as_bytes()).to_hex()[..16].to_owned()
     }
@@ -175,7 +183,7 @@ fn parse_endpoint(endpoint: &str) -> Result<String, String> {
 }
 
 /// Empty for a directory. It has no `Debug` on purpose.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Credentials {
     pub access_key_id: String,
     pub secret_access_key: String,

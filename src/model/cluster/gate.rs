@@ -22,7 +22,7 @@ pub(crate) const REHEARSAL_KEY: &str = "cluster/rehearsal";
 pub const REHEARSAL_GROUP: &str = "rehearsal";
 
 /// The settings whose secrets only serve clients, or read from elsewhere.
-const READABLE_IN_REHEARSAL: [&str; 9] = [
+const READABLE_IN_REHEARSAL: [&str; 10] = [
     crate::backup::project::CONTENT,
     crate::backup::source::SOURCES,
     crate::operation::DATA,
@@ -30,6 +30,7 @@ const READABLE_IN_REHEARSAL: [&str; 9] = [
     crate::sign_in::PROVIDER,
     crate::backup::STORE_KEY,
     crate::backup::PASSWORD_KEY,
+    crate::backup::built_in::PASSWORD_KEY,
     "registry/login/",
     "registry/tenant-login/",
 ];

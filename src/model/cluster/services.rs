@@ -167,6 +167,9 @@ impl ClusterState {
 
         let mut configured: BTreeSet<Service> =
             singles.into_iter().filter(|service| self.setting(&service.setting_key()).is_some()).collect();
+        if self.backup_store().is_some_and(|store| store.is_built_in()) {
+            configured.remove(&Service::BackupStore);
+        }
         configured.extend(names(crate::address::RECORDS).map(Service::FloatingAddress));
         configured.extend(names(RECEIVERS).chain(names(ALERT_RECEIVERS)).map(Service::Receiver));
         configured.extend(self.declared_service_keys().map(Service::Declared));

@@ -256,6 +256,10 @@ impl Host for ClusterHost {
         crate::storage::jobs::run_at(self.dialer.channel(node), &name, job).await
     }
 
+    fn has_built_in_store(&self) -> bool {
+        true
+    }
+
     fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
         crate::storage::jobs::narrow(job)
     }

@@ -6,8 +6,8 @@ use crate::state::source::StateSource;
 use bytes::Bytes;
 use nodectl_agent::containers;
 use nodectl_api::{
-    ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
-    LogLine, LogQuery, LogSource, LogStream, Progress, Secured, VolumeUsage,
+    ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem, LogLine, LogQuery,
+    LogSource, LogStream, Progress, Secured, VolumeUsage,
 };
 use nodectl_base::background;
 use nodectl_images::Limits;
@@ -26,14 +26,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-/// Chunk size of exec output: the default capacity of a pipe.
-const PIECE: usize = 64 * 1024;
-/// The most that an unprivileged process can leave in a pipe.
-const PIPE_BYTES_MAX: usize = 1 << 20;
 /// Poll interval for a followed log, short enough to go unnoticed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long an API reply waits for a stalled proxy. The change itself is already committed.
@@ -337,8 +331,11 @@ impl Host for LocalHost {
     async fn run_backup_job(
         &self,
         _node: Option<NodeId>,
-        job: nodectl_proto::v1::BackupJob,
+        mut job: nodectl_proto::v1::BackupJob,
     ) -> crate::storage::jobs::Outcome {
+        if let Some(store) = &mut job.store {
+            store.socket = self.data_dir.join(crate::storage::built_in::SOCKET_NAME).display().to_string();
+        }
         if crate::storage::budget::is_restore(&job) {
             self.budget.make_room_for_restore().await;
         }
@@ -449,7 +446,7 @@ impl Host for LocalHost {
             }
             other => HostError::Invalid(crate::network::bridge::chain(other)),
         })?;
-        Ok(converse(session, exec, request.terminal))
+        Ok(super::exec::converse(session, exec, request.terminal))
     }
 
     fn was_told_of_removal(&self, _: NodeId) -> bool {
@@ -563,88 +560,6 @@ fn line(entry: logs::format::Entry) -> LogLine {
         is_partial: entry.partial,
         attempt: entry.attempt,
     }
-}
-
-/// Spawns a task that relays between the API's channels and the process.
-fn converse(
-    mut session: nodectl_runtime::ExecSession,
-    exec: containers::Exec,
-    is_terminal: bool,
-) -> ExecSession {
-    // Bounded so that a fast writer waits for a slow reader, both ways.
-    let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
-    let (sender, output) = mpsc::channel(16);
-    background::spawn(async move {
-        let mut stdin = session.take_stdin();
-        let exited = CancellationToken::new();
-        let out =
-            session.take_stdout().map(|it| carry(it, sender.clone(), ExecOutput::Stdout, exited.clone()));
-        let err =
-            session.take_stderr().map(|it| carry(it, sender.clone(), ExecOutput::Stderr, exited.clone()));
-
-        let status = loop {
-            tokio::select! {
-                status = session.wait() => break status,
-                said = input_receiver.recv() => match said {
-                    // The caller is gone: dropping the session ends the command.
-                    None => return,
-                    Some(ExecInput::Eof) => stdin = None,
-                    Some(ExecInput::Resize(size)) => { let _ = session.resize(size.rows, size.columns); }
-                    Some(ExecInput::Signal(number)) => { let _ = session.signal(number).await; }
-                    Some(ExecInput::Stdin(bytes)) => {
-                        let Some(pipe) = stdin.as_mut() else { continue };
-                        tokio::select! {
-                            written = pipe.write_all(&bytes) => if written.is_err() { stdin = None },
-                            status = session.wait() => break status,
-                            () = sender.closed() => return,
-                        }
-                    }
-                },
-            }
-        };
-
-        exited.cancel();
-        for stream in [out, err].into_iter().flatten() {
-            let _ = stream.await;
-        }
-        if let Some(message) = exec.interruption(status).await {
-            let line = if is_terminal { format!("\r\n{message}\r\n") } else { format!("{message}\n") };
-            let _ = sender.send(ExecOutput::Stderr(line.into())).await;
-        }
-        let _ = sender.send(ExecOutput::Exit(status)).await;
-    });
-
-    ExecSession { input, output }
-}
-
-/// Sends all that the command wrote, however slow the reader is. A child process may hold the pipe open after
-/// the command has `exited`, so its output is limited in time and size.
-fn carry(
-    mut stream: nodectl_runtime::exec::client::Output,
-    sender: mpsc::Sender<ExecOutput>,
-    as_output: fn(Bytes) -> ExecOutput,
-    exited: CancellationToken,
-) -> tokio::task::JoinHandle<()> {
-    background::spawn(async move {
-        let mut buffer = vec![0; PIECE];
-        let mut late_bytes = 0;
-        let mut patience = std::pin::pin!(async {
-            exited.cancelled().await;
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        });
-
-        while late_bytes <= PIPE_BYTES_MAX {
-            let read = tokio::select! {
-                biased;
-                read = stream.read(&mut buffer) => read.unwrap_or(0),
-                () = &mut patience => 0,
-            };
-            late_bytes += if exited.is_cancelled() { read } else { 0 };
-            if read == 0 || sender.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
-                return;
-            }
-        }
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Serves the API and the SSH port, and gives the API its access to instances and images.
 
 mod cluster_host;
+mod exec;
 mod git;
 pub(crate) mod local_host;
 mod own_leave;
@@ -14,6 +15,7 @@ use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
 use crate::storage::budget::{Budget, Stores};
+use crate::storage::built_in::{self, BuiltInStore};
 use crate::storage::images::Images;
 use anyhow::Context as _;
 use cluster_host::ClusterHost;
@@ -81,7 +83,7 @@ pub(crate) fn spawn(
         StateSource::Server(raft) => spawn_server_api(tasks, context, raft, host, shared, mesh, is_service),
         StateSource::Worker(link) => {
             let ((cluster, listener), images) = mesh.zip(shared).context("a worker has a cluster")?;
-            spawn_worker_api(tasks, host, images, cluster, listener, NodeKeys::of(context, cluster));
+            spawn_worker_api(tasks, context, host, images, cluster, listener);
             // A worker must start on a full disk too.
             match bind_socket(&context.data_dir, nodectl_model::cluster::own_leave::SOCKET_NAME) {
                 Ok(socket) => {
@@ -97,18 +99,19 @@ pub(crate) fn spawn(
 /// Serves the API that servers call on a worker: instance logs, exec and blobs.
 fn spawn_worker_api(
     tasks: &mut Tasks,
+    context: &Context,
     host: LocalHost,
     images: Images,
     cluster: &Cluster,
     listener: TcpListener,
-    keys: NodeKeys,
 ) {
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = nodectl_api::Blobs::server(images.store.clone(), Arc::new(images));
     let upgrades = crate::upgrade::Service::new(host.node, &host.data_dir, None, None);
     let routes = upgrades.add_to(nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs));
-    let routes = routes.add_service(keys.server());
+    let routes = routes.add_service(NodeKeys::of(context, cluster).server());
+    let routes = routes.add_service(spawn_built_in_store(tasks, context, cluster).server());
 
     tasks.spawn("api", Policy::Essential, async move {
         nodectl_api::serve(routes, None, listeners, stopping, shutdown.cancelled_owned()).await?;
@@ -171,6 +174,7 @@ fn spawn_server_api(
     }
     if let Some(cluster) = &context.cluster {
         routes = routes.add_service(NodeKeys::of(context, cluster).server());
+        routes = routes.add_service(spawn_built_in_store(tasks, context, cluster).server());
     }
 
     tasks.spawn("api", Policy::Essential, async move {
@@ -179,6 +183,16 @@ fn spawn_server_api(
         Ok(())
     });
     Ok(())
+}
+
+fn spawn_built_in_store(tasks: &mut Tasks, context: &Context, cluster: &Cluster) -> BuiltInStore {
+    let store = BuiltInStore::new(context, cluster.dialer.clone());
+    // A node must start on a full disk too.
+    match bind_socket(&context.data_dir, built_in::SOCKET_NAME) {
+        Ok(socket) => store.spawn(tasks, socket),
+        Err(error) => tracing::warn!(%error, "could not create the socket of the built-in backup store"),
+    }
+    store
 }
 
 /// Binds a socket that only its owner may open. Binds through a descriptor of the directory, because a socket

@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod budget;
+pub(crate) mod built_in;
 pub(crate) mod drills;
 pub(crate) mod images;
 pub(crate) mod jobs;

@@ -1,6 +1,7 @@
 //! The Backups service. Handlers authorize a request and queue operations; the leader's loop in
 //! `controller::backups` carries them out through this module's [`Runner`].
 
+mod built_in;
 pub(crate) mod moment;
 mod password;
 mod progress;
@@ -41,7 +42,7 @@ impl v1::backups_server::Backups for Api {
     }
 
     async fn get_store(&self, _: Request<v1::GetBackupStoreRequest>) -> Reply<v1::BackupStoreView> {
-        let store = self.view(false).await?.state.backup_store().unwrap_or_default();
+        let store = self.store_or_built_in(&self.view(false).await?.state).unwrap_or_default();
         Ok(Response::new(show::store(&store)))
     }
 
@@ -67,7 +68,8 @@ impl v1::backups_server::Backups for Api {
         let is_local = request.source.is_empty() && (request.latest_only || request.stale);
         let catalogues = if is_local { None } else { self.read_source(&request.source, &selector).await? };
         let state = self.with_catalogues(&self.view(request.stale).await?.state, catalogues.as_ref())?;
-        let (store, now_ms) = (state.backup_store().unwrap_or_default(), self.store.now().unix_ms);
+        let store = self.store_or_built_in(&state).unwrap_or_default();
+        let now_ms = self.store.now().unix_ms;
 
         let mut reply = v1::ListBackupsReply { is_on: store.is_on, now_ms, ..Default::default() };
         for subject in selector.find(&state)? {
@@ -154,9 +156,20 @@ fn is_visible(state: &ClusterState, scope: &Scope, operation: &Operation) -> boo
 impl Api {
     pub(crate) fn spawn_backup_loop(&self, tasks: &mut Tasks) {
         if let Some(vault) = self.vault.clone() {
-            let backups = Backups { store: self.store.clone(), vault, runner: Arc::new(self.clone()) };
+            let backups = Backups {
+                store: self.store.clone(),
+                vault,
+                runner: Arc::new(self.clone()),
+                has_built_in_store: self.host.has_built_in_store(),
+            };
             leader::spawn_backup_loop(tasks, backups);
         }
+    }
+
+    /// Access to the store that has this backup, which may be an earlier one.
+    pub(crate) fn open_backup(&self, state: &ClusterState, path: &str, id: &str) -> Result<Access, Fault> {
+        Access::open_backup(state, self.vault()?, path, id)
+            .map_err(|failure| Fault::Conflict(failure.message))
     }
 
     pub(crate) fn open_backup_store(&self, state: &ClusterState) -> Result<Access, Fault> {

@@ -30,6 +30,14 @@ impl Api {
         Ok(password)
     }
 
+    /// The password of the last bucket or directory. The built-in store has its own.
+    pub(super) fn last_store_password(&self, state: &ClusterState) -> Result<SecretValue, Fault> {
+        if state.setting(PASSWORD_KEY).is_none() {
+            return Err(Fault::Conflict("this cluster has had no bucket or directory as its store".into()));
+        }
+        self.open_password(state, PASSWORD_KEY)
+    }
+
     /// Gives `access` a new password, and returns the writes that record it.
     pub(super) async fn replace_password(
         &self,

@@ -22,7 +22,7 @@ impl Api {
         next: &Access,
         accepts_data_loss: bool,
     ) -> Result<Vec<String>, Fault> {
-        if !state.is_rehearsal() || state.backup_store().is_none() {
+        if !state.is_rehearsal() || state.backup_store().is_none_or(|store| store.is_built_in()) {
             return Ok(Vec::new());
         }
 

@@ -27,7 +27,7 @@ pub(super) fn store(store: &Store) -> v1::BackupStoreView {
         is_on: store.is_on,
         schedule: store.schedule.clone(),
         retention_ms: store.retention_ms,
-        restic_prefix: store.restic_prefix(),
+        restic_prefix: if store.is_built_in() { String::new() } else { store.restic_prefix() },
         ..Default::default()
     }
 }

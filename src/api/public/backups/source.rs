@@ -33,9 +33,12 @@ impl Api {
     async fn add_source(&self, request: v1::SetBackupStoreRequest) -> Result<v1::BackupSource, Fault> {
         let state = self.view(false).await?.state;
         let store = Store { is_read_only: true, ..changed_store(None, &request)? };
+        if store.is_built_in() {
+            return Err(Fault::Invalid("backups in the built-in store need no --from".into()));
+        }
         let url = store.url.clone();
         let credentials = self.store_credentials(&state, &store, &request)?;
-        let mut access = Access { store, credentials, password: self.open_backup_store(&state)?.password };
+        let mut access = Access::new(store, credentials, self.last_store_password(&state)?);
 
         let paths = catalogue::paths(&access, self, "").await.map_err(|it| unreadable(&access, &it))?;
         let path = paths.first().ok_or_else(|| Fault::NotFound(format!("{url} holds no backups")))?;
@@ -61,6 +64,19 @@ impl Api {
         Access::open_source(state, self.vault()?, id).map_err(|failure| Fault::Conflict(failure.message))
     }
 
+    /// The earlier buckets and directories, with their ids as sources.
+    pub(crate) fn open_earlier_stores(&self, state: &ClusterState) -> Vec<(String, Access)> {
+        let Some(vault) = &self.vault else { return Vec::new() };
+        let mut opened = Vec::new();
+        for id in state.earlier_stores() {
+            match Access::open_source(state, vault, &id) {
+                Ok(access) => opened.push((id, access)),
+                Err(error) => tracing::warn!(%error, "could not open an earlier backup store"),
+            }
+        }
+        opened
+    }
+
     /// Lists the selected backups in a source. `None` if the state's own catalogues serve, which those of a
     /// rehearsal do not: production may have added backups.
     pub(super) async fn read_source(
@@ -68,7 +84,8 @@ impl Api {
         id: &str,
         selector: &Selector,
     ) -> Result<Option<Catalogues>, Fault> {
-        if id.is_empty() && !self.store.view().state.backup_store().is_some_and(|store| store.is_read_only) {
+        let is_shared = |store: Store| store.is_read_only && !store.is_built_in();
+        if id.is_empty() && !self.store.view().state.backup_store().is_some_and(is_shared) {
             return Ok(None);
         }
         let state = self.view(false).await?.state;
@@ -108,6 +125,7 @@ impl Api {
             let backups = catalogues.get(path).map_or(&[][..], Vec::as_slice);
             let repository = Repository {
                 listed_in: state.backup_epoch(&store),
+                catalogue_store_id: String::new(),
                 count: backups.len() as u32,
                 latest: backups.iter().rfind(|backup| backup.is_good()).cloned(),
                 ..state.repository_at(&store, path)

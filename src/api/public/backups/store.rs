@@ -3,11 +3,13 @@
 use super::{promotion, show};
 use crate::{Api, Fault};
 use futures_util::future::join_all;
-use nodectl_controller::backups::Access;
+use nodectl_controller::backups::{Access, built_in};
 use nodectl_controller::settings::write_settings_with;
 use nodectl_model::ClusterState;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
+use nodectl_model::backup::built_in::{RETENTION_MS, URL as BUILT_IN};
 use nodectl_model::backup::{Credentials, STORE_KEY, Store};
+use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::BACKUP_STORE;
@@ -34,7 +36,17 @@ impl Api {
             self.write_settings(vec![set_rehearsal(false)]).await?;
             return Ok(v1::BackupStoreView { notes: vec![PROMOTED.into()], ..Default::default() });
         }
-        let mut store = changed_store(old.as_ref(), &request)?;
+        let present = if request.url.is_empty() || request.url == BUILT_IN {
+            self.store_or_built_in(&state)
+        } else {
+            old.clone()
+        };
+        let mut store = changed_store(present.as_ref(), &request)?;
+        if store.is_built_in() {
+            let view = self.set_built_in_store(&state, store, &request).await?;
+            let notes = Vec::from_iter(state.is_rehearsal().then(|| PROMOTED.to_owned()));
+            return Ok(v1::BackupStoreView { notes, ..view });
+        }
         let credentials = self.store_credentials(&state, &store, &request)?;
         let recovery_key = self.needed_recovery_key(&state, &request)?;
 
@@ -47,7 +59,7 @@ impl Api {
             let token = u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
             store.owner = Store::owner_text(state.cluster_id, token);
         }
-        let mut access = Access { store, credentials, password };
+        let mut access = Access::new(store, credentials, password);
         let mut writes = match request.new_key {
             true => self.replace_password(&state, &mut access).await?,
             false => self.find_password(&state, &mut access).await?,
@@ -55,6 +67,7 @@ impl Api {
         let mut notes = self.check_promotion(&state, &access, request.accept_data_loss).await?;
         self.claim_store(&state, &access, request.take_over).await?;
         notes.extend(self.check_nodes(&state, &access).await?);
+        writes.extend(self.leave_store(&state, &access.store).await?);
 
         access.store.set_at_ms = self.store.now().unix_ms;
         let write = access.store.write(&access.credentials).if_version(state.setting_version(STORE_KEY));
@@ -65,7 +78,7 @@ impl Api {
         write_settings_with(&*self.store, self.vault()?, &self.by(), writes, set_key.as_ref()).await?;
 
         notes.extend(state.is_rehearsal().then(|| PROMOTED.to_owned()));
-        notes.extend(self.store_notes(old.as_ref(), &access));
+        notes.extend(self.store_notes(&state, &access));
         Ok(v1::BackupStoreView {
             notes,
             has_new_recovery_key: recovery_key.is_some(),
@@ -80,7 +93,13 @@ impl Api {
         let state = self.view(false).await?.state;
         // Backups would resume as soon as an unreadable record can be read again.
         state.read(&BACKUP_STORE, STORE_KEY)?;
-        let Some(store) = state.backup_store().filter(|store| store.is_on) else { return Ok(false) };
+        let Some(store) = self.store_or_built_in(&state).filter(|store| store.is_on) else {
+            return Ok(false);
+        };
+        if store.is_built_in() {
+            self.write_settings(built_in::writes(&state, &Store { is_on: false, ..store })).await?;
+            return Ok(true);
+        }
         let credentials = self.open_backup_store(&state)?.credentials;
 
         let write = Store { is_on: false, ..store }.write(&credentials);
@@ -110,7 +129,7 @@ impl Api {
         if id.is_empty() && key.is_empty() {
             return match state
                 .backup_store()
-                .filter(|old| !old.is_directory() && old.endpoint == store.endpoint)
+                .filter(|old| !old.is_directory() && !old.is_built_in() && old.endpoint == store.endpoint)
             {
                 Some(_) => Ok(self.open_backup_store(state)?.credentials),
                 None => Err(Fault::Invalid(
@@ -167,7 +186,7 @@ impl Api {
                  --recovery-key-file FILE`"
             )));
         }
-        if !is_own && !take_over && marker != state.lineage().former_owner {
+        if !is_own && !take_over {
             return Err(Fault::Conflict(format!(
                 "{url} is used by another copy of this cluster: if that one is gone, or is to stop making backups, \
                  add --take-over"
@@ -221,13 +240,17 @@ impl Api {
         Ok(notes)
     }
 
-    fn store_notes(&self, old: Option<&Store>, access: &Access) -> Vec<String> {
+    fn store_notes(&self, state: &ClusterState, access: &Access) -> Vec<String> {
+        let old = state.backup_store();
+        let old = old.as_ref();
         let store = &access.store;
         let is_new = old.is_none_or(|old| old.url != store.url);
         let mut notes = Vec::new();
 
-        if let Some(old) = old.filter(|_| is_new) {
-            notes.push(format!("earlier backups stay in {}; restore them with --from", old.url));
+        // Those in the built-in store are restored, and expire, like any other.
+        if let Some(old) = old.filter(|old| is_new && !old.is_built_in()) {
+            let when = if state.feature_level >= LEVEL_8 { "once they have expired, " } else { "" };
+            notes.push(format!("earlier backups stay in {}; {when}restore them with --from", old.url));
         }
         if let Some(old) = old.filter(|old| !is_new && old.endpoint != store.endpoint) {
             let endpoint = if old.endpoint.is_empty() { "AWS" } else { &old.endpoint };
@@ -265,30 +288,36 @@ pub(super) fn changed_store(
             return Err(Fault::Invalid("name the store: --store s3://BUCKET/PREFIX or --store DIR".into()));
         }
         ("", Some(old)) => old.url.clone(),
+        (BUILT_IN, _) => BUILT_IN.to_owned(),
         (url, _) => Store::locate(url, "", "", "").map_err(Fault::Invalid)?.url,
     };
     let old = old.cloned().unwrap_or_default();
     let same = if old.url == url { old.clone() } else { Store::default() };
 
-    let located = Store::locate(
-        &url,
-        request.endpoint.as_deref().unwrap_or(&same.endpoint),
-        request.region.as_deref().unwrap_or(&same.region),
-        request.ca_pem.as_deref().unwrap_or(&same.ca_pem),
-    );
+    let endpoint = request.endpoint.as_deref().unwrap_or(&same.endpoint);
+    let region = request.region.as_deref().unwrap_or(&same.region);
+    let ca_pem = request.ca_pem.as_deref().unwrap_or(&same.ca_pem);
+    let located = match url.as_str() {
+        BUILT_IN if [endpoint, region, ca_pem].concat().is_empty() => Ok(Store::built_in(String::new())),
+        BUILT_IN => Err("--endpoint, --region and --ca apply only to an s3:// store".to_owned()),
+        _ => Store::locate(&url, endpoint, region, ca_pem),
+    };
     let schedule = request.schedule.as_deref().map(parse_schedule).transpose();
     let schedule = schedule.map_err(|problem| Fault::Invalid(format!("the schedule {problem}")))?;
     let retention = request.retention.as_deref().map(parse_retention).transpose();
     let retention = retention.map_err(|problem| Fault::Invalid(format!("the retention {problem}")))?;
 
     let located = located.map_err(Fault::Invalid)?;
+    // Each kind of store has its own default.
+    let default_ms = if old.is_built_in() { RETENTION_MS } else { Store::default().retention_ms };
+    let kept_ms = if old.retention_ms == default_ms { located.retention_ms } else { old.retention_ms };
     Ok(Store {
         moves: same.moves + u32::from(old.url == url && old.endpoint != located.endpoint),
         path_style: request.path_style.or(same.path_style),
         owner: old.owner,
         is_on: true,
         schedule: schedule.unwrap_or(old.schedule),
-        retention_ms: retention.map_or(old.retention_ms, |retention| retention.as_secs() * 1000),
+        retention_ms: retention.map_or(kept_ms, |retention| retention.as_secs() * 1000),
         ..located
     })
 }

@@ -89,7 +89,7 @@ impl Api {
             outdated_tokens,
             authority_pem: self.gatekeeper()?.authority.certificate_pem(),
             ssh_host_key: crate::git::keys::fingerprint(host_key.public_key()),
-            has_backup_store: state.backup_store().is_some(),
+            has_backup_store: state.backup_store().is_some_and(|store| !store.is_built_in()),
         })
     }
 

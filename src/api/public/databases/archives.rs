@@ -136,7 +136,7 @@ impl Api {
         })
     }
 
-    async fn flush_archive(
+    pub(crate) async fn flush_archive(
         &self,
         state: &ClusterState,
         database: &Database,
@@ -179,6 +179,28 @@ impl Api {
         Ok(Archives { surveys, problem: flushed.and_then(Result::err) })
     }
 
+    /// Puts the name's archives in earlier buckets and directories before `surveys`. Such a store may be gone by now.
+    pub(super) async fn add_earlier_archives(
+        &self,
+        state: &ClusterState,
+        key: &AppKey,
+        surveys: &mut Vec<Survey>,
+    ) {
+        let directory = state.archive_directory(key);
+        for (source, access) in self.open_earlier_stores(state) {
+            let Ok(Ok(mut found)) =
+                timeout(FLUSH_TIMEOUT, catalogue::survey(&access, self, &directory)).await
+            else {
+                tracing::warn!(store = access.store.url, "could not read the archives in an earlier store");
+                continue;
+            };
+            found.retain(|survey| surveys.iter().all(|known| known.path != survey.path));
+            found.iter_mut().for_each(|survey| survey.source.clone_from(&source));
+            found.append(surveys);
+            *surveys = found;
+        }
+    }
+
     /// `source` is the id of another store, or empty for the cluster's own.
     async fn read_archives_in(
         &self,
@@ -215,7 +237,10 @@ impl Api {
 
         let key = AppKey { tenant, app: database_name(&request.name)? };
         auth::check_app(&key)?;
-        let Archives { surveys, problem } = self.read_archives_in(&state, &key, &request.source).await?;
+        let Archives { mut surveys, problem } = self.read_archives_in(&state, &key, &request.source).await?;
+        if request.source.is_empty() {
+            self.add_earlier_archives(&state, &key, &mut surveys).await;
+        }
         if surveys.is_empty() && state.database(&key).is_none() {
             return Err(no_backups(&key));
         }
@@ -278,7 +303,11 @@ impl Api {
         let at_ms = request.at_us.map(|at_us| at_us / 1000);
         check_not_future(at_ms, self.store.now())?;
 
-        let Archives { surveys, problem } = self.read_archives_in(state, original, &request.source).await?;
+        let Archives { mut surveys, problem } =
+            self.read_archives_in(state, original, &request.source).await?;
+        if request.source.is_empty() && catalogue::choose(&surveys, at_ms.unwrap_or(u64::MAX)).is_err() {
+            self.add_earlier_archives(state, original, &mut surveys).await;
+        }
         if surveys.is_empty() && state.database(original).is_none() {
             return Err(no_backups(original));
         }
@@ -294,7 +323,9 @@ impl Api {
         let mut new = new_restore(state, original, key, survey, request.at_us, Purpose::Kept)?;
         if let Origin::Copy(source) = &mut new.origin {
             source.accepts_data_loss = loss.is_some();
-            source.store.clone_from(&request.source);
+            if !request.source.is_empty() {
+                source.store.clone_from(&request.source);
+            }
         }
         let mut notes = Vec::new();
         if let Some(saved) = survey.description().filter(|saved| saved.digest.is_none() && new.like.is_none())
@@ -477,6 +508,7 @@ pub(super) fn new_restore(
     let like = app.and_then(|app| state.base_release(app)).cloned();
 
     let point = Point::Archive { path: survey.path.clone(), at_us };
+    let source = Source::new(original.app.clone(), point, saved.major, purpose);
     Ok(NewDatabase {
         key,
         engine: Engine::Postgres,
@@ -484,7 +516,7 @@ pub(super) fn new_restore(
         image: None,
         memory_bytes: like.is_none().then_some(saved.size.memory_bytes),
         cpu_milli: like.is_none().then_some(saved.size.cpu_milli),
-        origin: Origin::Copy(Source::new(original.app.clone(), point, saved.major, purpose)),
+        origin: Origin::Copy(Source { store: survey.source.clone(), ..source }),
         like,
     })
 }

@@ -225,10 +225,9 @@ impl NewDatabase {
             notes
                 .push("warning: two members share a zone, so losing that zone stops the database".to_owned());
         }
-        if !state.backup_store().is_some_and(|store| store.is_on) {
+        if state.backup_store().is_some_and(|store| !store.is_on) {
             notes.push(
-                "warning: backups are off; an administrator turns them on with `nodectl backups set --store URL`"
-                    .to_owned(),
+                "warning: backups are off; an administrator turns them on with `nodectl backups set`".into(),
             );
         }
         notes

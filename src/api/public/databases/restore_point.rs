@@ -30,7 +30,10 @@ impl Api {
         let previous = swap::previous_name(state, &key, "")?;
 
         // The point names its archive, because a time alone is ambiguous once the data has been replaced.
-        let Archives { surveys, .. } = self.read_archives(state, &key).await?;
+        let Archives { mut surveys, .. } = self.read_archives(state, &key).await?;
+        if surveys.iter().all(|survey| survey.path != point.archive) {
+            self.add_earlier_archives(state, &key, &mut surveys).await;
+        }
         let survey = surveys.iter().find(|survey| covers(survey, point)).ok_or_else(|| {
             Fault::Conflict(format!(
                 "the backups of database {key} no longer cover the restore point: see `nodectl db backups {key}`"

@@ -158,7 +158,6 @@ impl Api {
             .vault
             .as_ref()
             .ok_or_else(|| Fault::Unavailable("this node cannot decrypt secrets".into()))?;
-        let access = Access::open(state, vault).map_err(|failure| Fault::Unavailable(failure.message))?;
         // Two apps may use the same name for different volumes.
         let scratch_name = |key: &VolumeKey| match target.volumes.iter().any(|(record, _)| record.key == *key)
         {
@@ -168,16 +167,20 @@ impl Api {
         let backups = companions.iter().chain([target]).flat_map(|it| it.backups());
         let backups: BTreeMap<_, _> = backups.map(|(record, backup)| (&record.key, backup)).collect();
         let size_bytes = backups.values().fold(0, |sum: u64, it| sum.saturating_add(it.size_bytes));
-        let restores = backups.into_iter().map(|(key, backup)| {
+        let mut restores = BTreeMap::new();
+        for (key, backup) in backups {
+            let repository = state.repository_path(&Subject::Volume(key.clone()));
+            let access = Access::open_backup(state, vault, &repository, &backup.id);
+            let access = access.map_err(|failure| Fault::Unavailable(failure.message))?;
             let restore = v1::RestoreDirectoryJob {
-                repository: state.repository_path(&Subject::Volume(key.clone())),
+                repository,
                 snapshot: backup.id.clone(),
                 directory: String::new(),
                 blobs: Vec::new(),
             };
             let job = access.unchecked_job(Operation::RestoreDirectory(restore));
-            (scratch_name(key), self.host.narrow_backup_job(job))
-        });
+            restores.insert(scratch_name(key), self.host.narrow_backup_job(job));
+        }
 
         let companions = companions.iter().map(|it| {
             let run = Run::new(&it.release, &it.process, it.spec(), v1::ExecStart::default());
@@ -193,7 +196,7 @@ impl Api {
             process: Some(self.delegated_task(state, TASK_ID, run, Limits::default())),
             slot: target.slot,
             companions: companions.collect(),
-            restores: restores.collect(),
+            restores,
             dumps: target
                 .backups()
                 .filter(|(_, backup)| backup.has_dump)

@@ -132,9 +132,11 @@ fn repeats(active: &Plan, request: &v1::CopyDatabaseRequest) -> bool {
     let Plan::DatabaseReplacement(DatabaseReplacement { source, restore: Some(restore), .. }) = active else {
         return false;
     };
+    let store = &restore.backup.store;
+    let is_own_store = store.is_empty() || store.starts_with(nodectl_model::backup::earlier::SOURCE_PREFIX);
     source.as_str() == replaced_name(request)
         && restore.backup.database.as_str() == request.name
-        && restore.backup.store.is_empty() == request.source.is_empty()
+        && is_own_store == request.source.is_empty()
         && match restore.backup.point {
             Point::Archive { at_us, .. } => at_us == request.at_us,
             Point::Fork { .. } => request.at_us.is_none(),

@@ -93,7 +93,8 @@ async fn stage(api: &Api, volume: &Volume, target: &SwapTarget) -> Result<Vec<St
         snapshot: volume.backup_id.clone(),
         record: Some((&target.record()).into()),
     });
-    let job = api.open_backup_store(&api.store.view().state)?.unchecked_job(request);
+    let access = api.open_backup(&api.store.view().state, &volume.repository, &volume.backup_id)?;
+    let job = access.unchecked_job(request);
     let cause = tokio::select! {
         outcome = api.host.run_backup_job(Some(target.node), job) => match outcome {
             Ok(reply) => return Ok(reply.warnings),

@@ -173,19 +173,27 @@ impl Api {
         Ok(blocking(move || store.fetch_from_directory(&image, directory.path())).await?.pin)
     }
 
+    /// An earlier store may be the last place that has the image of a project's backup.
     async fn download_blobs(&self, blobs: Vec<String>, directory: &Path) -> Result<(), Fault> {
-        let access = self.open_backup_store(&self.store.view().state)?;
-        let job = access.unchecked_job(Operation::RestoreDirectory(RestoreDirectoryJob {
+        let state = self.store.view().state;
+        let mut stores = vec![self.open_backup_store(&state)?];
+        stores.extend(self.open_earlier_stores(&state).into_iter().map(|(_, access)| access));
+        stores.retain(|access| !access.store.is_built_in());
+        let download = Operation::RestoreDirectory(RestoreDirectoryJob {
             repository: CLUSTER_REPOSITORY.into(),
             snapshot: String::new(),
             directory: directory.to_string_lossy().into_owned(),
             blobs,
-        }));
-        self.host
-            .run_backup_job(None, job)
-            .await
-            .map(drop)
-            .map_err(|failure| Fault::Conflict(failure.message))
+        });
+
+        let mut first_failure = None;
+        for access in stores {
+            match self.host.run_backup_job(None, access.unchecked_job(download.clone())).await {
+                Ok(_) => return Ok(()),
+                Err(failure) => first_failure = first_failure.or(Some(failure.message)),
+            }
+        }
+        Err(Fault::Conflict(first_failure.unwrap_or_else(|| "the built-in store has no images".into())))
     }
 }
 

@@ -10,6 +10,7 @@ use crate::output::{Out, OutputArguments, OutputOnly, plain};
 use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_model::app::backup::format_period;
+use nodectl_model::backup::built_in;
 use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::v1;
 use serde_json::{Value, json};
@@ -48,7 +49,7 @@ impl StoreArguments {
     /// read only if `url` names a bucket.
     pub fn request(&self, url: &str) -> anyhow::Result<v1::SetBackupStoreRequest> {
         let is_bucket = url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("s3://"));
-        let url = match url.is_empty() || url.contains(':') || url.starts_with('/') {
+        let url = match url.is_empty() || url == built_in::URL || url.contains(':') || url.starts_with('/') {
             true => url.to_owned(),
             false => std::fs::canonicalize(url).or_else(|_| std::path::absolute(url))?.display().to_string(),
         };
@@ -121,7 +122,7 @@ fn is_system_bundle(path: &std::path::Path) -> bool {
 
 #[derive(Args, Debug)]
 pub struct SetArguments {
-    /// s3://BUCKET/PREFIX, or a directory that every node has mounted [default: the current store]
+    /// s3://BUCKET/PREFIX, a directory that every node has mounted, or built-in [default: the current store]
     #[arg(long, value_name = "STORE")]
     store: Option<String>,
     #[command(flatten)]
@@ -130,7 +131,7 @@ pub struct SetArguments {
     /// [default: daily]
     #[arg(long)]
     schedule: Option<String>,
-    /// How long to keep new backups, unless a manifest says otherwise [default: 30d]
+    /// How long to keep new backups, unless a manifest says otherwise [default: 30d, or 7d in the built-in store]
     #[arg(long, value_name = "PERIOD")]
     retention: Option<String>,
     /// Take the store from another copy of this cluster, whose backups then fail; makes a rehearsal production

@@ -217,6 +217,12 @@ pub(crate) fn log_bytes_max(data_dir: &Path, logs: &Archive) -> u64 {
     measure_disk(data_dir).map_or(u64::MAX, |disk| disk.log_bytes_max(logs.size_bytes()))
 }
 
+pub(super) fn free_space(data_dir: &Path) -> io::Result<super::built_in::Space> {
+    let disk = measure_disk(data_dir)?;
+    let Disk { total_bytes, free_bytes, .. } = disk;
+    Ok(super::built_in::Space { total_bytes, free_bytes, target_free_bytes: disk.target_free_bytes() })
+}
+
 fn measure_disk(data_dir: &Path) -> io::Result<Disk> {
     let stat = rustix::fs::statvfs(data_dir)?;
     Ok(Disk {

@@ -10,9 +10,10 @@ use std::sync::PoisonError;
 use std::time::Instant;
 
 /// The directories of each use. A directory that is listed does not count towards its parent.
-const USES: [(&str, &[&str]); 7] = [
+const USES: [(&str, &[&str]); 8] = [
     ("build-cache", &["tasks/cache"]),
     ("volumes", &["volumes"]),
+    ("backups", &[crate::storage::built_in::DIRECTORY]),
     ("trash", &["volumes/.trash", "trash"]),
     ("staging", &["volumes/.staged", "volumes/.scratch", "images/tmp", "uploads"]),
     ("containers", &["scratch"]),

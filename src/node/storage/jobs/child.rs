@@ -2,6 +2,7 @@
 
 use super::process::{EXIT_GRACE, Files, Order, Request, Response, to_line};
 use super::{database, progress};
+use crate::storage::built_in::client::Client;
 use nodectl_backup::postgres::BackupEnd;
 use nodectl_backup::{
     Consistency, Error, Key, NoWriters, Options, Pause, Repository, Retention, S3Settings, Snapshot, Source,
@@ -10,6 +11,7 @@ use nodectl_backup::{
 use nodectl_proto::backup::layout::BLOBS_DIRECTORY;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJobReply as Reply, SnapshotConsistency};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -63,7 +65,11 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
     // A user waits for the first two, and an upload of WAL is repeated soon anyway.
     let is_brief =
         matches!(operation, Operation::ClaimStore(_) | Operation::CheckStore(_)) || files.confirmed.is_some();
-    let store = open_store(&settings, if is_brief { Duration::ZERO } else { PATIENCE })?;
+    let store = if settings.holder.is_empty() {
+        open_store(&settings, if is_brief { Duration::ZERO } else { PATIENCE })?
+    } else {
+        Store::new(settings.url.clone(), Box::new(Client::new(settings.clone(), uses_reserve(&operation))))
+    };
     let _ = STORE.set(store.clone());
     spawn_progress_reports(store.clone());
     if settings.read_only {
@@ -140,6 +146,15 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
 
     reply.snapshots = snapshots.into_iter().map(to_stored).collect();
     Ok(reply)
+}
+
+/// Whether the job must work in a built-in store that is full: it frees space, or adds no backup.
+fn uses_reserve(operation: &Operation) -> bool {
+    !matches!(
+        operation,
+        Operation::BackUpVolumes(_)
+            | Operation::Database(v1::DatabaseJob { work: Some(Work::ArchiveWal(_)), .. })
+    )
 }
 
 fn spawn_progress_reports(store: Store) {

@@ -40,7 +40,7 @@ pub(super) async fn run(
         }
         Some(Work::HoldWal(hold)) => {
             let (directory, psql) = open_member(host, member).await?;
-            hold_wal(psql, &directory, hold.from_lsn).await.map_err(other)?;
+            hold_wal(psql, &directory, hold).await.map_err(other)?;
             Ok(reply(v1::DatabaseJobReply::default()))
         }
         Some(Work::BaseBackup(_)) => {
@@ -86,9 +86,14 @@ async fn start_backup(psql: &mut Psql, cancelled: &CancellationToken) -> Result<
 }
 
 /// Postgres limits the WAL of each database, but several may share a disk. Under pressure the oldest is let go.
-async fn hold_wal(mut psql: Psql, directory: &Path, mut from_lsn: Option<u64>) -> Result<(), psql::Error> {
-    if from_lsn.is_some() && DiskSpace::of(directory).is_ok_and(|space| space.is_low(false)) {
-        from_lsn = from_lsn.max(psql.position().await?.checked_sub(HELD_UNDER_PRESSURE_BYTES));
+async fn hold_wal(mut psql: Psql, directory: &Path, hold: v1::HoldWalJob) -> Result<(), psql::Error> {
+    let mut from_lsn = hold.from_lsn;
+    let space = DiskSpace::of(directory).ok();
+    if from_lsn.is_some() && (hold.is_minimal || space.as_ref().is_some_and(|space| space.is_low(false))) {
+        // A small disk cannot spare even the usual amount.
+        let spare_bytes = space.filter(|_| hold.is_minimal).map_or(u64::MAX, |space| space.low_bytes / 4);
+        from_lsn =
+            from_lsn.max(psql.position().await?.checked_sub(HELD_UNDER_PRESSURE_BYTES.min(spare_bytes)));
     }
     psql.hold_wal(from_lsn).await
 }
