@@ -87,7 +87,12 @@ pub fn member(options: MemberOptions) -> ExitCode {
     let mut enrolment = match options.how {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(nodectl_node::Enrolment::Init { recovery_key_file }),
-        How::Restore { source, key, is_rehearsal } => {
+        How::Restore { source, key, is_rehearsal, takes_over } => {
+            let role = match (is_rehearsal, takes_over) {
+                (true, _) => nodectl_node::RestoreRole::Rehearsal,
+                (false, true) => nodectl_node::RestoreRole::TakeOver,
+                (false, false) => nodectl_node::RestoreRole::Replacement,
+            };
             let commands = options.key_commands.as_ref();
             let restored = match source {
                 RestoreSource::Store(source) => {
@@ -98,13 +103,13 @@ pub fn member(options: MemberOptions) -> ExitCode {
                         key,
                         previous_keys,
                         at_ms,
-                        is_rehearsal,
+                        role,
                         accepts_data_loss,
                     };
                     nodectl_node::restore_from_store(&choice, from, commands)
                 }
                 RestoreSource::File(file) => {
-                    nodectl_node::restore_from_file(&choice, (file, key), is_rehearsal, commands)
+                    nodectl_node::restore_from_file(&choice, (file, key), role, commands)
                 }
             };
             if restored != ExitCode::SUCCESS {

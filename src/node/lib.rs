@@ -29,7 +29,7 @@ pub use crate::setup::enrol::{Choice, Enrolment};
 pub use crate::setup::joining::ignored_options;
 pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
 pub use crate::setup::relocate::relocate;
-pub use crate::setup::restore::StoreRestore;
+pub use crate::setup::restore::{RestoreRole, StoreRestore};
 pub use run::teardown::{TEARDOWN_VERB, teardown_main};
 pub use run::{Options, Part, Standing, Up};
 pub use storage::jobs::{VERB as BACKUP_JOB_VERB, main as backup_job_main};
@@ -129,14 +129,14 @@ pub fn restore_from_store(choice: &Choice, from: StoreRestore, commands: Option<
 pub fn restore_from_file(
     choice: &Choice,
     (file, key): (PathBuf, Arc<RecoveryKey>),
-    is_rehearsal: bool,
+    role: RestoreRole,
     commands: Option<&KeyCommands>,
 ) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
         let wrapping = enrol::prepare_wrapping(choice, commands).await?;
         let choice = choice.clone();
-        let restore = move || setup::recovery::restore(&choice, &file, &key, is_rehearsal, wrapping.as_ref());
+        let restore = move || setup::recovery::restore(&choice, &file, &key, role, wrapping.as_ref());
         tokio::task::spawn_blocking(restore).await?
     })
 }

@@ -66,8 +66,6 @@ pub struct Lineage {
     owner: String,
     /// Each with the time after which its backups are no part of this cluster's history. Oldest first.
     ancestors: Vec<(String, u64)>,
-    /// The owner from which the store is still to be taken over; usually empty.
-    pub former_owner: String,
 }
 
 impl Lineage {
@@ -83,13 +81,13 @@ impl Lineage {
     pub fn descendant(mut self, until_ms: u64) -> Self {
         self.ancestors.push((std::mem::take(&mut self.owner), until_ms));
         self.ancestors.drain(..self.ancestors.len().saturating_sub(ANCESTORS_MAX));
-        Self { former_owner: String::new(), ..self }
+        self
     }
 
     /// The lineage once the cluster has taken the store at `now_ms`.
     pub fn with_store_taken(mut self, now_ms: u64) -> Self {
         self.ancestors.iter_mut().for_each(|(_, until_ms)| *until_ms = now_ms.min(*until_ms));
-        Self { former_owner: String::new(), ..self }
+        self
     }
 
     pub fn write<S>(&self) -> SettingChange<S> {

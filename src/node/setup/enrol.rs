@@ -88,7 +88,8 @@ pub async fn enrol(
         Some(Enrolment::Restore { file, key }) => {
             let (choice, file) = (choice.clone(), file.clone());
             tokio::task::spawn_blocking(move || {
-                super::recovery::restore(&choice, &file, &key, false, wrapping.as_ref())
+                let role = super::restore::RestoreRole::Replacement;
+                super::recovery::restore(&choice, &file, &key, role, wrapping.as_ref())
             })
             .await?
         }

@@ -4,7 +4,7 @@
 use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, check_empty, fresh_dir, settings, withdraw};
 use super::machine;
-use super::restore::identity;
+use super::restore::{RestoreRole, identity};
 use super::settings::Settings;
 use crate::keys::{self, NewWrapping};
 use crate::storage::transfer;
@@ -33,7 +33,7 @@ pub fn restore(
     choice: &Choice,
     file: &Path,
     key: &RecoveryKey,
-    is_rehearsal: bool,
+    role: RestoreRole,
     wrapping: Option<&NewWrapping>,
 ) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
@@ -61,7 +61,7 @@ pub fn restore(
     settings(choice, chosen, advertise, None, false).check_new()?;
     let keys = server_keys(&opened.keys)?;
     println!("restoring the cluster as of {}", format_time(opened.header.made_at_ms, "UTC"));
-    if let Some(store) = view.state.backup_store().filter(|store| store.is_on) {
+    if let Some(store) = view.state.backup_store().filter(|store| store.is_on && !store.is_built_in()) {
         println!(
             "its store may have newer backups: to restore those, give --from {} instead of a file",
             store.url
@@ -71,13 +71,18 @@ pub fn restore(
         eprintln!("warning: the backup has no images: load them again");
     }
 
+    let vault = Vault::of_server(keys.clone());
+    let store = identity::check_store_of_file(&view.state, &vault, role)?;
+
     let dir = fresh_dir(&choice.data_dir, None)?;
     let made = rest
         .map_or(Ok(()), |rest| transfer::restore_sections(rest, &mut view.state, &dir.path, dir.node))
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
             warn_of_stranded_volumes(&view.state, dir.node);
-            identity::renew_for_file(&mut view.state, &Vault::of_server(keys.clone()), is_rehearsal)?;
+            if let Some(warning) = identity::renew_for_file(&mut view.state, &vault, role, store)? {
+                eprintln!("warning: {warning}");
+            }
             found_again(choice, &dir, view, &keys.get(), advertise, wrapping)
         });
     if made.is_err() {

@@ -209,6 +209,8 @@ pub enum How {
         key: Arc<RecoveryKey>,
         /// `--read-only`.
         is_rehearsal: bool,
+        /// `--take-over`.
+        takes_over: bool,
     },
     Join {
         address: SocketAddr,

@@ -35,6 +35,9 @@ pub struct RestoreArguments {
     /// and log sinks alone
     #[arg(long)]
     pub read_only: bool,
+    /// Take the store even if the cluster that owns it is running, whose backups then fail
+    #[arg(long, conflicts_with = "read_only")]
+    pub take_over: bool,
     /// If a database's archive has a hole, restore the commits before it instead of failing
     #[arg(long, conflicts_with = "file")]
     pub accept_data_loss: bool,
@@ -79,7 +82,10 @@ pub fn options(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
             RestoreSource::Store(Box::new(located))
         }
     };
-    member(args.member, How::Restore { source, key: Arc::new(key), is_rehearsal: args.read_only })
+    member(
+        args.member,
+        How::Restore { source, key: Arc::new(key), is_rehearsal: args.read_only, takes_over: args.take_over },
+    )
 }
 
 /// The key is never an argument: any local user can read those for as long as the node runs.

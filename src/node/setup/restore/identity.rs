@@ -4,6 +4,8 @@
 //! each backup names its writer (`model::backup::Lineage`).
 
 use super::source::Source;
+use super::take_over::{RestoreRole, check_owner, take_over};
+use crate::storage::jobs::run_blocking;
 use nodectl_base::clock;
 use nodectl_controller::backups::Access;
 use nodectl_controller::vault::Vault;
@@ -12,6 +14,9 @@ use nodectl_model::backup::{Credentials, Lineage, Store};
 use nodectl_model::cluster::gate::{REHEARSAL_GROUP, set_rehearsal};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Command};
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::{self, BackupJobFailure};
 
 /// Points the cluster's backups at the store as it was reached just now, and takes that over unless this is a
 /// rehearsal. Returns a warning if backups cannot go on.
@@ -20,6 +25,7 @@ pub(super) fn renew_for_store(
     state: &mut ClusterState,
     vault: &Vault,
     is_rehearsal: bool,
+    obstacle: Option<BackupJobFailure>,
 ) -> anyhow::Result<Option<String>> {
     let saved = state.backup_store().unwrap_or_default();
     let store = Store {
@@ -34,41 +40,54 @@ pub(super) fn renew_for_store(
         state.lineage().descendant(source.at_ms.unwrap_or(u64::MAX).min(shared_until_ms(is_rehearsal)));
     let owner = replace_owner(state, vault, (store, &source.access.credentials), &lineage)?;
     set_role(state, is_rehearsal)?;
-    if is_rehearsal {
-        return Ok(None);
-    }
-
-    if let Err(failure) = source.take_over(&owner) {
-        return Ok(Some(format!(
-            "could not take over the store, so this cluster cannot make backups: {failure}; correct that, then \
-             run `nodectl backups set --take-over`"
-        )));
-    }
-    println!("this cluster has taken over the store: no other can write to it");
-    println!("to undo: stop this node, and run `nodectl backups set --take-over` on the original cluster");
-    Ok(None)
+    Ok(if is_rehearsal { None } else { take_over(&source.access, &owner, obstacle) })
 }
 
-/// A file can be restored while its store is out of reach, so the running cluster takes that over.
+/// The decision about the store that a backup file names.
+pub(crate) struct FileStore {
+    access: Access,
+    /// The reason to leave the store alone. A file can be restored while its store is out of reach.
+    obstacle: Option<BackupJobFailure>,
+}
+
+/// `None` if the cluster in the file has no store that another cluster could use.
+pub(crate) fn check_store_of_file(
+    state: &ClusterState,
+    vault: &Vault,
+    role: RestoreRole,
+) -> anyhow::Result<Option<FileStore>> {
+    if state.backup_store().is_none_or(|store| store.is_built_in()) {
+        return Ok(None);
+    }
+    let mut access = Access::open(state, vault)?;
+    // The file may be that of a rehearsal.
+    access.store.is_read_only = false;
+
+    // A directory that is not mounted here must not be created, and a third cluster keeps the store unless asked.
+    let check = || run_blocking(access.job(Operation::CheckStore(v1::CheckStoreJob {}))).err();
+    let obstacle = match (role != RestoreRole::Rehearsal).then(check).flatten() {
+        Some(failure) if failure.kind() != Kind::ForeignStore => Some(failure),
+        foreign => check_owner(&access, role)?.or(foreign.filter(|_| role == RestoreRole::Replacement)),
+    };
+    Ok(Some(FileStore { access, obstacle }))
+}
+
+/// Returns a warning if backups cannot go on.
 pub(crate) fn renew_for_file(
     state: &mut ClusterState,
     vault: &Vault,
-    is_rehearsal: bool,
-) -> anyhow::Result<()> {
-    if state.backup_store().is_some() {
-        let Access { store, credentials, .. } = Access::open(state, vault)?;
-        let mut lineage = state.lineage().descendant(shared_until_ms(is_rehearsal));
-        if !is_rehearsal {
-            lineage.former_owner.clone_from(&store.owner);
-            println!(
-                "this cluster takes over the store {} from the original when it starts; to only try a backup, \
-                 restore it with --read-only",
-                store.url
-            );
-        }
-        replace_owner(state, vault, (store, &credentials), &lineage)?;
+    role: RestoreRole,
+    store: Option<FileStore>,
+) -> anyhow::Result<Option<String>> {
+    let is_rehearsal = role == RestoreRole::Rehearsal;
+    let mut warning = None;
+    if let Some(FileStore { access, obstacle }) = store {
+        let lineage = state.lineage().descendant(shared_until_ms(is_rehearsal));
+        let owner = replace_owner(state, vault, (access.store.clone(), &access.credentials), &lineage)?;
+        warning = if is_rehearsal { None } else { take_over(&access, &owner, obstacle) };
     }
-    set_role(state, is_rehearsal)
+    set_role(state, is_rehearsal)?;
+    Ok(warning)
 }
 
 /// A rehearsal makes no backups, so those of the original are its own until it becomes production.

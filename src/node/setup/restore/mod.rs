@@ -12,9 +12,11 @@ mod databases;
 mod forecast;
 pub(super) mod identity;
 mod source;
+mod take_over;
 mod volumes;
 
 pub(crate) use databases::start_on_base_backup;
+pub use take_over::RestoreRole;
 
 use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, fresh_dir, keyring_dir, settings};
@@ -52,8 +54,7 @@ pub struct StoreRestore {
     pub previous_keys: Vec<RecoveryKey>,
     /// Ignore the backups that were made after this time.
     pub at_ms: Option<u64>,
-    /// Leave the store, and everything else outside, to the original.
-    pub is_rehearsal: bool,
+    pub role: RestoreRole,
     /// Restore a database up to a hole in its archive instead of failing.
     pub accepts_data_loss: bool,
 }
@@ -82,6 +83,8 @@ pub(crate) fn restore(
     let url = from.store.url.clone();
     let source = Source::open(from.store, from.credentials, (from.key, from.previous_keys), from.at_ms)
         .with_context(|| format!("could not restore from {url}"))?;
+    let obstacle = take_over::check_owner(&source.access, from.role)?;
+    let is_rehearsal = from.role == RestoreRole::Rehearsal;
     let dir = open_dir(&choice.data_dir)?;
 
     let rebuild = || -> anyhow::Result<()> {
@@ -92,8 +95,8 @@ pub(crate) fn restore(
 
         let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
         warnings.extend(databases::restore(&source, &mut view.state, from.accepts_data_loss)?);
-        warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms, from.is_rehearsal)?);
-        if from.is_rehearsal {
+        warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms, is_rehearsal)?);
+        if is_rehearsal {
             // A snapshot is a little later than the state in it.
             let snapshots = source.snapshots(layout::CLUSTER_REPOSITORY)?;
             let time_ms = snapshots.iter().map(|it| it.time_ms).find(|time_ms| *time_ms >= made_at_ms);
@@ -106,7 +109,7 @@ pub(crate) fn restore(
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
 
         let vault = Vault::of_server(keys.clone());
-        warnings.extend(identity::renew_for_store(&source, &mut view.state, &vault, from.is_rehearsal)?);
+        warnings.extend(identity::renew_for_store(&source, &mut view.state, &vault, is_rehearsal, obstacle)?);
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         recovery::found_again(choice, &dir, view, &keys.get(), advertise, wrapping)
     };

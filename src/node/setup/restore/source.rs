@@ -45,7 +45,7 @@ impl Source {
         (key, previous_keys): (Arc<RecoveryKey>, Vec<RecoveryKey>),
         at_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let access = Access { store, credentials, password: SecretValue::new(Vec::new()) };
+        let access = Access::new(store, credentials, SecretValue::new(Vec::new()));
         let mut source = Self { access, at_ms: None, key, previous_keys, snapshots: Vec::new() };
 
         let read = Operation::ReadFile(v1::ReadFileJob { path: layout::PASSWORD_FILE.into() });
@@ -142,15 +142,6 @@ impl Source {
             blobs: Vec::new(),
         };
         self.run(Operation::RestoreDirectory(restore)).map(drop)
-    }
-
-    /// Replaces the store's marker, which ends the writes of its former owner.
-    pub fn take_over(&self, owner: &str) -> Result<(), BackupJobFailure> {
-        let mut job = self.access.unchecked_job(Operation::ClaimStore(v1::ClaimStoreJob { take_over: true }));
-        if let Some(store) = &mut job.store {
-            store.marker = owner.to_owned();
-        }
-        run_blocking(job).map(drop)
     }
 
     fn run(&self, operation: Operation) -> Result<v1::BackupJobReply, BackupJobFailure> {
