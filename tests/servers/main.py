@@ -1,23 +1,26 @@
 #!/usr/bin/env python3
 """Deploys good, broken and slow releases of six real web servers with no settings, on one node and on three.
 
-Each release is a bare Dockerfile with a shell-form CMD. A visitor requests its page throughout.
+Each release is a bare Dockerfile with a shell-form CMD. A visitor requests its page throughout. A second table has
+the healthy apps of `guards.py`, beside their faulty twins.
 
-Usage: main.py BINARY [NODES...]. Needs root, Node.js, a JDK, and Debian's gunicorn, uvicorn, python3-flask, puma and
-nginx."""
+Usage: main.py BINARY [NODES...] [ROW...], where a row is a server or a scenario. Needs root, Node.js, a JDK, and
+Debian's gunicorn, uvicorn, python3-flask, puma and nginx."""
 
 import contextlib
-import http.client
 import os
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import guards
 import runtimes
+from client import nodectl, visit
 
 SERVERS = {
     "gunicorn": "python3 -m gunicorn --bind :8080 flask_app:app",
@@ -32,11 +35,6 @@ EVENTS = ["good", "crash", "errors", "slow", "long"]
 BAD_EVENTS = {"crash", "errors"}
 
 
-def nodectl(*words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.argv[1], *words]
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, check=False)
-
-
 def deploy(server: str, mode: str) -> subprocess.CompletedProcess[str]:
     """The release answers with its mode."""
     Path(server).mkdir(exist_ok=True)
@@ -44,17 +42,6 @@ def deploy(server: str, mode: str) -> subprocess.CompletedProcess[str]:
         f"FROM {runtimes.TAG}\nWORKDIR /app\nENV MODE={mode} VERSION={mode}\nEXPOSE 8080\nCMD {SERVERS[server]}\n"
     )
     return nodectl("deploy", server, "--name", server)
-
-
-def visit(server: str, path: str = "/") -> str | None:
-    """The release that answered, or None for a failed request."""
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", 8080, timeout=90)) as connection:
-        try:
-            connection.request("GET", path, headers={"Host": f"{server}.localhost"})
-            response = connection.getresponse()
-            return response.read().decode().strip() if response.status == 200 else None
-        except (OSError, http.client.HTTPException):
-            return None
 
 
 def observe(server: str, event: str) -> tuple[str, bool]:
@@ -86,19 +73,36 @@ def exercise(server: str) -> list[tuple[str, bool]]:
     return [observe(server, event) for event in EVENTS]
 
 
-def run(nodes: str, archive: Path) -> bool:
-    with tempfile.TemporaryDirectory() as data:
+@contextlib.contextmanager
+def small_disk() -> Iterator[Path]:
+    """Mounts a disk that the scenarios can fill, and returns a data directory on it."""
+    guards.DISK.mkdir(exist_ok=True)
+    subprocess.run(["mkfs.ext4", "-qF", "-m", "0", "disk.img", f"{guards.DISK_BYTES // 1024}k"], check=True)
+    subprocess.run(["mount", "-o", "loop", "disk.img", guards.DISK], check=True)
+    Path("disk.img").unlink()
+    try:
+        yield guards.DISK.absolute() / "data"
+    finally:
+        subprocess.run(["umount", "--lazy", guards.DISK], check=True)
+
+
+def run(nodes: str, chosen: list[str], archive: Path) -> bool:
+    servers = [server for server in SERVERS if server in chosen or not chosen]
+    with small_disk() as data:
         socket = "api.sock" if nodes == "1" else "nodes/node-1/api.sock"
         os.environ.update(NODECTL_NO_DOCKER_HUB="1", NODECTL_ADDR=f"unix://{data}/{socket}")
         size = [] if nodes == "1" else ["--nodes", nodes]
-        command = [sys.argv[1], "dev", *size, "--http", "127.0.0.1:8080", "--data-dir", data]
+        command = [sys.argv[1], "dev", *size, "--http", "127.0.0.1:8080", "--data-dir", str(data)]
         cluster = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         try:
             if not any(line.startswith("ready") for line in cluster.stdout or []):
                 sys.exit("the cluster did not start")
             nodectl("image", "load", str(archive)).check_returncode()
             with ThreadPoolExecutor(len(SERVERS)) as pool:
-                rows = dict(zip(SERVERS, pool.map(exercise, SERVERS), strict=True))
+                rows = dict(zip(servers, pool.map(exercise, servers), strict=True))
+            for server in servers:
+                nodectl("app", "stop", server).check_returncode()
+            scenarios = guards.run(chosen, int(nodes))
         finally:
             cluster.send_signal(signal.SIGINT)
             cluster.communicate()
@@ -106,7 +110,11 @@ def run(nodes: str, archive: Path) -> bool:
     print(f"\n| Failed requests, nodes: {nodes} | {' | '.join(EVENTS)} |")
     for server, cells in rows.items():
         print(f"| {server} | {' | '.join(text for text, _ in cells)} |", flush=True)
-    return all(is_right for cells in rows.values() for _, is_right in cells)
+
+    print(f"\n| Guards, nodes: {nodes} | {' | '.join(guards.COMMANDS)} |")
+    for scenario, results in scenarios.items():
+        print(f"| {scenario} | {' | '.join('right' if it else 'WRONG' for it in results)} |", flush=True)
+    return all(is_right for cells in rows.values() for _, is_right in cells) and all(map(all, scenarios.values()))
 
 
 def main() -> None:
@@ -114,12 +122,14 @@ def main() -> None:
         sys.exit(__doc__)
     if sys.argv[-1] != "isolated":
         command = [sys.executable, "-B", os.path.abspath(__file__), os.path.abspath(sys.argv[1]), *sys.argv[2:]]
-        os.execvp("unshare", ["unshare", "--net", *command, "isolated"])
+        os.execvp("unshare", ["unshare", "--net", "--mount", *command, "isolated"])
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
     with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
         archive = runtimes.build(Path(work))
-        results = [run(nodes, archive) for nodes in sys.argv[2:-1] or ["1", "3"]]
+        sizes = [word for word in sys.argv[2:-1] if word.isdigit()]
+        rows = [word for word in sys.argv[2:-1] if not word.isdigit()]
+        results = [run(nodes, rows, archive) for nodes in sizes or ["1", "3"]]
     sys.exit(not all(results))
 
 
