@@ -14,6 +14,10 @@ const CPU_DIVISOR: u32 = 100;
 /// Idle runtimes write a few bytes to wake their own threads.
 const OUTPUT_BYTES_MIN: u64 = 1024;
 
+/// The most that accepting and logging the requests between two readings is taken to cost.
+const ARRIVAL_CPU_MAX: Duration = Duration::from_millis(100);
+const ARRIVAL_BYTES_MAX: u64 = 16 << 10;
+
 /// One reading of an attempt's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
@@ -53,6 +57,17 @@ impl Patience {
     /// Accepts only an `exec` as an excuse.
     pub fn ignoring_work(self) -> Self {
         Self { limit: Duration::ZERO, ..self }
+    }
+
+    /// Leaves out what an instance did between two readings, in which it read new requests. A deadlocked server
+    /// still logs their arrival.
+    pub fn overlook(&mut self, earlier: Activity, latest: Activity) {
+        let Some((_, baseline)) = &mut self.baseline else { return };
+        baseline.cpu += latest.cpu.saturating_sub(earlier.cpu).min(ARRIVAL_CPU_MAX);
+        baseline.output_bytes +=
+            latest.output_bytes.saturating_sub(earlier.output_bytes).min(ARRIVAL_BYTES_MAX);
+        baseline.disk_bytes += latest.disk_bytes.saturating_sub(earlier.disk_bytes).min(ARRIVAL_BYTES_MAX);
+        baseline.logged_at = latest.logged_at;
     }
 
     /// Takes a reading, and returns whether the restart must wait.
@@ -124,6 +139,28 @@ mod tests {
     #[test]
     fn deadlock_after_some_work_is_restarted_when_the_work_has_ended() {
         assert_eq!(restart_at(2, |second| computing(second.min(90))), Some(120));
+    }
+
+    #[test]
+    fn logging_new_requests_is_no_work_but_computing_meanwhile_is() {
+        for (cpu_ms, is_work) in [(20, false), (500, true)] {
+            let start = Instant::now();
+            let reading = |second: u64| Activity {
+                has_exec: false,
+                cpu: Duration::from_millis(second * cpu_ms),
+                output_bytes: second * 200,
+                disk_bytes: second * 4096,
+                logged_at: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(second)),
+            };
+
+            let mut patience = Patience::new(Duration::from_secs(2), start);
+            patience.excuses(reading(0), start);
+            let is_excused = (1..60).any(|second| {
+                patience.overlook(reading(second - 1), reading(second));
+                patience.excuses(reading(second), start + Duration::from_secs(second))
+            });
+            assert_eq!(is_excused, is_work, "{cpu_ms} ms a second");
+        }
     }
 
     #[test]

@@ -231,9 +231,9 @@ impl<P: Clone + Ord> Gauge<P> {
     }
 }
 
-/// A writer must be among those that grow fastest now. If it `is_threat` to other apps, and has taken most of the
-/// space since the baseline, it is stopped at the floor. Otherwise the disk must be almost full, and apps must be
-/// taking the rest: a stop does not help against another program.
+/// A writer must be among those that grow fastest now, and apps must be causing the present loss: a stop does not help
+/// against another program. If the writer `is_threat` to other apps, and has taken most of the space since the
+/// baseline, it is stopped at the floor. Otherwise the disk must be almost full.
 fn find_writer<P: Clone + Ord>(
     baseline: &Sample<P>,
     last: &Sample<P>,
@@ -255,12 +255,13 @@ fn find_writer<P: Clone + Ord>(
 
     let seconds_left = elapsed.as_secs_f64() * level.free as f64 / recent.total.max(1) as f64;
     let time_left = Duration::try_from_secs_f64(seconds_left).unwrap_or(Duration::MAX);
-    let takes_the_rest = level.is_almost_full() && recent.total >= recent.loss / 2;
+    let are_apps_writing = recent.total >= recent.loss / 2;
 
     let is_writer = |place: &&P| {
         recent.stands_out(place)
             && overall.of(place) >= level.floor / 4
-            && (takes_the_rest || (is_threat && took_most && overall.stands_out(place)))
+            && are_apps_writing
+            && (level.is_almost_full() || (is_threat && took_most && overall.stands_out(place)))
     };
     let place = now.amounts.keys().filter(is_writer).max_by_key(|place| overall.of(place))?;
     Some(Writer { place: place.clone(), time_left })
@@ -361,6 +362,13 @@ mod tests {
             (9900, 24, &[("db", 876)]),
         ];
         assert_eq!(verdicts(&steps), "- - - - - db");
+    }
+
+    #[test]
+    fn burst_of_another_program_does_not_make_a_slow_writer_fast() {
+        let steps: [Step<'_>; 3] =
+            [(0, 900, &[("db", 0)]), (9000, 110, &[("db", 790)]), (9001, 90, &[("db", 791)])];
+        assert_eq!(verdicts(&steps), "- - -");
     }
 
     #[test]

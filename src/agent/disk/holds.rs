@@ -143,7 +143,7 @@ impl Holds {
         let text = format!("{} {reason}", instance.qualified_name());
         tracing::error!("the disk is at its floor: {text}");
         self.held.insert(instance.id, (measure, text));
-        self.repeats.note(instance.id, Instant::now());
+        self.repeats.note(instance.id, matches!(measure, Measure::Replaced(_)), Instant::now());
         self.publish();
         self.save();
 

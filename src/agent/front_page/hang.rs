@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
+const READINGS_PER_POLL: u32 = 6;
 /// The time between two restarts on a node, and between those of neighbouring slots on any nodes.
 const RESTART_GAP: Duration = Duration::from_secs(15);
 const SLOT_GROUPS: u32 = 4;
@@ -146,15 +147,32 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
         let mut patience =
             Patience::new(request_timeout, began.checked_sub(request_timeout).unwrap_or(began));
 
+        // Short enough to tell the moments in which requests arrive from the others.
+        let step = poll_interval / READINGS_PER_POLL;
+
         // The instance may log the arrival of the check's own request.
         sleep(poll_interval).await;
-        patience.excuses(self.containers.activity(self.instance, self.attempt), Instant::now());
+        let mut earlier = self.containers.activity(self.instance, self.attempt);
+        let mut read_at = Instant::now();
+        patience.excuses(earlier, read_at);
         loop {
-            sleep(poll_interval).await;
-            let activity = self.containers.activity(self.instance, self.attempt);
-            if !patience.excuses(activity, Instant::now()) && began.elapsed() >= long_check {
+            sleep(step).await;
+            let latest = self.containers.activity(self.instance, self.attempt);
+            let previous_at = std::mem::replace(&mut read_at, Instant::now());
+
+            let connections = self.containers.connections(self.instance, self.attempt).await;
+            let period = previous_at.elapsed() + step;
+            if connections
+                .iter()
+                .any(|it| it.received_bytes > 0 && !it.has_queued_data && it.since_received < period)
+            {
+                patience.overlook(earlier, latest);
+            }
+
+            if !patience.excuses(latest, read_at) && began.elapsed() >= long_check {
                 return;
             }
+            earlier = latest;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Sends an instance's request for its own process back to it, while no instance of its release is ready.
+//! Sends an instance's request for its own process back to it, while only older releases have ready instances.
 //!
 //! A page that is rendered on the server often calls its own app's API by name. The previous release may lack a new
 //! endpoint, so the page would fail, and the new release would never become ready.
@@ -12,6 +12,10 @@ use crate::worker::Worker;
 use nodectl_model::routes::{self, BackendLocation};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
+
+/// A server with one worker is busy with the page that makes the request, and never answers it.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The caller as a backend, if it is to serve its own request for `service`.
 pub fn backend(worker: &Worker, entered: &Entered, service: &Service) -> Option<Rc<Backend>> {
@@ -21,7 +25,7 @@ pub fn backend(worker: &Worker, entered: &Entered, service: &Service) -> Option<
     let is_own = server.process == key.process
         && caller.tenant == key.app.tenant
         && caller.app.as_ref() == Some(&key.app.app);
-    if !is_own || service.backends.iter().any(|backend| backend.release == server.release) {
+    if !is_own || service.backends.iter().any(|backend| backend.release >= server.release) {
         return None;
     }
 
@@ -32,7 +36,7 @@ pub fn backend(worker: &Worker, entered: &Entered, service: &Service) -> Option<
     Some(Rc::new(Backend::new(&listed, Way::Here(address), false, false)))
 }
 
-/// `None` if the caller does not listen, as one that asks its peers during its start.
+/// `None` if another instance must serve the request: the caller does not listen yet, or waits for itself.
 pub async fn send(
     worker: &Rc<Worker>,
     service: &Service,
@@ -40,7 +44,15 @@ pub async fn send(
     caller: Rc<Backend>,
 ) -> Option<Result<UpstreamResponse, Failed>> {
     let backends = Balance::of_one(caller);
-    match exchange(worker, Backends::Fixed(&backends), &service.counters, request, None).await {
+    let has_alternative =
+        request.is_repeatable() && request.upload.is_none() && service.backends.iter().next().is_some();
+    let exchanging = exchange(worker, Backends::Fixed(&backends), &service.counters, request, None);
+    let result = if has_alternative {
+        tokio::time::timeout(PATIENCE, exchanging).await.ok()?
+    } else {
+        exchanging.await
+    };
+    match result {
         Err(failed) if !failed.sent => None,
         result => Some(result),
     }
