@@ -4,7 +4,10 @@
 CPU, wake-ups and writes are those of the node process and its proxy. Wake-ups are voluntary context switches.
 Traffic is all that the machine sends, with Ethernet headers. Debian: busybox-static postgresql.
 
-  cargo build --release && bench/idle.py [--binary FILE] [--seconds 120] [--no-database] [--threads]"""
+With --alone, one node runs one app, beside --stopped others.
+
+  cargo build --release && bench/idle.py [--binary FILE] [--seconds 120] [--no-database] [--threads]
+  bench/idle.py --alone [--stopped 300]"""
 
 import argparse
 import collections
@@ -15,7 +18,7 @@ import time
 from pathlib import Path
 
 from cluster import Stage, stage
-from common import ROOT, busybox_archive, machine, need, own_network, run
+from common import ROOT, busybox_archive, machine, need, nodectl, own_network, run
 
 APPS = 20
 MANIFEST = 'app = "{}"\nimage = "shop:1"\n[process.web]\nport = 8080\ncpu = "10m"\nmemory = "32MB"\n'
@@ -64,7 +67,7 @@ def counters(node: int) -> Counters:
                 found[name] = field(f"{task}/status", "voluntary_ctxt_switches")
 
     interfaces = Path(f"/proc/{node}/net/dev").read_text()
-    found["sent"] = int(interfaces.split("eth0:")[1].split()[8])
+    found["sent"] = sum(int(rest.split()[8]) for rest in interfaces.split("eth0:")[1:])
     return found
 
 
@@ -74,14 +77,32 @@ def report(name: str, used: Counters, seconds: float, shows_threads: bool) -> No
         if key.startswith("thread "):
             threads[key.split(" ", 1)[1].rsplit(" ", 1)[0]] += count
 
+    of_proxy = sum(count for thread, count in threads.items() if thread.startswith("proxy/"))
     cpu = used["ticks"] / os.sysconf("SC_CLK_TCK") / seconds
     sent_mb, written_mb = (used[key] / seconds * DAY_S / 1e6 for key in ("sent", "written"))
     print(
-        f"{name}: {cpu:.1%} of a core, {threads.total() / seconds:.0f} wake-ups a second, "
+        f"{name}: {cpu:.1%} of a core, {threads.total() / seconds:.0f} wake-ups a second "
+        f"({of_proxy / seconds:.1f} in the proxy), "
         f"{sent_mb:.0f} MB sent and {written_mb:.0f} MB written a day"
     )
     if shows_threads:
         print("   " + ", ".join(f"{thread} {count / seconds:.0f}" for thread, count in threads.most_common(8)))
+
+
+def measure_alone(options: argparse.Namespace) -> None:
+    with nodectl() as (client, node, data):
+        client("image", "load", busybox_archive(f"{data}.tar"))
+        for number in range(options.stopped + 1):
+            manifest = Path(f"{data}-apps/app-{number}/nodectl.toml")
+            manifest.parent.mkdir(parents=True)
+            manifest.write_text(MANIFEST.format(manifest.parent.name) + f"count = {int(number == 0)}\n")
+        client("apply", f"{data}-apps", "--yes")
+        print(machine(), flush=True)
+        time.sleep(options.settle)
+
+        before = counters(node.pid)
+        time.sleep(options.seconds)
+        report(f"1 running, {options.stopped} stopped", counters(node.pid) - before, options.seconds, options.threads)
 
 
 def main() -> None:
@@ -90,9 +111,14 @@ def main() -> None:
     parser.add_argument("--settle", type=float, default=30, help="the seconds before the measurement")
     parser.add_argument("--no-database", action="store_true")
     parser.add_argument("--threads", action="store_true", help="list the wake-ups by thread")
+    parser.add_argument("--alone", action="store_true", help="measure a single node")
+    parser.add_argument("--stopped", type=int, default=0, help="the stopped apps of the single node")
     options = parser.parse_args()
     own_network()
     need("busybox")
+    if options.alone:
+        measure_alone(options)
+        return
 
     with stage(3) as nodes:
         populate(nodes, not options.no_database)

@@ -107,6 +107,27 @@ fn host_processes_have_own_ports_and_end_with_their_node() {
 }
 
 #[test]
+fn upload_causes_no_deploy_but_a_save_does() {
+    let Some(app) = App::hello() else { return };
+    let stores =
+        "def do_GET(self) -> None:\n        open(f'uploads/{os.urandom(4).hex()}.png', 'w').write('pixels')";
+    let code = HELLO.replace("def do_GET(self) -> None:", stores);
+    fs::create_dir(app.dir.join("uploads")).unwrap();
+    app.write("app.py", &code);
+    let mut node = app.start_without_isolation(&["--watch"]);
+
+    // Each upload gets the time in which it would have been deployed.
+    for _ in 0..3 {
+        wait_for_page(&node, "/", "(v1)");
+        std::thread::sleep(std::time::Duration::from_millis(500));
+    }
+    app.write("app.py", &code.replace("Hello", "Howdy"));
+    wait_for_page(&node, "/", "Howdy");
+    wait_for_page(&node, "/", "(v2)");
+    assert!(node.interrupt().success());
+}
+
+#[test]
 fn host_processes_survive_the_leader_and_only_their_user_changes_them() {
     let Some(app) = App::hello() else { return };
     let mut cluster = app.start_without_isolation(&["--nodes", "3"]);

@@ -240,3 +240,45 @@ fn deadlocked_instance_is_restarted() {
         assert!(node.ok(&["events"]).contains("it answered no request"));
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn command_says_why_its_instance_has_ended() {
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        node.ok(&["deploy", "-f", &manifest(dir, "", "stop = { grace = '1s' }")]);
+
+        std::thread::scope(|scope| {
+            let command = scope
+                .spawn(|| node.run(&["exec", "shop/web.1", "--", "sh", "-c", ": >/tmp/began; sleep 600"]));
+            wait_for("the command to begin", 60, || {
+                let files = node.ok(&["exec", "shop/web.1", "--", "ls", "/tmp"]);
+                if files.contains("began") { Ok(()) } else { Err(files) }
+            });
+            node.ok(&["restart", "shop"]);
+            assert_ends(
+                &command.join().expect("no panic"),
+                137,
+                &["because shop/web.1 was stopped (restart)"],
+            );
+        });
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn new_release_reaches_its_own_new_endpoint() {
+    const NEW: &str = "[ $path = /new ] || busybox wget -qO /dev/null http://shop.internal/new || status=500";
+
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        node.ok(&["image", "load", &archive(dir)]);
+        let deploy =
+            |handler: &str| node.run(&["deploy", "-f", &manifest(dir, handler, "health = { grace = '5s' }")]);
+        assert_ends(&deploy("[ $path = / ] || status=404"), 0, &["v1 serves"]);
+        assert_ends(&deploy(NEW), 0, &["v2 serves"]);
+    });
+}

@@ -60,6 +60,10 @@ fn writer_is_replaced_paused_or_stopped_and_its_neighbour_can_write() {
         host.ok("exec hoarder/web -- sh -c ': >/tmp/go'");
         host.wait_for("why hoarder", "it stays stopped until there is space");
         host.ok(save_order);
+
+        host.shell("rm d1/volumes/default/hoarder/data.1/data/log");
+        host.page("hoarder", "/");
+        assert!(!host.ok("events").contains("crash-loop"));
     });
 }
 

@@ -234,6 +234,29 @@ fn crash_loop_does_not_evict_a_deploy() {
 }
 
 #[test]
+fn stopped_app_has_idle_steps_but_no_series_of_its_own() {
+    let mut server = Server::new();
+    server.world.act(nodectl_model::command::Action::SetStopped { app: key("shop"), stopped: true });
+    for _ in 0..3 {
+        server.world.apply(&server.world.plan());
+        server.world.all_gone();
+    }
+    let subject = Subject::of(server.world.state.app(&key("shop")).unwrap());
+    server.store.flush().unwrap();
+    std::fs::remove_dir_all(server.dir.path().join(subject.directory())).unwrap();
+
+    for _ in 0..45 {
+        server.world.advance(Duration::from_secs(1));
+        if server.store.tick(&server.world.state, &EventRing::default(), server.world.now) {
+            server.store.flush().unwrap();
+        }
+    }
+    assert!(!server.dir.path().join(subject.directory()).exists());
+    let observed: Vec<u32> = server.read(Resolution::Fine).points.values().map(|it| it.observed_ms).collect();
+    assert_eq!(observed, [15_000; 3]);
+}
+
+#[test]
 fn only_the_files_of_removed_apps_are_deleted() {
     let mut server = Server::new();
     server.run(15, traffic(10, 0, FAST));
