@@ -357,3 +357,29 @@ async fn old_release_starts_with_the_present_password_and_without_a_detached_dat
     databases(&world).detach(v1::AttachDatabaseRequest { roll, ..attaching("main", "") }).await.unwrap();
     assert_eq!(assigned_url(), None);
 }
+
+#[tokio::test]
+async fn replacing_an_attached_database_takes_one_release_or_changes_nothing() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    create(&world, "postgres", "next").await;
+    world.deployed("app = 'shop'").await;
+    databases(&world).attach(attaching("main", "")).await.unwrap();
+    let attached = || {
+        let state = world.store.state();
+        ["main", "next"].map(|name| state.database(&key(name)).unwrap().attachments.len())
+    };
+    let replacing = || v1::AttachDatabaseRequest { replace: true, ..attaching("next", "") };
+
+    let refusal = databases(&world).attach(replacing()).await.unwrap_err();
+    assert!(refusal.message().contains("is being deployed"), "{refusal}");
+    world.settle();
+    let refusal = databases(&world).attach(attaching("next", "")).await.unwrap_err();
+    assert!(refusal.message().contains("already gets DATABASE_URL"), "{refusal}");
+    assert_eq!(attached(), [1, 0]);
+
+    let reply = databases(&world).attach(replacing()).await.unwrap().into_inner();
+    assert_eq!(reply.notes, ["it replaces database main, which is detached"]);
+    assert_eq!(attached(), [0, 1]);
+    assert_eq!(world.store.state().app(&key("shop")).unwrap().target, Some(ReleaseNumber(3)));
+}

@@ -8,7 +8,7 @@ use tonic::Status;
 
 const SHOP: &str = "app = 'shop'\n[process.web]\ncount = 2";
 
-async fn dry_run<Q: Message, R>(
+pub(super) async fn dry_run<Q: Message, R>(
     world: &World,
     method: Method<Q, R>,
     request: Q,
@@ -110,4 +110,40 @@ async fn dry_run_fails_as_its_call_would_and_for_a_method_with_outside_effects()
     let refusal = dry_run(&world, rpc::backups::SET_STORE, Default::default()).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::Unimplemented);
     assert!(refusal.message().starts_with("\"Backups/SetStore\" has no dry run"), "{refusal}");
+}
+
+fn confirming<T>(plan: &v1::DryRun, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("nodectl-plan", plan.fingerprint.parse().unwrap());
+    request
+}
+
+#[tokio::test]
+async fn confirmed_call_is_refused_after_a_deploy_but_not_after_a_restart() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    let stale = dry_run(&world, rpc::apps::REMOVE, shop()).await.unwrap();
+    world.deployed(&format!("{SHOP}\nenv.A = '1'")).await;
+    let present = dry_run(&world, rpc::apps::REMOVE, shop()).await.unwrap();
+
+    let refusal = world.apps().remove(confirming(&stale, shop())).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::FailedPrecondition);
+    assert_eq!(refusal.metadata().get("nodectl-plan-changed").unwrap(), present.fingerprint.as_str());
+    assert!(world.store.state().apps.values().all(|app| !app.removing));
+
+    world.apps().restart(v1::RestartRequest { target: "shop".into(), ..Default::default() }).await.unwrap();
+    world.settle();
+    assert!(world.apps().remove(confirming(&present, shop())).await.unwrap().into_inner().changed);
+}
+
+#[tokio::test]
+async fn confirmation_of_one_request_does_not_hold_for_another() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+    let plan = dry_run(&world, rpc::apps::REMOVE, shop()).await.unwrap();
+    assert!(plan.effects.contains(&"Volume shop/data.1 is kept.".to_owned()), "{:?}", plan.effects);
+
+    let with_volumes = v1::AppRequest { volumes: true, ..shop() };
+    let refusal = world.apps().remove(confirming(&plan, with_volumes)).await.unwrap_err();
+    assert!(refusal.message().starts_with("the plan has changed"), "{refusal}");
 }

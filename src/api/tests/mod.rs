@@ -20,6 +20,7 @@ mod instances;
 mod left_volumes;
 pub(crate) mod memory;
 mod plan_builds;
+mod project_changes;
 mod projects;
 mod releases;
 mod retries;
