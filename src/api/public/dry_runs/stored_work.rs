@@ -123,6 +123,7 @@ fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement
             };
             format!("Database {source} gets the data of {} as of {time}.", restore.backup.database)
         }
+        None if plan.import.is_some() => format!("Database {source} gets the data of the dump."),
         None if plan.keeps_name => format!("The data of database {source} is copied to {image}."),
         None => format!("The data of database {source} is copied to the new database {target}, on {image}."),
     }];

@@ -11,6 +11,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, self_service_client::SelfServiceClient, tenants_client::TenantsClient};
 use std::process::ExitCode;
 
@@ -151,23 +152,34 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let deleted = volume_trash::deleted_names(&args.name, client).await?;
-    if !deleted.is_empty() && !args.yes && confirm::is_interactive(&out) {
-        let volumes = volume_trash::volumes_phrase(&deleted);
-        confirm::require(&format!(
-            "remove tenant {}, and delete {volumes} from its trash for good?",
-            args.name
-        ))?;
-    }
+    let is_asked = !deleted.is_empty() && !args.yes && confirm::is_interactive(&out);
+    let question = format!("remove tenant {}?", args.name);
 
-    let (name, channel) = (args.name.clone(), client.channel().await?);
+    let channel = client.channel().await?;
+    let mut consent = confirm::Consent::default();
     if is_member(client).await? {
-        let message = v1::RemoveOwnTenantRequest { tenant: name };
-        SelfServiceClient::new(channel).remove_tenant(request(message)).await.map_err(from_status)?;
-    } else {
-        TenantsClient::new(channel)
-            .remove(request(v1::RemoveTenantRequest { name }))
+        let message = v1::RemoveOwnTenantRequest { tenant: args.name.clone() };
+        if is_asked {
+            consent = confirm::plan(
+                client,
+                rpc::self_service::REMOVE_TENANT,
+                &message,
+                &question,
+                confirm::no_warnings,
+            )
+            .await?;
+        }
+        SelfServiceClient::new(channel)
+            .remove_tenant(consent.attach(request(message)))
             .await
             .map_err(from_status)?;
+    } else {
+        let message = v1::RemoveTenantRequest { name: args.name.clone() };
+        if is_asked {
+            consent = confirm::plan(client, rpc::tenants::REMOVE, &message, &question, confirm::no_warnings)
+                .await?;
+        }
+        TenantsClient::new(channel).remove(consent.attach(request(message))).await.map_err(from_status)?;
     }
 
     let warning = |name: &String| format!("volume {name} is deleted from the trash for good");
