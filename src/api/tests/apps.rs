@@ -547,3 +547,35 @@ fn content_hash_is_stable_and_covers_every_input() {
     other.routes.push(RouteSpec { host: None, path: "/".into(), process: web, options: Default::default() });
     assert_ne!(content_hash(&digest("a"), &other), with_env);
 }
+
+#[tokio::test]
+async fn deploy_of_the_same_release_restarts_only_an_instance_that_has_failed_for_good() {
+    use nodectl_model::command::{Action, Report};
+    use nodectl_model::instance::{NOT_RESTARTED, Observed, Phase};
+
+    const MANIFEST: &str = "app = 'shop'\n[process.web]\ncount = 2\nrestart = 'no'";
+    let world = World::new().await;
+    world.deployed(MANIFEST).await;
+    let before = world.store.state();
+    let failed = before.instances().find(|instance| instance.slot == 1).unwrap();
+    let observed = Observed {
+        step: failed.observed.step + 1,
+        phase: Phase::Backoff,
+        ready: false,
+        message: NOT_RESTARTED.into(),
+        failures: 1,
+        ..failed.observed.clone()
+    };
+    world.propose(Action::Observe {
+        node: failed.node,
+        reports: vec![Report { instance: failed.id, observed }],
+    });
+
+    world.deployed(MANIFEST).await;
+    let after = world.store.state();
+    let is_kept = |slot| {
+        let old = before.instances().find(|instance| instance.slot == slot).unwrap();
+        after.instances().all(|instance| instance.slot != slot || instance.id == old.id)
+    };
+    assert_eq!([1, 2].map(is_kept), [false, true]);
+}

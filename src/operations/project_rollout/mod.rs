@@ -11,6 +11,8 @@ mod precedence;
 mod prune;
 mod services;
 
+pub use services::restarts;
+
 use crate::Error;
 use crate::attempt::{Attempt, Progress, unknown_step};
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};

@@ -3,6 +3,7 @@
 use super::{Effect, precedence};
 use crate::Error;
 use crate::attempt::{Attempt, Progress, waiting};
+use nodectl_model::ClusterState;
 use nodectl_model::app::precedence::changes_source;
 use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::command::Action;
@@ -120,7 +121,7 @@ fn start(attempt: &mut Attempt, plan: &mut ProjectRollout, index: usize) -> Resu
 
     let deployment = find_deployment(attempt, &key, first);
     let deployment = deployment.ok_or_else(|| Error::NotFound(format!("app {key} was removed")))?;
-    for action in restarts(attempt, &deployment) {
+    for action in restarts(&attempt.state, &deployment) {
         attempt.propose(action)?;
     }
 
@@ -178,8 +179,8 @@ fn find_deployment(attempt: &Attempt, key: &AppKey, first: u64) -> Option<Arc<De
 }
 
 /// A deploy of the same release keeps its instances, so those that have failed for good need a restart.
-fn restarts(attempt: &Attempt, deployment: &Deployment) -> Vec<Action> {
-    let instances = attempt.state.instances_of(&deployment.app);
+pub fn restarts(state: &ClusterState, deployment: &Deployment) -> Vec<Action> {
+    let instances = state.instances_of(&deployment.app);
     let kept =
         instances.filter(|it| it.release == deployment.release && it.created_at < deployment.started_at);
     let failed = kept

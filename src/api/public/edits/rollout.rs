@@ -77,6 +77,9 @@ impl Api {
 
         let mut reply = self.edit_app(key, &Change::Redeploy, options).await?.reply;
         reply.notes.extend(warning);
+        if let Some(v1::RolledApp { what: Some(What::Started(started)), .. }) = &reply.rollout {
+            reply.notes.extend(self.restart_exited(key, started.deployment).await);
+        }
         Ok(reply)
     }
 

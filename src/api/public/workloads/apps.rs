@@ -18,7 +18,13 @@ impl v1::apps_server::Apps for Api {
     type StatusStream = Reply<v1::StatusReply>;
 
     async fn deploy(&self, request: Request<v1::DeployRequest>) -> Result<Response<v1::DeployReply>, Status> {
-        Ok(Response::new(self.deploy_app(request.into_inner()).await?))
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let mut reply = self.deploy_app(request).await?;
+
+        let key = AppKey { tenant, app: target::app_name(&reply.app)? };
+        reply.notes.extend(self.restart_exited(&key, reply.deployment).await);
+        Ok(Response::new(reply))
     }
 
     async fn plan(&self, request: Request<v1::DeployRequest>) -> Result<Response<v1::PlanReply>, Status> {

@@ -8,12 +8,12 @@ use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
 use super::platforms;
 use super::unused::Report;
-use crate::client::{Client, request, request_within};
+use crate::client::{Client, request_within};
 use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
 use crate::commands::routing::reachability::{self, Site};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, OutputArguments, Tone, states};
+use crate::output::{Out, OutputArguments, Tone};
 use crate::target::parse_app;
 use crate::views;
 use clap::{Args, ValueHint};
@@ -254,10 +254,6 @@ async fn deploy_app(
         .map_err(from_status)?
         .into_inner();
 
-    if plan.compared_with.is_some() {
-        restart_exited(&client, &reply).await?;
-    }
-
     // The plan's notes were already shown. New notes come from concurrent changes.
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     let sites = reply.urls.iter().filter_map(|url| Site::of_url(url)).collect();
@@ -273,33 +269,6 @@ async fn deploy_app(
         reachability::check(out, sites).await;
     }
     Ok(code)
-}
-
-/// A deploy of the same release keeps its instances. Restarts those that have failed and that their restart policy
-/// leaves so, since the rollout would wait for them.
-pub(crate) async fn restart_exited(client: &Client, started: &v1::DeployReply) -> anyhow::Result<()> {
-    let mut apps = client.apps().await?;
-    // The rollout has started, and its watch copes with a lost connection.
-    let listed = apps.list(request(v1::ListAppsRequest::default())).await;
-    let listed = listed.map(|reply| reply.into_inner().apps).unwrap_or_default();
-
-    for status in &listed {
-        let started_at_ms = status.deployment.as_ref().map_or(0, |deployment| deployment.started_at_ms);
-        for instance in &status.instances {
-            let is_kept = states::app_name(instance.app.as_ref()) == started.app
-                && instance.release == started.release
-                && instance.created_at_ms < started_at_ms;
-            if is_kept
-                && instance.observed.as_ref().is_some_and(|it| states::has_exited(it) && it.failures > 0)
-            {
-                let target = format!("{}/{}", started.app, states::instance_label(instance));
-                apps.restart(request(v1::RestartRequest { target, ..Default::default() }))
-                    .await
-                    .map_err(from_status)?;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Reports that a rollout has started and, unless `detach` is set, follows it to the end.

@@ -8,6 +8,7 @@ pub(super) mod command_output;
 pub(crate) mod deploy;
 pub(super) mod deploy_source;
 pub(crate) mod environments;
+mod exited;
 pub(crate) mod exposed_routes;
 mod former_name;
 pub(super) mod identical;
